@@ -19,6 +19,7 @@ from aip.settings import DEFAULT_LIMITS, Home, Limits
 
 CONTROL = "node-0"  # The control node, in kill orders, memberships and names.
 NODE_ROOT = "AIP_NODE_ROOT"
+NODE_NUMBER = "AIP_NODE_NUMBER"
 NAME_DIGITS = 8  # Of Ray's id of a node, enough to tell thousands apart.
 
 
@@ -68,6 +69,16 @@ class NodePaths:
                 hint=f"remove it, or set {NODE_ROOT} to a folder of yours",
             )
         self.home.make()
+
+
+def lasting_folders(control_home: str, folder: str = "") -> Path:
+    """The folder of a machine for what its nodes keep from one start to the next: `folder`, or beside the home's path."""
+    return Path(folder or f"{control_home}.nodes").expanduser()
+
+
+def lasting_folder(control_home: str, folder: str = "") -> Path:
+    """This node's own part of `lasting_folders`. The nodes of `aip up --nodes` share a machine, and have a number each."""
+    return lasting_folders(control_home, folder) / os.environ.get(NODE_NUMBER, "0")
 
 
 def node_name(ray_node: str) -> str:
