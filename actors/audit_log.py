@@ -129,7 +129,11 @@ class AuditLog(Process):
             self._messages_error = ""
 
     async def _sync(self) -> None:
-        """Make all written entries durable. One fsync serves all callers that wait."""
+        """Make all written entries durable; with replicas, on a majority."""
+        await (self._sync_disk() if self.replicas is None else self.replicas.majority(self._sync_disk()))
+
+    async def _sync_disk(self) -> None:
+        """One fsync serves all callers that wait."""
         wanted = self._writer.size
         async with self._syncing:
             if self._writer.durable < wanted:
@@ -160,9 +164,10 @@ class AuditLog(Process):
                     trouble = str(error)
 
     async def _sign(self) -> str:
+        size = self._writer.size  # Later entries may be on this disk, and not on the replicas.
+        await self._sync()
         async with self._signing:
-            await self._sync()
-            if (statement := self._writer.statement()) is not None:
+            if (statement := self._writer.statement(size)) is not None:
                 await asyncio.to_thread(self._writer.publish, *statement)
                 self._cosigning.latest(*statement)
             return self._writer.note

@@ -223,6 +223,7 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
 
 class CellProcess(Process):
     role = "cell"
+    waits_for_replicas = False
 
     def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
         super().__init__(site, name, generation)

@@ -81,7 +81,8 @@ class CheckpointShard(Process):
         )
         self._table = state.table
         self.methods.update(
-            activate=self._activate,
+            # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
+            activate=self._activate if self.replicas is None else self._durably(self._activate),
             save=self._save,
             release=self._release,
             begin=self._durably(self._begin),

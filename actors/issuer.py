@@ -44,6 +44,7 @@ from aip.runtime.disk import DiskStorage, JournalHeld
 from aip.runtime.envelope import Envelope
 from aip.runtime.envelope import Kind as MessageKind
 from aip.runtime.journal import Journal, journal_files, open_copy
+from aip.runtime.replicated_journal import PATIENCE_S
 from aip.runtime.state_journal import SNAPSHOT_RECORDS, replay
 from aip.settings import Home
 
@@ -280,6 +281,10 @@ class Issuer:
             journal.sync()
         finally:
             journal.close()
+        if self._home.is_replicated:
+            from .launch.replicas import await_majority
+
+            await_majority(self._home, PATIENCE_S)
 
 
 def _size_bytes(path: Path) -> int:

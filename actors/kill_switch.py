@@ -26,8 +26,8 @@ from typing import Any
 import msgspec
 
 from aip import secret
-from aip.errors import AIPError, UsageError
-from aip.governance.kill import KillOrder, Level, reset, settings, triggers
+from aip.errors import AIPError, NotFound, UsageError
+from aip.governance.kill import PLATFORM, KillOrder, Level, reset, settings, triggers
 from aip.governance.kill import lease as leases
 from aip.governance.kill import reset as register
 from aip.governance.kill import settings as kill_settings
@@ -116,6 +116,7 @@ class KillSwitch(Process):
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
         self._headquarters = Headquarters(home, self.fence, self.feed.note)
         self._detectors = triggers.Detectors(self._settings.value.triggers)
+        self._has_quorum = True
         self._open_circuits: set[str] = set()
         self._orders_changed = asyncio.Condition()
         self._lease_issuer, self._lease_lock = leases.LeaseIssuer(self.fence), asyncio.Lock()
@@ -282,7 +283,8 @@ class KillSwitch(Process):
             try:
                 await self._audit()
             except AIPError:
-                await self._feed(triggers.AuditAnswered(confirmed=False))  # Tried again shortly.
+                if self._has_quorum:  # Else the log works, and waits for the replicas. Tried again shortly.
+                    await self._feed(triggers.AuditAnswered(confirmed=False))
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _audit(self) -> None:
@@ -338,6 +340,14 @@ class KillSwitch(Process):
         return {f"{cell}:{one['name']}" for one in msgspec.msgpack.decode(answer) if one["state"] == "open"}
 
     async def _feed(self, event: triggers.Event) -> None:
+        if isinstance(event, triggers.QuorumSeen):
+            self._has_quorum = event.held
+            if event.held and triggers.is_for_lost_quorum(self.kill_check.orders.standing.get(PLATFORM)):
+                with contextlib.suppress(NotFound):  # A person was first.
+                    await asyncio.to_thread(
+                        self.fence.lower,
+                        lambda _: triggers.lift_after_quorum(self.fence.history(), time.time()),
+                    )
         order = self._detectors.feed(event, time.time())
         if order is not None:
             await asyncio.to_thread(self.fence.write, order)

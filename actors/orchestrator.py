@@ -6,6 +6,7 @@ It is a detached, named actor, which Ray restarts however often it ends.
     ├─ control   audit, kill, registry          one_for_one
     ├─ nodes     node-0, and one on each other  one_for_one
     ├─ state     checkpoint-0                   one_for_one
+    ├─ consensus replicator, m-1, m-2, …        only with replicas
     ├─ pool-…    its cells                      one_for_one, one supervisor a pool
     └─ runs      one run-… per active run       one_for_one, transient
 
@@ -24,7 +25,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -84,6 +85,9 @@ from .slot_payments import SlotMoney
 from .supervisor import Branch, Child, RayProcesses
 from .well_known import well_known_manifests, well_known_pool
 
+if TYPE_CHECKING:
+    from .consensus.group import ConsensusGroup
+
 NAME = "orchestrator"
 WATCH_EVERY_S = 1.0
 GENERATIONS_PER_TERM = 1 << 20
@@ -101,6 +105,7 @@ class Orchestrator(Process):
     def __init__(self, site: NodePaths, name: str, generation: int, idle_stop_s: float) -> None:
         super().__init__(site, name, generation)
         self._idle_stop_s = idle_stop_s
+        self.consensus: ConsensusGroup | None = None
         self._opening: asyncio.Lock | None = None
         # After a restart by Ray, no other process calls `open`.
         threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
@@ -138,7 +143,7 @@ class Orchestrator(Process):
             f"{self.name}#{self.generation}"
         )  # Ray starts every orchestrator as generation 0.
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
-        await self._journal.durable()
+        await self._journal.synced()  # Not a majority: this process starts the members.
         self.started_at = time.time()
         self._used_at = time.monotonic()
         self._well_known: set[str] = set()  # Types at well-known addresses that this process has declared.
@@ -198,6 +203,7 @@ class Orchestrator(Process):
         for supervisor in (self.control, self.nodes, self.state, self.runs):
             supervisor.begin()
         self.task(self.cluster.keep())
+        self._start_consensus()
         self.task(self._await_adoption())
         self.slot_markets = SlotMarkets(
             self.site.home,
@@ -273,6 +279,19 @@ class Orchestrator(Process):
         self.cluster = ClusterNodes(self.site, self.nodes, self.feed.note, self._nodes_with_cells)
         self.state.declare({"checkpoint-0": Child(ChildSpec("checkpoint-0"), CheckpointShard)})
 
+    def _start_consensus(self) -> None:
+        if self.site.is_replicated:
+            from .consensus.group import ConsensusGroup
+
+            group = ConsensusGroup(self, self._new_supervisor("consensus", restarts_max=20), self.cluster)
+            self.methods.update(
+                consensus=rpc(group.status),
+                replace_member=rpc(group.replace),
+                transfer_lead=rpc(group.transfer),
+            )
+            self.consensus = group
+            self.task(group.keep())
+
     async def _keep_policy_active(self) -> None:
         """Keep a policy active, and enter each new one in the audit log."""
         noted = 0
@@ -312,6 +331,8 @@ class Orchestrator(Process):
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
         """Handle the start or end of a child. Cells change the membership."""
         self.peers.forget(name)
+        if self.consensus is not None:
+            self.consensus.child_changed(name, is_alive=living is not None)
         for pool in self._pools.values():
             serves = pool.spec.run and name == f"run-{pool.spec.run}"
             if serves or name in pool.members or name in self._pool_supervisors[pool.spec.pool].names:
@@ -810,7 +831,9 @@ class Orchestrator(Process):
         )
 
     def measures(self) -> Iterable[Measure]:
-        return (Measure("aip_root_started_seconds", self.started_at),)
+        yield Measure("aip_root_started_seconds", self.started_at)
+        if self.consensus is not None:
+            yield from self.consensus.measures()
 
     async def _slots_of(self, run: str) -> dict[str, Any] | None:
         """The bid and the price of a run for slots on nodes of a kind."""
@@ -822,6 +845,8 @@ class Orchestrator(Process):
 
     async def _status(self) -> dict[str, Any]:
         supervisors = {"control": self.control, "nodes": self.nodes, "state": self.state}
+        if self.consensus is not None:
+            supervisors["consensus"] = self.consensus.supervisor
         supervisors |= {
             f"pool-{name}": self._pool_supervisors[name] for name, pool in self._pools.items() if pool.wanted
         }
@@ -840,6 +865,7 @@ class Orchestrator(Process):
             "clocks_off": NodeReports(self.site.fence).clocks_off(),
             "headquarters": headquarters_status(self.site.fence, time.time()),
             "nodes_refused": self.cluster.refused,
+            "consensus": None if self.consensus is None else self.consensus.summary(),
             "slot_markets": self.slot_markets.rows(),
             "active_runs": sorted(self._active),
             "kill_orders": [msgspec.to_builtins(order) for order in self.kill_check.orders.standing.values()],

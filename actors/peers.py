@@ -40,6 +40,7 @@ from .platform_keys import client_prover
 
 NAMESPACE = "aip"
 CLIENT = "client-"
+REPLICATOR = "replicator"
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 NONCE_BYTES = 16
 _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # It becomes the name of a socket.
@@ -128,6 +129,16 @@ class Peers:
             return await self._try(name, method, payload, timeout_s, (NotSent,))
         except CellLost as error:
             raise PlatformUnavailable(f"{name} ended while it had the request", peer=name) from error
+
+    async def flush_replicas(self) -> None:
+        """Return when a majority of the replicas has all that was written to the home, however long that takes."""
+        while True:
+            try:
+                await self.request_with_retry(REPLICATOR, "flush")
+            except AIPError:
+                await asyncio.sleep(BACKOFF.max_s)
+            else:
+                return
 
     async def _try(
         self, name: str, method: str, payload: bytes, timeout_s: float, again: tuple[type[Exception], ...]

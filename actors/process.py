@@ -19,6 +19,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ from aip.runtime.peer_identity import (
     peer_key,
 )
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.replicated_journal import Replicas, use_replicas, within_patience
 from aip.runtime.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
@@ -66,6 +68,7 @@ class Process:
     """Subclasses add methods to `self.methods`, and override `opened` and `closing`."""
 
     role = "process"
+    waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
 
     def __init_subclass__(cls) -> None:
         """Keep Ray from wrapping inner methods, to trace calls through Ray, which they never get.
@@ -87,6 +90,7 @@ class Process:
         self._left = asyncio.Event()
         self._refused: Counter[str] = Counter()  # Refused requests by reason, not yet in the audit log.
         self._noting = False
+        self.replicas: Replicas | None = None
 
     def __repr__(self) -> str:
         return f"aip:{self.name}#{self.generation}"
@@ -115,7 +119,14 @@ class Process:
             log_as_json(self)
             self.page = HealthPage(self.site.health, self.name)
             self.page.blocked("")
+            if self.site.is_replicated and self.site.is_control:
+                self.replicas = Replicas(self.peers.flush_replicas)
+                use_replicas(self.replicas)
             await self.opened()
+            if self.replicas is not None and self.waits_for_replicas:
+                self.methods.update(
+                    {name: partial(within_patience, one) for name, one in self.methods.items()}
+                )
             self.endpoint = Endpoint(self.methods, self.verifier, self._refuse)
             await self.endpoint.open(self.peers.socket(self.name))
             self.begin()

@@ -193,6 +193,13 @@ class PlatformUnavailable(Undelivered):
     default_hint = "start one with `aip up`, or see `aip doctor`"
 
 
+class NoMajority(PlatformUnavailable):
+    """Too few replicas answer. The request is written on the control node, and may take effect when they are back."""
+
+    code = "platform.unavailable.no_majority"
+    default_hint = "`aip consensus status` shows which members are missing"
+
+
 class AgentFailed(AIPError):
     """The agent's code raised an exception. Details: `type`, `args`, `location` (the user's own file:line), `traceback`."""
 

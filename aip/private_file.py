@@ -93,6 +93,12 @@ def append_private(path: Path, data: bytes) -> None:
         os.fsync(file.fileno())
 
 
+def cut_file(descriptor: int, size_bytes: int) -> None:
+    """Shorten a file that otherwise only grows, and touch it: inotify(7) reports a cut alone like an append."""
+    os.ftruncate(descriptor, size_bytes)
+    os.utime(descriptor)
+
+
 def shred(path: Path) -> None:
     """Overwrite a file, then remove it. An SSD or a copy-on-write file system may keep the old blocks: encrypt such a disk."""
     with path.open("r+b") as file:

@@ -6,7 +6,6 @@ The command line never imports Ray: this process does, once, and ends; the detac
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -16,6 +15,7 @@ from pathlib import Path
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 
+from ..nodes.paths import NodePaths
 from . import launcher, ray_head, record, worker
 from .running import sockets_of
 
@@ -33,12 +33,12 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
     record.check_ray_version(
         platform.versions, "use the installation that started the platform, or `aip down` and `aip up`"
     )
-    environment = {
-        **{key: value for key, value in os.environ.items() if not key.startswith("RAY_")},
-        **record.connect_environment(platform),
-        "AIP_HOME": str(home.root),
-        "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
-    }
+    with record.locked(home):  # Waits for a start that is still founding replicas, or restoring the home.
+        if home.is_replicated:
+            from .replicas import refuse_unfinished
+
+            refuse_unfinished(home)
+    environment = record.driver_environment(home, platform)
     arguments = [str(home.root), str(idle_stop_s)]
     with tempfile.TemporaryFile() as output:
         try:
@@ -65,13 +65,12 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
         raise PlatformUnavailable(f"the actors did not start:\n{tail}", hint="see `aip doctor`")
 
 
-def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:
+def join_ray(home: Home, platform: record.PlatformRecord) -> NodePaths:
+    """Connect this process to the platform's Ray, as a driver. Exits if that Ray has the platform of another home."""
     import ray
 
-    from ..nodes.paths import NodePaths
-    from ..orchestrator import NAME, Orchestrator
+    from ..orchestrator import NAME
     from ..peers import NAMESPACE
-    from ..process import spawn
 
     path = ray_head.import_path("") if platform.is_guest else ""  # Our own head sets it for all processes.
     ray.init(
@@ -89,9 +88,20 @@ def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> N
         str(sockets_of(platform)),
         control,
         limits=platform.in_force,
+        is_replicated=home.is_replicated,
     )
     if platform.is_guest and _has_actor(NAME) and not (sockets_of(platform) / f"{NAME}.s").exists():
         raise SystemExit(f"the Ray at {platform.address} carries the platform of another home")
+    return site
+
+
+def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:
+    import ray
+
+    from ..orchestrator import NAME, Orchestrator
+    from ..process import spawn
+
+    site = join_ray(home, platform)
     root = spawn(Orchestrator, site, NAME, 0, idle_stop_s, max_restarts=-1, get_if_exists=True)
     ray.get(root.open.remote(), timeout=BOOT_TIMEOUT_S)
     # Ray disconnects when this process exits, which takes seconds, and nobody waits for that.

@@ -193,15 +193,12 @@ def _end_actors(platform: PlatformRecord) -> list[str]:
     return names
 
 
-def main() -> None:
-    """`python -m aip.actors.launch.external_ray ADDRESS` ends all actors, and first the orchestrator, which restarts them."""
+def end_all_actors() -> list[str]:
+    """End the actors of this driver's namespace, and first the orchestrator, which restarts them. Returns their names."""
     import ray
 
-    from ..nodes import autoscaler_hints
     from ..orchestrator import NAME
-    from ..peers import NAMESPACE
 
-    ray.init(address=sys.argv[1], namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     ended: list[str] = []
     deadline_s = time.monotonic() + END_TIMEOUT_S / 2
     while names := sorted(ray.util.list_named_actors(), key=lambda name: (name != NAME, name)):
@@ -214,8 +211,20 @@ def main() -> None:
         if time.monotonic() > deadline_s:
             raise SystemExit(f"still there: {', '.join(names)}")
         time.sleep(0.05)
+    return sorted(set(ended))
+
+
+def main() -> None:
+    """`python -m aip.actors.launch.external_ray ADDRESS` ends all actors."""
+    import ray
+
+    from ..nodes import autoscaler_hints
+    from ..peers import NAMESPACE
+
+    ray.init(address=sys.argv[1], namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
+    ended = end_all_actors()
     autoscaler_hints.request(0)  # Otherwise the requested nodes stay as long as this Ray.
-    print(json.dumps(sorted(set(ended))))
+    print(json.dumps(ended))
 
 
 if __name__ == "__main__":

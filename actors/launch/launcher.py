@@ -79,6 +79,8 @@ def silent(_: str) -> None:
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
     """The running platform of this home, started if necessary. Raises `PlatformUnavailable`."""
+    from . import replicas  # Imported late: every command imports this module.
+
     options = options or LaunchOptions()
     with locked(home):
         running = find(home)
@@ -95,13 +97,21 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             end(home, stale, grace_s=1.0)
             _forget_processes(home)
         limits = _limits(home)
+        formation = replicas.formation_of(home, options)
+        options = replicas.with_nodes(home, options, formation)
         _seal(home)
         if options.address:
             on_progress("joining Ray")
-            return external_ray.attach(home, options.address, limits)
-        starting = _prepare(home, limits)
+            starting = external_ray.attach(home, options.address, limits)
+        else:
+            starting = _prepare(home, limits)
         try:
-            return _bring_up(home, starting, options, on_progress)
+            running = starting if options.address else _bring_up(home, starting, options, on_progress)
+            replicas.form(home, running, formation, on_progress)
+            if formation.mode:  # A restore brings aip.yaml.
+                _seal(home)
+                write_record(home, running := replace(running, limits=_limits(home)))
+            return running
         except BaseException:  # After Ctrl-C too: an interrupted start leaves nothing.
             end(home, read_record(home) or starting, grace_s=1.0)
             raise
@@ -118,6 +128,10 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> S
         record = read_record(home)
         if record is None:
             return Stopped(None)
+        if home.is_replicated and find(home) is not None:
+            from .replicas import send_rest
+
+            send_rest(record, on_progress)
         if record.is_guest:
             on_progress("ending the actors")
             stopped = external_ray.leave(home, record, grace_s)

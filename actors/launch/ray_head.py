@@ -72,6 +72,10 @@ class LaunchOptions:
     start_timeout_s: float = 60.0
     # Further RAY_… settings; inherited ones are dropped.
     ray_environment: Mapping[str, str] = field(default_factory=dict)
+    # These hold with `address`, too (`replicas.py`).
+    replicas: int = 0  # 0: as aip.yaml says, or as last time.
+    restore: bool = False  # Take the state of the replicas first.
+    restore_if_lost: bool = False  # Do so only if this home is empty and the nodes have replicas.
 
     @property
     def head_slots(self) -> int:

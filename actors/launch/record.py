@@ -15,6 +15,7 @@ import json
 import os
 import platform
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -93,6 +94,16 @@ def connect_environment(platform: PlatformRecord) -> dict[str, str]:
         # reached from outside, and a laptop can change its network while the platform runs.
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0" if platform.node_ip == LOOPBACK else "1",
         **platform.tls,
+    }
+
+
+def driver_environment(home: Home, platform: PlatformRecord) -> dict[str, str]:
+    """The whole environment of a child process that connects to this platform's Ray."""
+    return {
+        **{key: value for key, value in os.environ.items() if not key.startswith("RAY_")},
+        **connect_environment(platform),
+        "AIP_HOME": str(home.root),
+        "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
     }
 
 

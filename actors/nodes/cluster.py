@@ -164,10 +164,11 @@ class ClusterNodes:
             ChildSpec(name, restart=Restart.TEMPORARY),
             NodeAgent,
             options={"scheduling_strategy": pinned},
-            welcome=partial(self._admit, name),
+            welcome=partial(self.admit, name),
         )
 
-    async def _admit(self, name: str, agent: Any) -> None:
+    async def admit(self, name: str, agent: Any) -> None:
+        """Hand the platform's key to a new actor on this node, if the node fulfils its rules."""
         public = await agent.introduce.remote()
         try:
             await self._verify(name, agent, public)
@@ -184,7 +185,7 @@ class ClusterNodes:
         """Verify the evidence of a node whose kinds have rules. Raises `NotAttested`, or the error of the node."""
         kinds = kinds_of(self.living[name]["Resources"])
         wanted = await asyncio.to_thread(rules_of, self._site.home, kinds)
-        if not wanted:
+        if not wanted or name == CONTROL:
             return
         challenge = os.urandom(CHALLENGE_BYTES)
         try:

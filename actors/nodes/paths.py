@@ -31,6 +31,7 @@ class NodePaths:
     control: str = ""  # Ray's id of the control node; empty where there is no Ray.
     node: str = CONTROL
     limits: Limits = DEFAULT_LIMITS  # From aip.yaml on the control node, when the platform started.
+    is_replicated: bool = False  # Whether the home has replicas (`aip/consensus`).
 
     @property
     def is_control(self) -> bool:

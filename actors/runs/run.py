@@ -678,6 +678,8 @@ class RunProcess(Process):
         if self._version <= after and wait_s > 0:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), min(wait_s, 30.0))
+        if self.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
+            await self._driver.journal.durable()  # Its outputs are acknowledged by this answer.
         return self._current_view()
 
     async def _short_view(self) -> dict[str, Any]:

@@ -128,6 +128,10 @@ SECTIONS = {
             "cluster:cluster",
             "Write, check and launch clusters, with `ray up` or KubeRay: render, check, launch.",
         ),
+        "consensus": Listed(
+            "consensus:consensus",
+            "Inspect and change the group that replicates this home: status, members, transfer.",
+        ),
         "reputation": Listed(
             "reputation:reputation", "Show how well agents have worked: list, show, rebuild."
         ),

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     aip up --dashboard --idle-stop 2h
     aip up --nodes 3 --slots-per-node 2000
     aip up --nodes 0..5 --node-idle 10m
+    aip up --nodes 3 --replicas 3
+    aip up --restore
     aip up --address 127.0.0.1:6379
     """,
 )
@@ -64,6 +66,19 @@ if TYPE_CHECKING:
     metavar="HOST:PORT",
     help="Join a Ray that already runs on this machine; `auto` for RAY_ADDRESS, or the only one.",
 )
+@click.option(
+    "--replicas",
+    type=click.Choice(["1", "3", "5"]),
+    help="Keep journals and files on this many nodes (default: as in aip.yaml, else as last time, else 1).",
+)
+@click.option(
+    "--restore", is_flag=True, help="Begin with what a majority of the replicas has of a lost home."
+)
+@click.option(
+    "--restore-if-lost",
+    is_flag=True,
+    help="For start scripts: restore if this home is empty and the nodes have replicas, once its keys are here.",
+)
 def up(
     dashboard: bool,
     idle_stop: float | None,
@@ -72,6 +87,9 @@ def up(
     node_idle: float | None,
     upscaling_speed: float | None,
     address: str,
+    replicas: str | None,
+    restore: bool,
+    restore_if_lost: bool,
 ) -> None:
     """Start the platform, unless it is running.
 
@@ -85,6 +103,7 @@ def up(
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node
     )
+    launch = replace(launch, replicas=int(replicas or 0), restore=restore, restore_if_lost=restore_if_lost)
     if node_idle is not None:
         launch = replace(launch, node_idle_s=node_idle)
     if upscaling_speed is not None:
@@ -205,6 +224,10 @@ def show_status(session: Session, status: Json) -> None:
         )
         bought = f"bought by {text.count(market['running'], 'run')}"
         write("slots", f"{kind}: {bought}, {bids}" if market["waiting"] else f"{kind}: {bought}")
+    if group := status.get("consensus"):
+        from .consensus import headline
+
+        write("replicas", headline(group))
     if site := status.get("headquarters"):
         write("site", headquarters_line(site))
     if "tree" not in status:

@@ -97,6 +97,10 @@ def connect(
         from aip.actors.launch import launcher
 
         record = launcher.start(home, options, say)
+    elif options is not None and (options.restore or options.replicas):
+        from aip.actors.launch.replicas import refuse_change
+
+        refuse_change(home, options)
     check_client_version(record)
     platform = Platform(home, record)
     if not platform.answers():
@@ -104,6 +108,15 @@ def connect(
 
         say("starting the actors")
         boot.boot(home, record, idle_stop_s)
+        if start and home.is_replicated:
+            from aip.actors.launch.replicas import await_majority
+
+            say("waiting for a majority of the replicas")
+            try:
+                await_majority(home, on_progress=say)
+            except AIPError:
+                platform.close()
+                raise
     elif start:
         platform.ask("orchestrator", "expect")  # Restarts its idle timer, which may be about to expire.
     return platform

@@ -74,6 +74,10 @@ class SessionLabels:
         """The number of facts, or fewer if a crash came between a fact and its number."""
         return int(self._words[0])
 
+    def recount(self) -> None:
+        """Count the facts of a file that came without its page, as in a restored home."""
+        self._words[0] = len(self.since(0))
+
     def since(self, count: int) -> list[Fact]:
         """The facts behind the first `count`."""
         with open(self._path, "rb") as file:

@@ -20,8 +20,8 @@ import shutil
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
@@ -29,6 +29,7 @@ from typing import Protocol
 from ..ids import project_of
 from ..runtime.disk import DiskStorage, JournalHeld
 from ..runtime.journal import DiskFull, Journal
+from ..runtime.replicated_journal import open_journal, wait_for_majority
 from ..runtime.state_journal import replay
 from ..settings import Home
 from .contents import FORM, RECORD_KIND, Contents, ForgottenRecord, ItemsRecord, Record, RelationRecord
@@ -107,7 +108,7 @@ class MemoryStore:
             # An instance that is dropped without its end must not hold the folder.
             self._let_go = weakref.finalize(self, storage.close)
             try:
-                self._journal = Journal(storage, name=self._folder.name, form=FORM)
+                self._journal = open_journal(storage, name=self._folder.name, form=FORM)
             except BaseException:
                 self._let_go()
                 raise
@@ -128,7 +129,7 @@ class MemoryStore:
 
     def remember(self, texts: Sequence[str], like: Item, replaces: Collection[int] = ()) -> list[int]:
         """Remember texts, with everything else as in `like`. Returns their ids."""
-        with self._lock:
+        with self._changing():
             ids, records = self.contents.decide_remember(texts, like, replaces)
             self._write(records)
             return ids
@@ -144,7 +145,7 @@ class MemoryStore:
             return self.index.embed()
 
     def relate(self, relation: Relation) -> int:
-        with self._lock:
+        with self._changing():
             id, records = self.contents.decide_relate(relation)
             self._write(records)
             return id
@@ -165,12 +166,12 @@ class MemoryStore:
 
     def forget(self, ids: Collection[int]) -> int:
         """Forget items and relations. Returns how many went, with what was made of them."""
-        with self._lock:
+        with self._changing():
             return self._forget(self.contents.decide_forget(ids))
 
     def erase(self, person: str) -> int:
         """Forget a person, and leave no byte of that on disk. A retry completes an erasure that failed."""
-        with self._lock:
+        with self._changing():
             gone = self._forget(self.contents.decide_erase(person))
             if self._journal is not None:
                 self._compact(self._journal)
@@ -178,7 +179,7 @@ class MemoryStore:
 
     def clear(self) -> int:
         """Forget everything, and remove the folder."""
-        with self._lock:
+        with self._changing():
             gone = len(self.contents.items) + len(self.contents.relations)
             self._end()
             if self._folder.is_dir():
@@ -206,6 +207,13 @@ class MemoryStore:
             self._load()
 
     # Journal --------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Hold the lock for a change, then wait for the replicas: also after a repeat, which has written nothing."""
+        with self._lock:
+            yield
+        wait_for_majority()
 
     def _forget(self, records: list[Record]) -> int:
         self._write(records)

@@ -18,6 +18,7 @@ from pathlib import Path
 from ..at_rest import sealed_home_of
 from ..at_rest.places import JOURNALS
 from ..errors import AIPError
+from ..private_file import cut_file
 from ..settings import Home
 from . import sealed_journal
 from .sealed_journal import SealedFile
@@ -93,7 +94,7 @@ class DiskStorage:
             return
         file = os.open(name, os.O_WRONLY | _FLAGS, dir_fd=self._folder_fd)
         try:
-            os.ftruncate(file, size_bytes)
+            cut_file(file, size_bytes)
             os.fsync(file)
         finally:
             os.close(file)
@@ -115,12 +116,17 @@ class DiskStorage:
         try:
             _write_all(self._file, data)
         except OSError:
-            os.ftruncate(self._file, self._size_bytes)
+            cut_file(self._file, self._size_bytes)
             raise
         self._size_bytes += len(data)
 
     def sync(self) -> None:
         os.fdatasync(self._file)
+
+    def touch(self) -> None:
+        """Set the times of the folder and of the one above it to now."""
+        os.utime(self._folder_fd)
+        os.utime("..", dir_fd=self._folder_fd)
 
     def close(self) -> None:
         self._close_file()

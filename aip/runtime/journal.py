@@ -1,8 +1,8 @@
 """The journal: the one way in which state becomes durable.
 
 A state machine that must survive is fed from a journal: events are appended first, acted on afterwards,
-and replayed after a crash. One replica is this, on a local disk; three replicas put the same
-records behind a consensus protocol.
+and replayed after a crash. One replica is this, on a local disk; with more, a Raft group has the same
+bytes (`replicated_journal.py`).
 
 What it guarantees
   - `append` returns after one `write()` of the whole batch into the kernel and keeps no buffer of its own:
@@ -547,6 +547,8 @@ class GroupCommit:
             )
         if index > self._journal.durable_index:
             await self._waiting.submit(index)
+
+    synced = durable  # Stays the local disk where a subclass waits for more.
 
     async def _sync(self, indexes: list[int]) -> list[None]:
         if max(indexes) > self._journal.durable_index:  # Else the last fsync covered them while they came.

@@ -2,7 +2,7 @@
 
     journal = StateJournal(DiskStorage(folder, holder), table)     the table as it was when the last process ended
     journal.append((SAVED, payload)); table.save(…)                survives kill -9
-    await journal.durable()                                        survives a power cut
+    await journal.durable()                                        survives a power cut; with replicas, the loss of the disk
 
 Change the state right after `append`, before anything is awaited: a snapshot is taken between two turns of the event loop and
 stands for all records up to then.
@@ -23,8 +23,9 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, Protocol
 
-from .journal import DiskFull, GroupCommit, Journal, Storage
+from .journal import DiskFull, Journal, Storage
 from .journal_format import FIRST, Form, Record
+from .replicated_journal import commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
 SYNC_EVERY_S = 0.05
@@ -68,12 +69,12 @@ class StateJournal:
         start_task: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future,
     ) -> None:
         """`start_task` runs what syncs in the background, so that the owner learns of a disk that failed."""
-        self.journal = Journal(storage, form=form)
+        self.journal = open_journal(storage, form=form)
         self._state = state
         self._snapshot_records = snapshot_records
         # Two threads: nobody who waits for an fsync waits for a snapshot.
         self._executor = executor or ThreadPoolExecutor(2, thread_name_prefix="journal")
-        self._commit = GroupCommit(self.journal, self._executor)
+        self._commit = commit_of(self.journal, self._executor)
         self._start_task = start_task
         self._is_syncing = False
         self._is_taking_snapshot = asyncio.Lock()
@@ -101,13 +102,17 @@ class StateJournal:
         """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
         await self._commit.durable()
 
+    async def synced(self) -> None:
+        """Return when the local disk has all that was appended, without waiting for replicas."""
+        await self._commit.synced()
+
     async def _sync_behind(self) -> None:
         """Sync and shorten the journal until nothing new has come."""
         try:
             while self.journal.durable_index < self.journal.last_index:
                 # Not at once: whoever waits for the next record would also wait for this fsync.
                 await asyncio.sleep(SYNC_EVERY_S)
-                await self._commit.durable()
+                await self._commit.synced()
                 is_due = self.journal.last_index >= self._snapshot_at
                 if self._state is not None and is_due and 2 * self._behind_bytes >= self._snapshot_bytes:
                     await self._take_snapshot(self._state)
@@ -130,7 +135,7 @@ class StateJournal:
 
     async def close(self, *, snapshot: bool = False) -> None:
         """Sync, and let go of the folder. With a `snapshot` the next start replays nothing."""
-        await self._commit.durable()
+        await self._commit.synced()
         if snapshot and self._state is not None:
             await self._take_snapshot(self._state)
         async with self._is_taking_snapshot:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 VERSION = "0.1.0"
+GROUP_RECORD = "state/consensus.json"  # A home with replicas has this file.
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,3 +106,7 @@ class Home:
     @property
     def audit(self) -> Path:
         return self.root / "audit"
+
+    @property
+    def is_replicated(self) -> bool:
+        return (self.root / GROUP_RECORD).exists()

@@ -48,6 +48,7 @@ SECTIONS: Mapping[str, str] = {
     "memory": "aip.memory.settings:MemorySettings",
     "at_rest": "aip.at_rest.settings:AtRestSettings",
     "nodes": "aip.compute.attestation.settings:NodeSettings",
+    "consensus": "aip.consensus.settings:ConsensusSettings",
 }
 # Sections that used to be files of their own: kill.yaml, …
 ONCE_FILES = frozenset({"kill", "notify", "audit"})

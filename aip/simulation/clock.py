@@ -81,7 +81,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             else:
                 self.call_later(self._pause_s(), _settle, future, result, None)
 
-        self.call_later(self._pause_s(), work)
+        slow_s = executor.pause_s if isinstance(executor, SlowDisk) else 0.0
+        self.call_later(self._pause_s() + slow_s, work)
         return future
 
     def _pause_s(self) -> float:
@@ -107,6 +108,12 @@ def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | Non
 
 class NoThreads(Executor):
     """An executor for constructors that want one; the loop itself runs the work."""
+
+
+class SlowDisk(NoThreads):
+    """An executor whose work, mostly an fsync, begins `pause_s` later."""
+
+    pause_s = 0.0
 
 
 class OtherClock:

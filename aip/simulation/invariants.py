@@ -121,6 +121,9 @@ class Checker:
         self.standing: dict[str, None] = {}  # Kill orders.
         self._started: dict[str, None] = {}  # Envelopes handed to agents.
         self._sequence: dict[tuple[str, str, tuple[int, int]], int] = {}  # The last sequence of a pair.
+        self.handed_out: dict[
+            str, int
+        ] = {}  # With replicas: by agent, the last incarnation that a cell was told.
         self._lives: dict[str, Life] = {}
         self._effects: dict[tuple[str, str], Effect] = {}
         self._answered: Counter[tuple[str, int, str]] = Counter()
@@ -345,6 +348,12 @@ class Checker:
     def power_cut(self, incarnations: dict[str, int], states: dict[str, int]) -> None:
         """Every process died and the disk lost what was not synced: go on from what is left there."""
         self.event("power cut")
+        for agent, incarnation in self.handed_out.items():
+            self.check(
+                "C2",
+                incarnations.get(agent, 0) >= incarnation,
+                f"incarnation {incarnation} of {agent} is lost",
+            )
         for agent, life in self._lives.items():
             life.granted = incarnations.get(agent, 0)
             life.unused.clear()

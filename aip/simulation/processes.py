@@ -37,10 +37,11 @@ from ..runtime.checkpoint import (
 )
 from ..runtime.envelope import Envelope
 from ..runtime.guard import Guard
-from ..runtime.journal import GroupCommit, Journal
+from ..runtime.journal import Journal
 from ..runtime.peer_identity import PEER, PeerIdentity
 from ..runtime.placement import CellRecord, Membership, Placement
 from ..runtime.ports import Activated, CellLost, Clock, EffectGrant, NotSent
+from ..runtime.replicated_journal import MajorityCommit, commit_of, open_journal
 from ..runtime.simulated_disk import SimulatedDisk
 from ..runtime.supervision import ChildSpec, Restart, SupervisorSpec
 from ..runtime.supervisor_runner import Living, SupervisorRunner
@@ -261,8 +262,8 @@ class CheckpointShard(Process):
         super().__init__("checkpoint-0", generation)
         self.disk = disk
         self._checker = checker
-        self._journal = Journal(disk)
-        self._commit = GroupCommit(self._journal, NoThreads())
+        self._journal = open_journal(disk)
+        self._commit = commit_of(self._journal, NoThreads())
         self.table = CheckpointTable()
         self.records: dict[int, Record] = {}
         for entry in self._journal.replay():
@@ -276,7 +277,8 @@ class CheckpointShard(Process):
 
     @property
     def durable_index(self) -> int:
-        return self._journal.durable_index
+        commit = self._commit
+        return commit.replicated_index if isinstance(commit, MajorityCommit) else self._journal.durable_index
 
     def begin(self) -> None:
         self.task(self._sync_behind())
@@ -308,6 +310,10 @@ class CheckpointShard(Process):
         self._keep(record)
         if isinstance(record, ActivationRecord):
             self._checker.granted(agent, cell, record.incarnation)
+        if isinstance(self._commit, MajorityCommit):
+            await self._commit.durable()
+            if isinstance(record, ActivationRecord):
+                self._checker.handed_out[agent] = record.incarnation
         return answer
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None:
@@ -623,7 +629,8 @@ class SimulatedProcesses:
 
 
 class Orchestrator(Process):
-    def __init__(self, world: Platform, disk: SimulatedDisk, rng: random.Random) -> None:
+    def __init__(self, world: Platform, disk: SimulatedDisk, rng: random.Random, after: int = 0) -> None:
+        """Its term comes `after` one that a lost disk had, since simulated clients outlive a restore. Real ones end."""
         self.disk = disk
         self._world = world
         self._rng = rng
@@ -635,7 +642,7 @@ class Orchestrator(Process):
                 term = int.from_bytes(record.payload, "big")
             else:
                 self.wanted = _wanted.decode(record.payload)
-        super().__init__("orchestrator", term + 1)
+        super().__init__("orchestrator", max(term, after) + 1)
         self._journal.append(_TERM, self.generation.to_bytes(8, "big"))
         self._journal.sync()
         self.epoch = self.generation * GENERATIONS_PER_TERM

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from ..runtime.replicated_journal import use_replicas
 from .clock import Stalled, VirtualLoop
 from .invariants import Violation
 from .world import World
@@ -32,13 +33,18 @@ class Result:
 
 
 def simulate(
-    seed: int, *, verbose: bool = False, stop_at_first: bool = True, many_clocks: bool = False
+    seed: int,
+    *,
+    verbose: bool = False,
+    stop_at_first: bool = True,
+    many_clocks: bool = False,
+    replicas: int = 1,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each."""
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
     loop = VirtualLoop(random.Random(f"{seed} loop"))
-    world = World(seed, loop, many_clocks=many_clocks)
+    world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
     if verbose:
         world.checker.tail = deque()
     loop.set_exception_handler(world.uncaught)
@@ -57,7 +63,8 @@ def simulate(
             world.checker.outcomes,
         )
     finally:
-        _end(loop)
+        end_tasks(loop)
+        use_replicas(None)
         if collecting:
             gc.enable()
 
@@ -82,7 +89,7 @@ def _drive(loop: VirtualLoop, world: World, stop_at_first: bool) -> None:
         )
 
 
-def _end(loop: VirtualLoop) -> None:
+def end_tasks(loop: VirtualLoop) -> None:
     """End what is left of the world, without reports."""
     loop.set_exception_handler(lambda _loop, _context: None)
     for _ in range(3):

@@ -12,7 +12,8 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import replace
+from typing import Any, cast
 
 import msgspec
 
@@ -25,6 +26,7 @@ from ..runtime.checkpoint import ActivationRecord
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.placement import Membership
 from ..runtime.ports import CellLost, NotSent
+from ..runtime.replicated_journal import Replicas, use_replicas
 from ..runtime.simulated_disk import SimulatedDisk
 from ..settings import DEFAULT_LIMITS
 from .agents import WORLD, read_stream, watched
@@ -32,10 +34,8 @@ from .clock import OtherClock, VirtualLoop
 from .invariants import Checker
 from .network import Network, Process
 from .processes import POOL, CellProcess, CheckpointShard, Orchestrator, RunProcess, living_run, states_of
+from .replica_group import MemoryTokens, ReplicatorProcess, SimulatedGroup
 from .scenario import BUSY_S, CALM, ClientAction, Fault, Scripts, faults_of, profile_of
-
-if TYPE_CHECKING:
-    pass
 
 # Small enough that a few messages reach every bound.
 LIMITS = DEFAULT_LIMITS.but(
@@ -82,11 +82,20 @@ class Fence:
 
 
 class World:
-    def __init__(self, seed: int, loop: VirtualLoop, *, many_clocks: bool = False) -> None:
+    def __init__(self, seed: int, loop: VirtualLoop, *, many_clocks: bool = False, replicas: int = 1) -> None:
+        self._replicas = replicas
+        self._group: SimulatedGroup | None = None
+        self._restoring: asyncio.Task[None] | None = None
+        self._lost_term = 0
         self.seed = seed
         self._many_clocks = many_clocks  # Each cell of agents is on a node of its own.
         self.loop = loop
         self.profile = profile_of(seed)
+        if (
+            replicas > 1
+        ):  # The control node is lost in each seed, so no profile may count on a quiet platform.
+            faults, most = (*self.profile.faults, "root", "member"), max(2, self.profile.faults_max)
+            self.profile = replace(self.profile, strict=False, faults=faults, faults_max=most)
         self.clock = loop.clock
         self.checker = Checker(loop.time)
         self.checker.strict = self.profile.strict
@@ -237,9 +246,11 @@ class World:
             )
 
     def _start_root(self) -> None:
-        if self.root is None:
+        if self.root is None and self._restoring is None:
             self._disks["root"] = self._disks["root"].kill()
-            root = Orchestrator(self, self._disks["root"], self._stream(f"root {self._starts}"))
+            root = Orchestrator(
+                self, self._disks["root"], self._stream(f"root {self._starts}"), self._lost_term
+            )
             self._starts += 1
             self.checker.event("process", root.name, root.generation)
             self.processes[root.name] = root
@@ -249,6 +260,13 @@ class World:
 
     async def live(self) -> None:
         WORLD.set(self)
+        faults = faults_of(self.profile, self._stream("storm"))
+        if self._replicas > 1:
+            self._group = SimulatedGroup(self._stream("group"), self._replicas, lambda *_: None)
+            await self._replicate(self._group, MemoryTokens(self._group.rng)).majority()
+            faults = sorted(
+                [*faults, Fault(UP_S + self.rng.random() * BUSY_S, "disk")], key=lambda one: one.at_s
+            )
         self._start_root()
         root = self.root
         assert root is not None
@@ -260,7 +278,9 @@ class World:
         watching = asyncio.ensure_future(self._look())
         actions = self.rng.randint(10, 24)
         work = [asyncio.ensure_future(self._run_client(client, actions)) for client in self.clients]
-        await self._inject(faults_of(self.profile, self._stream("storm")))
+        await self._inject(faults)
+        if self._restoring is not None:
+            await self._restoring
         self._clear()
         _, left = await asyncio.wait(work, timeout=SETTLE_S)
         self.checker.check("D1", not left, f"calls of clients do not end: {list(self.checker.out)}")
@@ -334,7 +354,7 @@ class World:
     def _account(self) -> None:
         """Check that every tell was started, or that its loss was noted, or that it died with a process."""
         lost = [tell for tell in self.checker.tells.values() if tell.sender.alive]
-        if not self.injected.keys() & {"cell", "root", "power", "run", "leave"}:
+        if not self.injected.keys() & {"cell", "root", "power", "run", "leave", "disk"}:
             noted = self.checker.tells_noted
             self.checker.check(
                 "D2",
@@ -431,12 +451,13 @@ class World:
     # Faults -----------------------------------------------------------------------------------------------------------
 
     async def _inject(self, faults: list[Fault]) -> None:
+        began = self.loop.time()
         for fault in faults:
-            await asyncio.sleep(max(0.0, fault.at_s - self.loop.time()))
+            await asyncio.sleep(max(0.0, began + fault.at_s - self.loop.time()))
             self.injected[fault.kind] += 1
             self.checker.event("fault", fault.kind)
             getattr(self, f"_fault_{fault.kind}")()
-        await asyncio.sleep(max(0.0, UP_S + BUSY_S - self.loop.time()))
+        await asyncio.sleep(max(0.0, began + UP_S + BUSY_S - self.loop.time()))
 
     def _clear(self) -> None:
         self.network.conditions = CALM
@@ -469,12 +490,50 @@ class World:
 
     def _fault_power(self) -> None:
         """End every process on the machine, and lose what was not synced to disk."""
+        if self._restoring is not None:
+            return
+        promised = self._end_processes()
+        self._disks = {name: disk.power_cut() for name, disk in self._disks.items()}
+        if self._group is not None:
+            self._replicate(self._group, cast(ReplicatorProcess, self.processes["replicator"]).tokens)
+        self._begin_again(promised)
+
+    def _fault_disk(self) -> None:
+        """Lose the control node with its disk and its member, and restore the home from the others."""
+
+        async def restore(group: SimulatedGroup, promised: int) -> None:
+            restored, tokens = await group.restore()
+            self._disks = {name: restored[name] for name in self._disks}
+            self._replicate(group, tokens)
+            self._restoring = None
+            self._begin_again(promised)
+
+        assert self._group is not None
+        self._lost_term = self.processes["orchestrator"].generation
+        self._group.destroy(min(self._group.folders))
+        self._restoring = asyncio.ensure_future(restore(self._group, self._end_processes()))
+
+    def _fault_member(self) -> None:
+        assert self._group is not None
+        member = self.rng.choice(list(self._group.folders))
+        self._group.stop(member)
+        self.loop.call_later(REVIVE_S, self._group.start, member)
+
+    def _replicate(self, group: SimulatedGroup, tokens: MemoryTokens) -> Replicas:
+        process = self.processes["replicator"] = ReplicatorProcess(group, self._disks, tokens)
+        use_replicas(process.replicas)
+        return process.replicas
+
+    def _end_processes(self) -> int:
+        """End all but the clients. Returns the last record that the shard has called durable."""
         shard = self.shard
         promised = shard.durable_index if shard is not None else 0
         for process in list(self.processes.values()):
             if process not in self.clients:  # Clients are on another machine.
                 process.crash()
-        self._disks = {name: disk.power_cut() for name, disk in self._disks.items()}
+        return promised
+
+    def _begin_again(self, promised: int) -> None:
         left = CheckpointShard(0, self._disks["shard"].kill(), self.checker)
         left.alive = False
         self.checker.check(

@@ -80,6 +80,9 @@ METRICS: Mapping[str, Metric] = {
         Metric("aip_supervisors_gave_up_total", _C, "Supervisors that stopped restarting for a while, after too many restarts."),
         Metric("aip_root_started_seconds", _G, "When the root began, in Unix time; it moves when the root is restarted."),
         Metric("aip_clock_ahead_seconds", _G, "How far the node's wall clock is ahead of the control node's; behind is below 0."),
+        Metric("aip_consensus_members_missing", _G, "Replicas that are wanted, and have no voting member that answers."),
+        Metric("aip_consensus_majority_lost", _G, "1 while the replicas have no majority, and durable work waits."),
+        Metric("aip_consensus_failing", _G, "1 while an error keeps the home from being replicated."),
         # Agents and messages
         Metric("aip_agents", _G, "Agents in memory."),
         Metric("aip_agents_started_total", _C, "Agents that were activated."),

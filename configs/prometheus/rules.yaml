@@ -11,6 +11,16 @@ groups:
         expr: changes(max(aip_root_started_seconds)[15m:10s]) > 2
         labels: {severity: page}
         annotations: {summary: "The root was restarted {{ $value }} times in 15 minutes."}
+      - alert: AipMemberMissing
+        expr: max(aip_consensus_members_missing) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} replicas are missing: see `aip consensus status`."}
+      - alert: AipNotReplicating
+        expr: max(aip_consensus_majority_lost) > 0 or max(aip_consensus_failing) > 0
+        for: 30s
+        labels: {severity: page}
+        annotations: {summary: "Durable work waits for the replicas: see `aip consensus status`."}
       - alert: AipSupervisorGaveUp
         expr: sum(increase(aip_supervisors_gave_up_total[10m])) > 0
         labels: {severity: page}

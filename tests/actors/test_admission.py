@@ -109,7 +109,7 @@ class Joining:
         """Have the node join. Raises what it is refused with."""
         self.look(slots)
         handle = Handle(NodeAgent(self.site, NAME, 1))
-        await self.nodes._admit(NAME, handle)
+        await self.nodes.admit(NAME, handle)
         return handle
 
     def look(self, slots: str = "confidential_slots") -> None:

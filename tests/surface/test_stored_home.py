@@ -46,6 +46,8 @@ def test_a_stored_home_prints_the_same_fields(command: str, home: Path) -> None:
     now = [json.loads(line) for line in done.stdout.splitlines()] if lines else json.loads(done.stdout)
     if command == "settings show":  # Later versions have more settings.
         then, now = ({row["setting"]: row for row in rows} for rows in (then, now))
+        # This trigger could not fire then. It stays silent now that it can, unless aip.yaml asks for it.
+        then["kill.triggers.lost_quorum.enabled"]["value"] = False
     assert lost(then, now) == []
 
 

@@ -37,8 +37,9 @@ from typing import Any, NoReturn, Self
 import msgspec
 
 from ...errors import AIPError, Corrupt
-from ...private_file import sync_folder, write_private
+from ...private_file import cut_file, sync_folder, write_private
 from ...runtime.audit_note import PERSONAL
+from ...settings import Home
 from .entry import DROPPED, ERASED, AuditChain, Batch
 from .erasure import Vault
 from .merkle_tree import FileLevels, Tree
@@ -159,9 +160,9 @@ class LogWriter:
         """The last signed checkpoint."""
         return self._note
 
-    def statement(self) -> tuple[str, int] | None:
+    def statement(self, size_max: int | None = None) -> tuple[str, int] | None:
         """Sign a checkpoint over the durable entries. Returns it with its size, or None if the last one covers them."""
-        size = self._durable
+        size = self._durable if size_max is None else min(size_max, self._durable)
         if size <= self._signed:
             return None
         return sign(Checkpoint(self.origin, size, self._tree.root(size)), self._signer), size
@@ -231,7 +232,7 @@ class LogWriter:
         """Restore the state of the writer from the files."""
         self._chain, self._bytes = resume(self._path)
         self._open_active()
-        os.ftruncate(self._file, self._bytes)
+        cut_file(self._file, self._bytes)
         self._first = self._chain.index if not self._bytes else self._first_of(self._path)
         self._tree = Tree(self._levels)
         self._tree.cut(
@@ -323,7 +324,7 @@ class LogWriter:
     def _undo(self, error: OSError, mark: Mark) -> NoReturn:
         """Restore the log as it was before a failed write, which the producer repeats."""
         try:
-            os.ftruncate(self._file, self._bytes)
+            cut_file(self._file, self._bytes)
             self._chain.back(mark)
             self._tree.cut(self._chain.index)
         except OSError as second:
@@ -441,18 +442,19 @@ class OfflineLog:
         return sum(segment.end - segment.first for segment in going)
 
     def _sign(self) -> None:
-        _sign_durable(self._writer)
+        _sign_durable(self._writer, self._path.parent)
 
 
 def sign_rest(folder: Path, signer: Signer) -> None:
     """Sign the last entries of a log whose process has ended, so that they cannot be cut off unnoticed."""
     with closing(LogWriter(folder, signer)) as writer:
-        _sign_durable(writer)
+        _sign_durable(writer, folder)
 
 
-def _sign_durable(writer: LogWriter) -> None:
+def _sign_durable(writer: LogWriter, folder: Path) -> None:
     writer.sync()
-    if (statement := writer.statement()) is not None:
+    # With replicas the next platform signs, once they have the entries: a restored log must not contradict a checkpoint.
+    if not Home(folder.parent).is_replicated and (statement := writer.statement()) is not None:
         writer.publish(*statement)
 
 

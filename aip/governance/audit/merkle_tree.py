@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ...errors import AIPError, Corrupt, UsageError
+from ...private_file import cut_file
 
 HASH_BYTES = 32
 TILE_HEIGHT = 8
@@ -150,7 +151,7 @@ class FileLevels:
     def cut(self, level: int, size: int) -> None:
         file = self._file(level)
         if os.fstat(file).st_size > size * HASH_BYTES:
-            os.ftruncate(file, size * HASH_BYTES)
+            cut_file(file, size * HASH_BYTES)
 
     def sync(self) -> None:
         for file in list(self._open.values()):

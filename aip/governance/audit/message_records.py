@@ -26,6 +26,7 @@ from typing import Any
 import msgspec
 
 from ...errors import Corrupt, NotFound
+from ...private_file import cut_file
 from .entry import OWN_NUMBER
 from .merkle_tree import HASH_BYTES, inclusion_proof, leaf_hashes, merkle_root
 from .segments import INDEX_DIGITS
@@ -101,7 +102,7 @@ class MessageRecordWriter:
         # The file exists if nothing was entered since a writer died, or failed to write a whole frame.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._size = max((end for _, _, end in _frames(path)), default=0)
-        os.ftruncate(self._file, self._size)
+        cut_file(self._file, self._size)
 
 
 class MessageRecords:

@@ -36,7 +36,7 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Corrupt
-from ...private_file import write_private
+from ...private_file import cut_file, write_private
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
@@ -250,11 +250,11 @@ class History:
             size = os.fstat(fd).st_size
             if size and os.pread(fd, 1, size - 1) != b"\n":
                 whole = os.pread(fd, size, 0).rfind(b"\n") + 1
-                os.ftruncate(fd, whole)
+                cut_file(fd, whole)
                 size = whole
             data = b"".join(_encoder.encode(order) + b"\n" for order in orders)
             if os.write(fd, data) != len(data):
-                os.ftruncate(fd, size)
+                cut_file(fd, size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
             written()
             os.fsync(fd)

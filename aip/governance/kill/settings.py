@@ -62,9 +62,9 @@ class AuditFailure(Section):
 
 
 class LostQuorum(Section):
-    """The control state has no majority: what is decided now may be decided otherwise elsewhere."""
+    """The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back."""
 
-    # A platform whose control state has one replica has no quorum to lose.
+    # Off as long as aip.yaml does not name this trigger (`Triggers`).
     enabled: Annotated[bool, Field(description="Whether it watches; nothing to see with one replica.")] = True
     after_s: Annotated[float, Field(gt=0, le=86_400, description="How long it may be lost.")] = 10.0
     level: Level = "quarantine"
@@ -77,7 +77,7 @@ class Triggers(Section):
     breaker_storm: BreakerStorm = BreakerStorm()
     spend_rate: SpendRate = SpendRate()
     audit_failure: AuditFailure = AuditFailure()
-    lost_quorum: LostQuorum = LostQuorum()
+    lost_quorum: LostQuorum = LostQuorum(enabled=False)
 
 
 class KillSettings(Section):

@@ -7,16 +7,19 @@
     lost quorum      a majority is held, or is not     on the platform               when it is held
 
 A detector raises one order and is then silent until its condition was good again, so an operator who lowers the order is not
-overruled a second later. No detector ever lowers an order. `settings.py` has the thresholds; each detector can be switched off.
+overruled a second later. Only the order of a lost quorum ends by itself (`lift_after_quorum`). `settings.py` has the
+thresholds; each detector can be switched off.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...amounts import figure, unit_name
-from .orders import PLATFORM, KillOrder, Level
+from ...errors import NotFound
+from .orders import PLATFORM, KillOrder, Level, not_lifted, strictest
 from .settings import AuditFailure, BreakerStorm, LostQuorum, SpendRate, Triggers
 
 RUNS_MAX = 10_000  # Runs whose spending is watched. The one that was silent longest is forgotten first.
@@ -134,7 +137,7 @@ class Detectors:
             "audit_failure", settings.audit_failure, "the audit log has confirmed nothing"
         )
         self._quorum = OutageDetector(
-            "lost_quorum", settings.lost_quorum, "the control state has had no majority"
+            "lost_quorum", settings.lost_quorum, "the replicas have had no majority"
         )
 
     def feed(self, event: Event, now: float) -> KillOrder | None:
@@ -149,6 +152,24 @@ class Detectors:
             case QuorumSeen(held=well) if on.lost_quorum.enabled:
                 return self._quorum.feed(well, now)
         return None
+
+
+def is_for_lost_quorum(order: KillOrder | None) -> bool:
+    """Whether this platform's own detector of a lost quorum has raised an order."""
+    return order is not None and order.by == "trigger:lost_quorum" and not order.origin
+
+
+def lift_after_quorum(history: Iterable[KillOrder], now: float) -> KillOrder:
+    """The lift of the order for a lost quorum. Other orders on the platform remain. Raises `NotFound` if it does not stand."""
+    raised = [order for order in not_lifted(history, 0) if order.target == PLATFORM]
+    if not is_for_lost_quorum(strictest(raised)):
+        raise NotFound("no order for a lost quorum stands")
+    by, reason = "trigger:quorum_back", "the replicas have a majority again"
+    other = strictest(order for order in raised if not is_for_lost_quorum(order))
+    if other is None:
+        return KillOrder(PLATFORM, now, by, reason, lifted=True)
+    reason += f"; the order of {other.by} remains: {other.reason}"
+    return KillOrder(PLATFORM, now, by, reason, lifted=True, remains=other.level, rate=other.rate)
 
 
 def _order(

@@ -1,0 +1,87 @@
+"""The folders of members: `replica-GROUP/m-ID` in the lasting folder of a node. Ray tasks list, make and delete them there."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from aip.consensus import member_store
+from aip.consensus.requests import member_id, member_name
+from aip.errors import Unavailable
+from aip.runtime.disk import DiskStorage
+
+from ..nodes.cluster import kinds_of
+from ..nodes.paths import lasting_folder
+
+PREFIX = "replica-"
+TASK_WITHIN_S = 30.0  # It starts a process.
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class MemberFolders:
+    """Its methods act on the node that runs them (`on_node`)."""
+
+    control_home: str
+    folder: str  # `consensus.folder`
+
+    def path(self, group: str, id: int) -> Path:
+        return lasting_folder(self.control_home, self.folder) / f"{PREFIX}{group}" / member_name(id)
+
+    def find(self) -> list[tuple[str, int]]:
+        """Group and id of all members here."""
+        found = sorted(lasting_folder(self.control_home, self.folder).glob(f"{PREFIX}*/m-*"))
+        return [(one.parent.name.removeprefix(PREFIX), id) for one in found if (id := member_id(one.name))]
+
+    def create(self, group: str, id: int, node: str) -> None:
+        path = self.path(group, id)
+        storage = DiskStorage(path / "journal", "a new member")
+        os.chmod(path.parent, 0o700)
+        member_store.create(storage, id, node)
+
+    def delete(self, group: str, id: int) -> None:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.path(group, id))
+
+
+def takes_members(node: Mapping[str, Any]) -> bool:
+    """Whether a node of Ray's list is an ordinary one. Those of a kind, such as `edge` or `gpu`, are far away or dear."""
+    return kinds_of(node["Resources"]) <= {"agent"}
+
+
+def pinned_to(ray_node: str) -> dict[str, Any]:
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(ray_node, soft=False)}
+
+
+async def on_node(ray_node: str, work: Callable[..., T], *arguments: Any) -> T:
+    """Call a function on a node. Raises `Unavailable`."""
+    try:
+        async with asyncio.timeout(TASK_WITHIN_S):
+            result: T = await _task().options(**pinned_to(ray_node)).remote(work, *arguments)
+    except (TimeoutError, ray.exceptions.RayError) as error:
+        why = str(getattr(error, "cause", error)) or "it does not answer"
+        raise Unavailable(
+            f"the folder for replicas cannot be used on a node: {why}",
+            hint="set `consensus.folder` in aip.yaml to a folder that this user may write on every node",
+        ) from None
+    return result
+
+
+@cache
+def _task() -> Any:
+    return ray.remote(num_cpus=0, max_retries=0, max_calls=1)(_call)  # No idle worker stays behind.
+
+
+def _call(work: Callable[..., T], *arguments: Any) -> T:
+    return work(*arguments)

@@ -1,0 +1,167 @@
+"""Founds a group, or restores a home from one: `python -m aip.actors.consensus.formation HOME MODE REPLICAS FOLDER`.
+
+It runs between the start of Ray and that of the platform, in a process of its own, since the command line never imports Ray
+(`launch/replicas.py`). Each line on stdout is JSON: `{"say": text}`, or at the end `{"error": record}`.
+
+A group begins with one member on the control node, and the orchestrator adds the others (`group.py`). For a restore, the members
+that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import ray
+
+from aip.consensus import repair
+from aip.consensus.client import GroupClient, reports_of
+from aip.consensus.member_store import FOUNDER
+from aip.consensus.members import Members
+from aip.consensus.requests import MemberReport, member_name
+from aip.consensus.settings import GroupRecord, group_of, write_group
+from aip.errors import AIPError, NoMajority, NotFound, PlatformUnavailable, UsageError, to_record
+from aip.settings import Home
+
+from ..launch import boot, external_ray, running
+from ..launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST
+from ..nodes.admission import seal_for_node
+from ..nodes.paths import CONTROL, NodePaths, lasting_folders
+from ..process import spawn
+from .folders import PREFIX, MemberFolders, on_node, pinned_to, takes_members
+from .member import MemberProcess, RayTransport, group_key, running_members
+from .restore import restore_home
+
+NODES_WITHIN_S = 600.0  # A cloud takes minutes to start machines.
+MEMBER_WITHIN_S = 60.0
+
+
+def say(text: str) -> None:
+    print(msgspec.json.encode({"say": text}).decode(), flush=True)
+
+
+async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
+    folders, known = MemberFolders(site.root, folder), group_of(site.home)
+    where = lasting_folders(site.root, folder)
+    nodes = await _nodes(site, 1 if mode == RESTORE else replicas)
+    groups: dict[str, dict[int, str]] = {}  # By group and member, Ray's id of its node.
+    listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
+    for node, found in zip(nodes, listed, strict=True):
+        if isinstance(found, BaseException):
+            if mode != RESTORE:  # It may have a group that this home must not be founded beside.
+                raise found
+            continue
+        for group, id in found:
+            groups.setdefault(group, {})[id] = node
+    if known is not None and known.group in groups:
+        groups = {known.group: groups[known.group]}
+    if mode == FOUND or (mode == RESTORE_IF_LOST and not groups):
+        if groups and (known is None or known.group not in groups):
+            raise UsageError(
+                f"the nodes have replicas of another home, or of an earlier state of this one, in {where}",
+                hint=f"continue from them with `aip up --restore`, or remove {where}/*/{PREFIX}* on every node",
+            )
+        record = GroupRecord(os.urandom(8).hex() if known is None else known.group, replicas, folder)
+        write_group(site.home, msgspec.structs.replace(record, unfinished=FOUND))
+        await on_node(site.control, folders.create, record.group, FOUNDER, CONTROL)
+        write_group(site.home, record)
+    elif not groups:
+        raise NotFound(
+            f"no node has a replica in {where}",
+            hint="let the nodes of the members join this Ray; if the lost home had another path or a "
+            "`consensus.folder`, name that folder in aip.yaml",
+        )
+    elif len(groups) > 1:
+        raise UsageError(
+            f"{where} has replicas of several homes: {', '.join(PREFIX + group for group in groups)}",
+            hint="move all but one away",
+        )
+    else:
+        ((group, places),) = groups.items()
+        await _restore(site, folders, GroupRecord(group, replicas, folder), places, mode)
+
+
+async def _nodes(site: NodePaths, count: int) -> list[str]:
+    """Ray's ids of the nodes that may have members, once there are enough."""
+    deadline, said = time.monotonic() + NODES_WITHIN_S, 0
+    while True:
+        alive = [node for node in ray.nodes() if node["Alive"]]
+        nodes = [node["NodeID"] for node in alive if node["NodeID"] == site.control or takes_members(node)]
+        if len(nodes) >= count:
+            return nodes
+        if time.monotonic() > deadline:
+            raise PlatformUnavailable(
+                f"{count} replicas need as many nodes, and this Ray has {len(nodes)}", hint="add nodes"
+            )
+        if len(nodes) != said:
+            say(f"waiting for nodes: {(said := len(nodes))} of {count}")
+        await asyncio.sleep(0.5)
+
+
+async def _restore(
+    site: NodePaths, folders: MemberFolders, record: GroupRecord, places: Mapping[int, str], mode: str
+) -> None:
+    external_ray.end_all_actors()  # A Ray with Redis has outlived the lost platform's head.
+    key = os.urandom(32)
+
+    async def start(id: int, node: str) -> None:
+        options: dict[str, Any] = {"lifetime": None, **pinned_to(node)}  # It ends with this process.
+        member = spawn(MemberProcess, site, member_name(id), 0, folders, record.group, **options)
+        handles.append(member)
+        try:
+            async with asyncio.timeout(MEMBER_WITHIN_S):
+                await member.admit.remote(seal_for_node(await member.introduce.remote(), key))
+                await member.open.remote()
+        except (TimeoutError, ray.exceptions.RayError) as error:
+            say(f"{member_name(id)} does not start: {getattr(error, 'cause', error)}")
+
+    handles: list[Any] = []
+    try:
+        await asyncio.gather(*(start(id, node) for id, node in places.items()))
+        transport = RayTransport(group_key(key, record.group))
+        reports = await reports_of(transport, places)
+        voters = require_majority(reports)
+        say(f"restoring from {', '.join(map(member_name, sorted(reports)))}")
+        record = msgspec.structs.replace(record, replicas=record.replicas or voters | 1)
+        group = GroupClient(transport, running_members)
+        await restore_home(site.home, record, group, say, waits_for_keys=mode == RESTORE_IF_LOST)
+    finally:
+        external_ray.end_all_actors()
+
+
+def require_majority(reports: Mapping[int, MemberReport]) -> int:
+    """The number of voters. Raises `NoMajority`, which names those that are missing."""
+    newest = repair.newest_of(reports)
+    if newest is not None and repair.is_majority(Members.of(newest.members), reports):
+        return len(newest.members.voters)
+    known = {} if newest is None else newest.nodes
+    missing = [f"{member_name(id)} (made on {node})" for id, node in known.items() if id not in reports]
+    raise NoMajority(
+        f"a restore needs a majority of the members, and these are missing: {', '.join(missing) or 'all voters'}",
+        hint="let their nodes join this Ray, or bring their folders; a minority may lack what was acknowledged",
+    )
+
+
+def main() -> None:
+    home, mode, replicas, folder = Home(Path(sys.argv[1])), sys.argv[2], int(sys.argv[3]), sys.argv[4]
+    try:
+        platform = running.find(home)
+        if platform is None:
+            raise PlatformUnavailable("Ray has ended")
+        asyncio.run(form(boot.join_ray(home, platform), mode, replicas, folder))
+    except (AIPError, OSError) as error:
+        if isinstance(error, OSError):
+            error = PlatformUnavailable(
+                f"{home.root} cannot be written: {error}", hint="mend that, and try again"
+            )
+        print(msgspec.json.encode({"error": to_record(error)}).decode(), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,136 @@
+"""A member of the Raft group as a Ray actor, and the transport that reaches it.
+
+A member depends on no other process, not even on the agent of its node: it has to work while the control node is lost, and before
+a restored platform starts. So it has no socket, fence or audit feed. It is admitted like a node agent (`nodes/admission.py`), and
+keeps only a key for its group, in memory. Each request carries a MAC under that key. A replayed request is a duplicate, which
+Raft and the file table tolerate.
+
+The lock on its folder keeps a second incarnation from starting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import os
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import msgspec
+import ray
+
+from aip.compute.attestation.evidence import Evidence, ask_kernel
+from aip.consensus.member import Member
+from aip.consensus.member_store import BlobFolder, MemberStore
+from aip.consensus.requests import NotNow, member_id, member_name
+from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, to_record
+from aip.runtime.disk import DiskStorage
+from aip.runtime.ports import CellLost, NotSent
+
+from ..nodes.admission import JoiningNode, signed_data
+from ..nodes.paths import NodePaths
+from ..peers import NAMESPACE
+from ..process import Process, log_as_json
+from .folders import MemberFolders
+
+ANSWER, ERROR = (
+    b"\0",
+    b"\1",
+)  # The first byte of an answer. Ray passes bytes as they are, and pickles all else.
+MAC_BYTES = 32
+
+
+def group_key(platform_key: bytes, group: str) -> bytes:
+    return hmac.digest(platform_key, f"aip consensus\x01{group}".encode(), "sha256")
+
+
+def _mac(key: bytes, member: str, payload: bytes) -> bytes:
+    return hmac.digest(key, member.encode() + b"\0" + payload, "sha256")
+
+
+class MemberProcess(Process):
+    role = "member"
+
+    def __init__(
+        self, site: NodePaths, name: str, generation: int, folders: MemberFolders, group: str
+    ) -> None:
+        super().__init__(site, name, generation)
+        self._folder = folders.path(group, member_id(name))
+        self._group = group
+        self._joining = JoiningNode()
+        self._key = b""
+
+    async def introduce(self) -> bytes:
+        return self._joining.public
+
+    async def attest(self, challenge: bytes) -> Evidence:
+        return await asyncio.to_thread(ask_kernel, signed_data(challenge, self._joining.public))
+
+    async def admit(self, box: bytes) -> None:
+        """Take the platform's key. Only the first one counts."""
+        self._key = self._key or group_key(self._joining.opened(box), self._group)
+
+    async def open(self) -> dict[str, Any]:
+        if not self._opened:
+            if not self._key or not self._folder.is_dir():
+                raise PlatformUnavailable(f"{self.name} was not admitted, or {self._folder} is gone")
+            log_as_json(self)
+            store = MemberStore(
+                DiskStorage(self._folder / "journal", repr(self)), BlobFolder(self._folder / "blobs")
+            )
+            if member_name(store.id) != self.name:
+                raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
+            # Two threads: an fsync of the log does not wait for those of a snapshot.
+            self._member = Member(store, RayTransport(self._key), self.rng, ThreadPoolExecutor(2))
+            self.task(self._run())
+            self._opened = True
+        return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
+
+    async def _run(self) -> None:
+        try:
+            await self._member.run()
+        except Exception:
+            logging.getLogger(__name__).exception("%s cannot go on", self.name)
+            os._exit(1)
+
+    async def exchange(self, request: bytes) -> bytes:
+        mac, payload = request[:MAC_BYTES], request[MAC_BYTES:]
+        try:
+            if not self._opened or not hmac.compare_digest(mac, _mac(self._key, self.name, payload)):
+                raise NotNow(f"{self.name} is not open, or has another key")
+            return ANSWER + await self._member.handle(payload)
+        except AIPError as error:
+            return ERROR + msgspec.msgpack.encode(to_record(error))
+
+    async def leave(self) -> None:
+        self._left.set()
+        ray.actor.exit_actor()
+
+
+class RayTransport:
+    """The `Transport` to members. It keeps their handles, so that a group goes on while Ray's head is away."""
+
+    def __init__(self, key: bytes) -> None:
+        self._key = key
+        self._handles: dict[str, Any] = {}
+
+    async def __call__(self, member: int, payload: bytes) -> bytes:
+        name = member_name(member)
+        if (handle := self._handles.get(name)) is None:
+            try:
+                handle = self._handles[name] = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
+            except (ValueError, ray.exceptions.RayError) as error:
+                raise NotSent(name) from error
+        try:
+            answer: bytes = await handle.exchange.remote(_mac(self._key, name, payload) + payload)
+        except ray.exceptions.RayError as error:
+            self._handles.pop(name, None)
+            raise CellLost(name) from error
+        if answer.startswith(ERROR):
+            raise from_record(msgspec.msgpack.decode(answer[1:], type=ErrorRecord))
+        return answer[1:]
+
+
+async def running_members() -> list[int]:
+    return sorted(filter(None, map(member_id, await asyncio.to_thread(ray.util.list_named_actors))))

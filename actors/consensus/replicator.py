@@ -1,0 +1,69 @@
+"""The process of the replicator (`aip/consensus/replicator.py`). It reads files on its event loop, so it is no part of another.
+
+flush      answered when a majority has all that was written to the home before
+progress   the bytes that were sent, and the error that keeps it from its work
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from aip.consensus.client import GroupClient
+from aip.consensus.file_table import Superseded
+from aip.consensus.replicator import Replicator
+from aip.consensus.settings import HomeTokens, group_of
+from aip.consensus.watcher import HomeWatcher
+from aip.errors import ErrorRecord, PlatformUnavailable, to_record
+from aip.telemetry.metrics import Measure
+
+from ..platform_keys import platform_key
+from ..process import Process, rpc
+from .member import RayTransport, group_key, running_members
+
+AGAIN_S = 2.0
+
+
+class ReplicatorProcess(Process):
+    role = "replicator"
+    waits_for_replicas = False
+
+    async def opened(self) -> None:
+        home = self.site.home
+        record = group_of(home)
+        if record is None:
+            raise PlatformUnavailable(f"{home.root} has no replicas any more")
+        group = GroupClient(RayTransport(group_key(platform_key(home), record.group)), running_members)
+        self._replicator = Replicator(HomeWatcher(home.root), HomeTokens(home, record), group)
+        self._error: ErrorRecord | None = None
+        self.methods.update(flush=self._flush, progress=rpc(self._progress))
+        self.task(self._replicate())
+
+    async def _replicate(self) -> None:
+        while True:
+            try:
+                await self._replicator.run()
+            except Exception as error:  # noqa: BLE001 - whatever it is, writers wait, and people must see why
+                if self._error is None:
+                    self.feed.note("consensus.not_replicated", self.name, {"error": str(error)[:1_000]})
+                    self.task(self._await_recovery())
+                self._error = to_record(error)
+                if isinstance(error, Superseded):
+                    return
+            await asyncio.sleep(AGAIN_S)
+
+    async def _await_recovery(self) -> None:
+        await self._replicator.flush()
+        self._error = None
+
+    async def _flush(self, _: bytes) -> bytes:
+        await self._replicator.flush()
+        return b""
+
+    async def _progress(self) -> dict[str, Any]:
+        sent = self._replicator
+        return {"batches": sent.batches, "sent_bytes": sent.sent_bytes, "error": self._error}
+
+    def measures(self) -> Iterable[Measure]:
+        return (Measure("aip_consensus_failing", float(self._error is not None)),)

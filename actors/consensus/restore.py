@@ -1,0 +1,188 @@
+"""Writes the files of a group into a home, which becomes the group's writer.
+
+Nothing changes before a majority has answered. Replicated files that the home has already are moved to `set-aside/TIME`, never
+merged. Keys and secrets in the home stay. Until the last file is synced, the home's record says that it is unfinished, and no
+platform starts there without another restore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from aip.at_rest import write_file
+from aip.compute.bundle import make_readable
+from aip.consensus.client import GroupClient
+from aip.consensus.file_table import Claim, File, FileTable
+from aip.consensus.home_files import Treatment, treatment_of
+from aip.consensus.settings import GroupRecord, write_group
+from aip.errors import Corrupt, NoMajority, NotFound, UsageError
+from aip.governance.audit.log_writer import LogWriter
+from aip.governance.audit.segments import log_path, verifier_path
+from aip.governance.audit.signed_log import verifiers
+from aip.governance.audit.signed_note import KEY_BYTES, Signer, signer_of
+from aip.governance.session_labels import SessionLabels
+from aip.private_file import append_private, sync_folder, write_private
+from aip.settings import GROUP_RECORD, Home
+
+from ..launch.replicas import RESTORE
+
+MAJORITY_WITHIN_S = 60.0
+KEYS_EVERY_S = 5.0
+SAY_EVERY_S = 2.0
+NAMED_MAX = 20
+TO_BRING = "to-bring.txt"
+AUDIT_KEY = "keys/audit.key"
+
+Say = Callable[[str], None]
+
+
+async def restore_home(
+    home: Home, record: GroupRecord, group: GroupClient, say: Say, *, waits_for_keys: bool = False
+) -> None:
+    """Raises `NoMajority`, `NotFetched` and `HomeKeyNeeded`."""
+    _, table = await _read(group)
+    if not table.files:
+        raise NotFound("the replicas never had a complete copy of a home", hint="remove their folders")
+    if waits_for_keys:
+        await _await_keys(home, table, say)
+    claim = Claim(os.urandom(16).hex(), (table.token,))
+    record = msgspec.structs.replace(record, tokens=(claim.token,))
+    write_group(home, msgspec.structs.replace(record, unfinished=RESTORE))
+    index, table = await _read(group, claim)
+    if aside := _set_aside(home):
+        say(f"the files that this home had are in {home.root / aside}")
+    files = {path: file for path, file in table.files.items() if _is_copied(path)}
+    await _write_files(home, files, group, index, say)
+    for bundle in home.code.glob("*/"):
+        make_readable(bundle)
+    with closing(SessionLabels(home.state / "sessions")) as labels:
+        labels.recount()
+    missing = _missing_keys(home, table)
+    detail = {"files": len(files), "term": table.term, "set_aside": aside, "keys_missing": len(missing)}
+    with closing(LogWriter(home.audit, _audit_signer(home))) as log:
+        log.enter(time.time(), "home.restored", record.group, detail)
+        log.sync()
+    write_group(home, record)
+    say(f"restored {len(files)} files")
+    if missing:
+        write_private(home.root / TO_BRING, "".join(f"{path}\n" for path in missing), replace=True)
+        say(f"keys and secrets are not replicated; bring these from your backup: {_named(missing)}")
+        say(f"the list is in {home.root / TO_BRING}; until then the platform signs with new keys")
+
+
+async def _read(group: GroupClient, claim: Claim | None = None) -> tuple[int, FileTable]:
+    try:
+        async with asyncio.timeout(MAJORITY_WITHIN_S):
+            if claim is not None:
+                await group.request(claim)
+            return await group.read()
+    except TimeoutError:
+        raise NoMajority(
+            f"the members have elected no leader within {MAJORITY_WITHIN_S:g} s",
+            hint="let the nodes of more members join this Ray, and try again",
+        ) from None
+
+
+def _is_copied(path: str) -> bool:
+    if {"", ".", ".."} & set(path.split("/")):
+        raise Corrupt(f"the replicas name a file outside of the home: {path[:200]!r}")
+    return treatment_of(path) not in (Treatment.LOCAL, Treatment.PRIVATE)
+
+
+def _missing_keys(home: Home, table: FileTable) -> list[str]:
+    private = (path for path in table.files if treatment_of(path) is Treatment.PRIVATE)
+    return sorted(path for path in private if not (home.root / path).exists())
+
+
+def _named(paths: list[str]) -> str:
+    more = f" and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else ""
+    return ", ".join(sorted(paths, key=lambda path: path.count("/"))[:NAMED_MAX]) + more
+
+
+async def _await_keys(home: Home, table: FileTable, say: Say) -> None:
+    """Wait for the files directly in `keys/` and `secrets/`. Keys of persons come and go, so no backup has all of them."""
+    said: list[str] = []
+    while missing := [
+        path for path in _missing_keys(home, table) if os.path.dirname(path) in ("keys", "secrets")
+    ]:
+        if missing != said:
+            say(f"waiting for these files in {home.root}: {_named(said := missing)}")
+        await asyncio.sleep(KEYS_EVERY_S)
+
+
+def _set_aside(home: Home) -> str:
+    """Move away all that the replicas replace, and what was derived from it. Returns the folder, if there was anything."""
+    aside = f"set-aside/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.urandom(2).hex()}"
+    paths = list(_replaced(home.root, ""))
+    for path in paths:
+        _make_parents(home.root / aside / path)
+        shutil.move(home.root / path, home.root / aside / path)
+    return aside if paths else ""
+
+
+def _replaced(root: Path, folder: str) -> Iterator[str]:
+    for entry in (root / folder).iterdir():
+        path = folder + entry.name
+        if not folder and entry.is_dir():
+            if treatment_of(f"{path}/") is not Treatment.LOCAL:
+                yield from _replaced(root, f"{path}/")
+        elif _is_copied(path) or (folder in ("state/", "audit/") and path != GROUP_RECORD):
+            yield path
+
+
+async def _write_files(home: Home, files: dict[str, File], group: GroupClient, index: int, say: Say) -> None:
+    paths = {file.blob: home.root / path for path, file in files.items()}
+    total_mib = sum(file.size_bytes for file in files.values()) / 2**20
+    written_bytes, said_at = 0, time.monotonic()
+    for path in paths.values():
+        _make_parents(path)
+        path.touch(0o600)
+
+    def write(blob: int, offset: int, data: bytes) -> None:
+        nonlocal written_bytes, said_at
+        with paths[blob].open("r+b") as file:
+            file.seek(offset)
+            written_bytes += file.write(data)
+        if time.monotonic() - said_at > SAY_EVERY_S:
+            said_at = time.monotonic()
+            say(f"{written_bytes / 2**20:.0f} of {total_mib:.0f} MiB")
+
+    def sync(whole: File) -> None:
+        with paths[whole.blob].open("rb") as file:
+            os.fsync(file.fileno())
+
+    await group.fetch(index, files.values(), write, sync)
+    for folder in {parent for path in files for parent in Path(path).parents}:
+        sync_folder(home.root / folder)
+
+
+def _make_parents(path: Path) -> None:
+    if not path.parent.is_dir():
+        _make_parents(path.parent)
+        path.parent.mkdir(mode=0o700)
+
+
+def _audit_signer(home: Home) -> Signer:
+    """The key of the audit log. Without the former one the log keeps its name, and gets a further public key."""
+    path, log = home.root / AUDIT_KEY, log_path(home.audit)
+    known = verifiers(log)
+    if known and not path.exists():
+        _make_parents(path)
+        write_file(path, f"{Signer(known[0].name, os.urandom(KEY_BYTES)).private_text}\n".encode())
+    signer = signer_of(path, "aip/audit", os.urandom)
+    if known and signer.name != known[0].name:
+        raise UsageError(
+            f"{path} is the key of another audit log",
+            hint="put the key of the lost home there, or move it away; then repeat `aip up --restore`",
+        )
+    if known and signer.verifier not in known:
+        append_private(verifier_path(log), f"{signer.verifier}\n".encode())
+    return signer

@@ -1,0 +1,193 @@
+"""Replicas at the start and the end of a platform: how many there are, which nodes they need, and waiting for their majority.
+
+The number is that of `aip up --replicas`, else that of aip.yaml, else the one that the home had last time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from aip.consensus.settings import SIZES, group_of, settings_of, write_group
+from aip.errors import AIPError, ErrorRecord, NoMajority, PlatformUnavailable, UsageError, from_record
+from aip.runtime.ports import CellLost, NotSent
+from aip.settings import GROUP_RECORD, Home
+
+from ..nodes.paths import lasting_folders
+from ..peers import REPLICATOR, Peers
+from .ray_head import LOG_TAIL_LINES, LaunchOptions, Progress
+from .record import PlatformRecord, driver_environment
+from .running import find, sockets_of
+
+FOUND, RESTORE, RESTORE_IF_LOST = "found", "restore", "restore-if-lost"
+MAJORITY_WITHIN_S = 60.0  # Without any progress.
+LOOK_EVERY_S = 2.0
+END_WITHIN_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Formation:
+    """The work between the start of Ray and that of the platform. A restore with 0 replicas keeps the group's size."""
+
+    replicas: int
+    folder: str = ""
+    mode: str = ""
+
+
+def formation_of(home: Home, options: LaunchOptions) -> Formation:
+    """Raises `UsageError`. Changes nothing."""
+    settings, known = settings_of(home), group_of(home)
+    replicas = options.replicas or (settings.replicas if "replicas" in settings.model_fields_set else 0)
+    folder = settings.folder or (known.folder if known else "")
+    if replicas not in (0, *SIZES):
+        raise UsageError(f"a platform cannot have {replicas} replicas", hint="choose 1, 3 or 5")
+    if lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
+        raise UsageError("`consensus.folder` is inside the home", hint="choose a folder beside it")
+    if options.restore:
+        if replicas == 1:
+            raise UsageError("a restore needs replicas, and 1 is asked for", hint="add --replicas 3")
+        return Formation(replicas, folder, RESTORE)
+    replicas = replicas or (known.replicas if known else 1)
+    if known is not None and known.unfinished == RESTORE:
+        if not options.restore_if_lost:
+            raise UsageError("a restore of this home was interrupted", hint="repeat `aip up --restore`")
+        return Formation(replicas, folder, RESTORE)
+    if replicas == 1 or (known is not None and not known.unfinished):
+        return Formation(replicas, folder)
+    is_lost = options.restore_if_lost and known is None and not (home.state / "orchestrator").exists()
+    return Formation(replicas, folder, RESTORE_IF_LOST if is_lost else FOUND)
+
+
+def refuse_change(home: Home, options: LaunchOptions) -> None:
+    """Raise `UsageError` for options that the running platform of this home does not fulfil."""
+    known = group_of(home)
+    if options.restore or options.replicas not in (0, known.replicas if known else 1):
+        raise UsageError(
+            "a platform is running, and only a start restores a home or changes its replicas",
+            hint="end it first: aip down",
+        )
+
+
+def refuse_unfinished(home: Home) -> None:
+    """Raise `UsageError` if the start that was to found the group or to restore the home was killed."""
+    if (known := group_of(home)) is not None and known.unfinished:
+        raise UsageError("the last start was interrupted", hint="run `aip down`, and repeat it")
+
+
+def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> LaunchOptions:
+    """The options of an embedded platform, with a node for each member. Raises `UsageError` if they name too few."""
+    if options.address or formation.replicas == 1:
+        return options
+    members = lasting_folders(str(home.root), formation.folder).glob("*/replica-*/m-*")
+    numbers = [int(name) for member in members if (name := member.parents[1].name).isdecimal()]
+    if not options.nodes and not options.nodes_max:
+        return replace(options, nodes=max(2, formation.replicas - 1, *numbers))
+    if options.nodes < formation.replicas - 1:
+        raise UsageError(
+            f"{formation.replicas} replicas need {formation.replicas - 1} nodes beside the control node",
+            hint="raise --nodes, or leave it out",
+        )
+    return options
+
+
+def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress: Progress) -> None:
+    """Bring the home's record to what is wanted; found its group, or restore the home."""
+    known = group_of(home)
+    if formation.mode:
+        _run_formation(home, platform, formation, on_progress)
+    elif known is not None and formation.replicas == 1:
+        (home.root / GROUP_RECORD).unlink()
+        where = lasting_folders(str(home.root), formation.folder)
+        on_progress(f"this home has no replicas any more: remove {where}/*/replica-* on every node")
+    elif known is not None:
+        write_group(
+            home, msgspec.structs.replace(known, replicas=formation.replicas, folder=formation.folder)
+        )
+
+
+class _Line(msgspec.Struct):
+    say: str = ""
+    error: ErrorRecord | None = None
+
+
+def _run_formation(home: Home, platform: PlatformRecord, formation: Formation, on_progress: Progress) -> None:
+    on_progress("looking for replicas on the nodes")
+    arguments = [str(home.root), formation.mode, str(formation.replicas), formation.folder]
+    with (
+        tempfile.TemporaryFile() as log,
+        subprocess.Popen(  # noqa: S603 - our own interpreter and module
+            [sys.executable, "-P", "-m", "aip.actors.consensus.formation", *arguments],
+            env=driver_environment(home, platform),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+        ) as process,
+    ):
+        try:
+            for text in process.stdout or ():
+                with suppress(msgspec.DecodeError):  # A line of Ray's.
+                    line = msgspec.json.decode(text, type=_Line)
+                    if line.error is not None:
+                        raise from_record(line.error)
+                    on_progress(line.say)
+            if process.wait():
+                log.seek(0)
+                tail = "\n".join(log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:])
+                raise PlatformUnavailable(f"the replicas did not start:\n{tail}", hint="see `aip doctor`")
+        finally:
+            process.kill()
+
+
+def await_majority(
+    home: Home, patience_s: float = MAJORITY_WITHIN_S, on_progress: Progress = lambda _: None
+) -> None:
+    """Wait until a majority has all files, if a platform with replicas runs. Raises `NoMajority`, or the replicator's error."""
+    platform = find(home) if home.is_replicated else None
+    if platform is not None:
+        with ThreadPoolExecutor(1) as thread:  # The caller's thread may have an event loop.
+            thread.submit(asyncio.run, _flush(platform, patience_s, on_progress)).result()
+
+
+async def _flush(platform: PlatformRecord, patience_s: float, on_progress: Progress) -> None:
+    peers = Peers(sockets_of(platform))
+    flushed = asyncio.ensure_future(peers.flush_replicas())
+    deadline, sent_mib = time.monotonic() + patience_s, 0
+    try:
+        while not (await asyncio.wait([flushed], timeout=LOOK_EVERY_S))[0]:
+            with suppress(NotSent, CellLost, TimeoutError):
+                answer = await asyncio.wait_for(peers.request(REPLICATOR, "progress"), LOOK_EVERY_S)
+                progress = msgspec.msgpack.decode(answer)
+                if progress["error"] is not None:
+                    raise from_record(msgspec.convert(progress["error"], ErrorRecord))
+                if progress["sent_bytes"] >> 20 > sent_mib:
+                    deadline, sent_mib = time.monotonic() + patience_s, progress["sent_bytes"] >> 20
+                    on_progress(f"the replicas have received {sent_mib} MiB")
+            if time.monotonic() > deadline:
+                raise NoMajority(f"no majority of the replicas has answered within {patience_s:g} s")
+    finally:
+        flushed.cancel()
+        peers.close()
+
+
+def send_rest(platform: PlatformRecord, on_progress: Progress) -> None:
+    """Have the audit log signed and the last changes replicated, before a platform ends."""
+
+    async def send() -> None:
+        with closing(Peers(sockets_of(platform))) as peers:
+            async with asyncio.timeout(END_WITHIN_S):
+                await peers.request("audit", "checkpoint")
+                await peers.request(REPLICATOR, "flush")
+
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(asyncio.run, send()).result()
+    except (AIPError, NotSent, CellLost, TimeoutError):
+        on_progress("the replicas may lack the last changes: they get them at the next start")

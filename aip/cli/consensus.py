@@ -1,0 +1,155 @@
+"""`aip consensus`: the Raft group that keeps the replicas of a home (docs/replicas.md)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from ..errors import NoMajority, UsageError
+from .framework import text
+from .framework.command import CommandGroup
+from .framework.exit_code import ExitCode
+from .framework.output import Column, Row, show_rows, show_value
+from .framework.session import Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ..client import Platform
+
+ROOT = "orchestrator"
+LOOK_EVERY_S = 0.5
+NO_MAJORITY_LOOKS = 20  # A change of the leader takes one or two.
+ONE_REPLICA = "this home has one replica, on the disk of its control node"
+MORE_REPLICAS = "for three: aip down; aip up --replicas 3"
+
+
+def _role(row: Row) -> str:
+    return row["role"] if row["lost_s"] is None else f"lost {row['lost_s']:.0f} s"
+
+
+MEMBERS = (
+    Column("MEMBER", lambda row: row["member"]),
+    Column("NODE", lambda row: row["node"]),
+    Column("ROLE", _role),
+    Column("BEHIND", lambda row: "" if row["behind"] is None else row["behind"], right=True),
+    Column("DISK", lambda row: f"{row['disk_s'] * 1000:.1f} ms" if row["disk_s"] else ""),
+)
+
+
+@click.group(
+    "consensus",
+    cls=CommandGroup,
+    examples="""
+    aip consensus status
+    aip consensus members --replace m-2
+    aip consensus transfer m-3
+    """,
+)
+def consensus() -> None:
+    """Inspect and change the group that replicates this home: status, members, transfer.
+
+    `aip up --replicas 3` starts one. Lost members are replaced automatically.
+    """
+
+
+@consensus.command("status", examples="aip consensus status -o json")
+def status() -> None:
+    """Show whether the replicas have a majority, each member, and the next change.
+
+    BEHIND counts entries of the log; DISK is the last fsync. Exit code 7 if durable work has to wait.
+    """
+    session = current_session()
+    if not session.home.is_replicated:
+        alone = {
+            "replicas": 1,
+            "holds": True,
+            "needed": 1,
+            "term": 0,
+            "members": [],
+            "next": "",
+            "problem": "",
+        }
+        show_value(session, alone, lambda: session.write(f"{ONE_REPLICA}; {MORE_REPLICAS}"))
+        return
+    with session.local_platform() as platform:
+        group = platform.ask(ROOT, "consensus")
+
+    def render() -> None:
+        session.write(headline(group))
+        show_rows(session, group["members"], MEMBERS, nothing="no member answers")
+        for name in ("problem", "next"):
+            if group[name]:
+                session.write(text.line(f"{name:<7} {group[name]}"))
+
+    show_value(session, group, render)
+    if not group["holds"]:
+        click.get_current_context().exit(ExitCode.NO_PLATFORM)
+
+
+def headline(group: Json) -> str:
+    members = text.count(len(group["members"]), "member")
+    verdict = "holds" if group["holds"] else "does not hold"
+    return f"{verdict}: {members}, {group['needed']} needed, term {group['term']}"
+
+
+@consensus.command(
+    "members",
+    examples="""
+    aip consensus members
+    aip consensus members --replace m-2
+    """,
+)
+@click.option(
+    "--replace", "going", metavar="MEMBER", help="Have a new member take the place of this one first."
+)
+def members(going: str | None) -> None:
+    """List the members, or replace one.
+
+    The old member stays until the new one has caught up. That goes on if you interrupt this command.
+    """
+    session = current_session()
+    with _replicated(session) as platform:
+        group = platform.ask(ROOT, "consensus") if going is None else _replace(session, platform, going)
+    show_rows(session, group["members"], MEMBERS, nothing="no member answers")
+
+
+def _replace(session: Session, platform: Platform, member: str) -> Json:
+    platform.ask(ROOT, "replace_member", member=member)
+    said, without_majority = "", 0
+    while True:
+        group: Json = platform.ask(ROOT, "consensus")
+        without_majority = 0 if group["holds"] else without_majority + 1
+        if without_majority > NO_MAJORITY_LOOKS:
+            raise NoMajority(f"the group has lost its majority, and {member} is not replaced yet")
+        if group["holds"]:
+            if all(row["member"] != member for row in group["members"]):
+                return group
+            if not group["next"]:  # A restarted orchestrator has forgotten it.
+                platform.ask(ROOT, "replace_member", member=member)
+            elif said != (said := group["problem"] or group["next"]):
+                session.say(said)
+        time.sleep(LOOK_EVERY_S)
+
+
+@consensus.command("transfer", examples="aip consensus transfer m-3")
+@click.argument("member", default="")
+def transfer(member: str) -> None:
+    """Move the lead to a member, for example before the leader's machine is restarted.
+
+    Without a name it goes to the follower that is least behind.
+    """
+    session = current_session()
+    with _replicated(session) as platform:
+        leader = platform.ask(ROOT, "transfer_lead", member=member)
+    show_value(session, {"leader": leader}, lambda: session.write(f"{leader} leads"))
+
+
+@contextmanager
+def _replicated(session: Session) -> Iterator[Platform]:
+    if not session.home.is_replicated:
+        raise UsageError(ONE_REPLICA, hint=MORE_REPLICAS)
+    with session.local_platform() as platform:
+        yield platform

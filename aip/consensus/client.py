@@ -1,0 +1,158 @@
+"""The client of a group: finds the leader, repeats requests until it answers, and fetches files in parts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from ..backoff import Backoff
+from ..errors import AIPError
+from .file_table import File, FileTable, checksum_of
+from .messages import NOBODY
+from .requests import (
+    ANSWER_WITHIN_S,
+    PART_BYTES_MAX,
+    PART_FILES_MAX,
+    UNANSWERED,
+    Fetch,
+    MemberReport,
+    NotNow,
+    Read,
+    Report,
+    Request,
+    Transport,
+    encode,
+)
+
+BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
+ROUNDS_PER_STEP = (
+    8  # Rounds through all members before a pause doubles: an election takes tens of milliseconds.
+)
+LEARN_COMMIT_S = 0.5  # Two heartbeats: then followers can stand in for a leader whose copy is damaged.
+READ_WITHIN_S = 30.0  # The table of a large home has tens of megabytes.
+
+Span = tuple[File, File]  # The beginning of a file that is there already, and the whole file.
+
+
+class NotFetched(AIPError):
+    """No member that answers has an intact copy of a file."""
+
+    code = "consensus.not_fetched"
+    retryable = True
+    default_hint = "start the nodes of the other members, and try again"
+
+
+async def request_to(
+    transport: Transport, member: int, request: Request, timeout_s: float = ANSWER_WITHIN_S
+) -> bytes:
+    """One attempt. Raises one of `UNANSWERED`, or the member's typed error."""
+    async with asyncio.timeout(timeout_s):
+        return await transport(member, encode(request))
+
+
+async def reports_of(transport: Transport, members: Iterable[int]) -> dict[int, MemberReport]:
+    """The reports of the members that answer."""
+
+    async def report(member: int) -> MemberReport | None:
+        try:
+            return msgspec.msgpack.decode(await request_to(transport, member, Report()), type=MemberReport)
+        except UNANSWERED:
+            return None
+
+    return {found.id: found for found in await asyncio.gather(*map(report, members)) if found is not None}
+
+
+class GroupClient:
+    """`members` lists those that may be running."""
+
+    def __init__(self, transport: Transport, members: Callable[[], Awaitable[Sequence[int]]]) -> None:
+        self._transport = transport
+        self._members = members
+        self._leader = NOBODY
+
+    async def request(self, request: Request, timeout_s: float = ANSWER_WITHIN_S) -> bytes:
+        """The leader's answer to an idempotent request. Waits for as long as there is no majority."""
+        rounds = 0
+        untried = [self._leader] if self._leader else []
+        silent: list[int] = []  # They are asked last.
+        while True:
+            while untried:
+                member = untried.pop(0)
+                try:
+                    answer = await request_to(self._transport, member, request, timeout_s)
+                except NotNow as refusal:
+                    if (leader := refusal.details.get("leader")) in untried and leader not in silent:
+                        untried.insert(0, untried.pop(untried.index(leader)))
+                except UNANSWERED:
+                    silent = [*(one for one in silent if one != member), member]
+                else:
+                    self._leader = member
+                    return answer
+            await asyncio.sleep(BACKOFF.plain_s(1 + rounds // ROUNDS_PER_STEP))
+            rounds += 1
+            untried = sorted(await self._members(), key=silent.__contains__)
+
+    async def read(self) -> tuple[int, FileTable]:
+        """The table with all that was committed before the call, and its index in the log."""
+        return msgspec.msgpack.decode(await self.request(Read(), READ_WITHIN_S), type=tuple[int, FileTable])
+
+    async def fetch(
+        self,
+        index: int,
+        files: Iterable[File],
+        write: Callable[[int, int, bytes], None],
+        on_whole: Callable[[File], None] = lambda _: None,
+    ) -> None:
+        """Fetch files of the table that `read` has returned. Raises `NotFetched`."""
+        await asyncio.sleep(LEARN_COMMIT_S)
+        members = sorted(await self._members(), key=lambda one: one != self._leader)
+        await fetch(self._transport, members, index, [(File(), file) for file in files], write, on_whole)
+
+
+async def fetch(
+    transport: Transport,
+    members: Iterable[int],
+    index: int,
+    spans: Iterable[Span],
+    write: Callable[[int, int, bytes], None],
+    on_whole: Callable[[File], None],
+) -> None:
+    """Fetch the missing bytes of files, as of `index` in the log. `write` gets blob, offset and data.
+
+    A file whose checksum is wrong is fetched again from the next member. Raises `NotFetched`.
+    """
+    left = {whole.blob: (begun, whole) for begun, whole in spans if begun.size_bytes < whole.size_bytes}
+    for member in members:
+        checksums = {blob: begun.checksum for blob, (begun, _) in left.items()}
+        with suppress(*UNANSWERED):
+            for ranges in _parts(list(left.values())):
+                answer = await request_to(transport, member, Fetch(index, ranges), READ_WITHIN_S)
+                pieces = msgspec.msgpack.decode(answer, type=list[bytes])
+                for (blob, offset, size_bytes), data in zip(ranges, pieces, strict=True):
+                    write(blob, offset, data)
+                    checksums[blob] = checksum_of(data, checksums[blob])
+                    whole = left[blob][1]
+                    if (offset + size_bytes, checksums[blob]) == (whole.size_bytes, whole.checksum):
+                        del left[blob]
+                        on_whole(whole)
+    if left:
+        raise NotFetched(f"no member that answers has an intact copy of {len(left)} of the files")
+
+
+def _parts(spans: Iterable[Span]) -> Iterator[list[tuple[int, int, int]]]:
+    """Ranges for one request each: of many small files, or of a part of a large one."""
+    ranges: list[tuple[int, int, int]] = []
+    room_bytes = PART_BYTES_MAX
+    for begun, whole in spans:
+        offset = begun.size_bytes
+        while size_bytes := min(room_bytes, whole.size_bytes - offset):
+            ranges.append((whole.blob, offset, size_bytes))
+            offset, room_bytes = offset + size_bytes, room_bytes - size_bytes
+            if not room_bytes or len(ranges) == PART_FILES_MAX:
+                yield ranges
+                ranges, room_bytes = [], PART_BYTES_MAX
+    if ranges:
+        yield ranges

@@ -1,0 +1,138 @@
+"""The replicated state machine: the files of a home, their one writer, and the names of the members.
+
+The table maps each path to a *blob*, a numbered file on every member, and to the number of its bytes that count. Those bytes
+never change: an append goes behind them, and a replaced file gets a new blob. So applying an entry again after a crash is
+harmless, a snapshot is the table alone, and no path of a home becomes a path on a member.
+
+Guarantees
+  - One writer. `Claim` begins a new term, and batches of earlier terms are refused. A claim succeeds only if it names the token
+    of the last one, so a home that was left behind, or an old copy of one, cannot overwrite newer state.
+  - A repeated claim or batch has no effect. After a time-out the writer sends it again.
+  - Writes become visible together, with the batch that has `is_last`. The next claim discards the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from zlib import adler32, crc32
+
+import msgspec
+
+from ..errors import AIPError
+
+REMOVED = -1  # In place of an offset.
+EMPTY = 1  # The checksum of no bytes.
+
+
+class Superseded(AIPError):
+    """Another home has written to the replicas since this one did."""
+
+    code = "consensus.superseded"
+    default_hint = "end this platform with `aip down`; `aip up --restore` sets its state aside and takes that of the replicas"
+
+
+class OutOfStep(AIPError):
+    """A batch does not continue what the group has. Its writer has to begin a new term."""
+
+    code = "consensus.out_of_step"
+    retryable = True
+
+
+class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    blob: int = 0
+    size_bytes: int = 0
+    checksum: int = EMPTY
+    stamp: int = 0  # Of the original. A writer that finds the same stamp at its start need not read the file.
+
+
+class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Appends to a file, replaces it (offset 0) or removes it. `checksum` is that of the whole file afterwards."""
+
+    path: str
+    offset: int
+    data: bytes = b""
+    checksum: int = EMPTY
+    stamp: int = 0
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Begins a term under a new random token, if the present token is one of `after`."""
+
+    token: str
+    after: tuple[str, ...]
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Writes of a term. Batches are numbered from 1."""
+
+    term: int
+    number: int
+    writes: tuple[Write, ...]
+    is_last: bool = True
+
+
+class FileTable(msgspec.Struct, array_like=True):
+    files: dict[str, File] = {}
+    staged: dict[str, File | None] = {}  # Written, and not visible yet. None: removed.
+    last_blob: int = 0
+    token: str = ""
+    term: int = 0
+    batches: int = 0
+    nodes: dict[int, str] = {}  # By member, its node when it was added.
+    last_member: int = 0  # Ids are never used again.
+
+    def claim(self, claim: Claim) -> int:
+        """The term of the claim. Raises `Superseded`."""
+        if claim.token != self.token:
+            if self.token not in claim.after:
+                raise Superseded("the replicas have newer state than this home")
+            self.token, self.term, self.batches, self.staged = claim.token, self.term + 1, 0, {}
+        return self.term
+
+    def is_new(self, batch: Batch) -> bool:
+        """False for a repeat. Raises `Superseded`."""
+        if batch.term < self.term:
+            raise Superseded("another home has taken over the replicas")
+        return (batch.term, batch.number) > (self.term, self.batches)
+
+    def write(self, batch: Batch, store: Callable[[int, int, bytes], None]) -> None:
+        """Apply a batch; `store` gets blob, offset and data. Raises `Superseded` and `OutOfStep`."""
+        if not self.is_new(batch):
+            return
+        for write in batch.writes:
+            if write.offset == REMOVED:
+                self.staged[write.path] = None
+                continue
+            before = self.staged.get(write.path, self.files.get(write.path))
+            if write.offset == 0:
+                blob = self.last_blob = self.last_blob + 1
+            elif before is not None and before.size_bytes == write.offset:
+                blob = before.blob
+            else:
+                raise OutOfStep(f"{write.path} does not end at byte {write.offset}")
+            if write.data:
+                store(blob, write.offset, write.data)
+            self.staged[write.path] = File(blob, write.offset + len(write.data), write.checksum, write.stamp)
+        self.batches = batch.number
+        if batch.is_last:
+            self._publish()
+
+    def _publish(self) -> None:
+        for path, file in self.staged.items():
+            if file is None:
+                self.files.pop(path, None)
+            else:
+                self.files[path] = file
+        self.staged = {}
+
+    def blobs(self) -> dict[int, File]:
+        """The blobs in use, each with all of its bytes that count or are staged."""
+        return {file.blob: file for file in (*self.files.values(), *self.staged.values()) if file is not None}
+
+
+def checksum_of(data: bytes, before: int = EMPTY) -> int:
+    """Continue a checksum. CRC-32 alone is the same for all files that end with their own CRC, as heads of segments do."""
+    return crc32(data, before >> 32) << 32 | adler32(data, before & 0xFFFF_FFFF)
+
+
+decode_table = msgspec.msgpack.Decoder(FileTable).decode

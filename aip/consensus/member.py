@@ -1,0 +1,454 @@
+"""A running member: connects the core of Raft to its disk, its clock and the other members, and answers requests.
+
+It uses the time of its event loop, so the same code runs in a Ray actor and in the simulator.
+
+Guarantees
+  - A claim or a batch is answered when a majority of at least `VOTERS_MIN` voters has synced it.
+  - Votes and acknowledgements leave after the fsync. Heartbeats do not wait for the disk.
+  - At most one `Deliver` to each member is under way; messages that gather meanwhile share the next one.
+  - Any failure of the disk ends the member: `run` raises it, and no request is answered any more.
+  - The bytes of a removed file leave the disk with the next snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Executor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from ..errors import AIPError, UsageError
+from ..runtime.journal import GroupCommit
+from .client import NotFetched, fetch, request_to
+from .file_table import Batch, Claim, File, OutOfStep, Superseded, decode_table
+from .member_store import MemberStore
+from .members import MembersChange, Step, decode_change, encode_change
+from .messages import DISK, NOBODY, STATE, Entry, EntryKind, HardState, Kind, Message, Snapshot
+from .progress import Flow
+from .raft import NoMember, NotProposed, Options, Raft, Role
+from .repair import VOTERS_MIN
+from .requests import (
+    UNANSWERED,
+    Change,
+    Deliver,
+    Ended,
+    Fetch,
+    Install,
+    MemberReport,
+    NotNow,
+    Read,
+    Report,
+    Transfer,
+    Transport,
+    decode_request,
+    encode,
+    member_name,
+)
+
+TICK_S = 0.25
+# Elections begin after 1.5 to 3 s. That is for nodes that fall silent: the end of a process is told at once (`Ended`).
+OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
+TURN_S = 0.06  # After `Ended` the members campaign in turn, so that their votes do not split.
+TURNS = 3
+INSTALL_WITHIN_S = 60.0  # The next attempt continues behind the files that have arrived.
+FETCHED_AGO_S = 5.0  # Blobs and log stay this long after a `Fetch`, for the member that is catching up.
+LOG_SNAPSHOTS_MAX = 8  # Or until the log, which is in memory, has this many times its usual size.
+
+_messages = msgspec.msgpack.Decoder(list[Message])
+
+
+@dataclass(frozen=True, slots=True)
+class Compaction:
+    """A snapshot is taken after so many bytes, or so long after the last one."""
+
+    log_bytes: int = 32 * 2**20
+    every_s: float = 60.0
+
+
+class Member:
+    def __init__(
+        self,
+        store: MemberStore,
+        transport: Transport,
+        rng: random.Random,
+        executor: Executor,
+        compaction: Compaction | None = None,
+    ) -> None:
+        self.id = store.id
+        self.store = store
+        self.raft = Raft(store.id, store, rng, OPTIONS, applied=store.applied)
+        self._transport = transport
+        self._executor = executor
+        self._compaction = compaction or Compaction()
+        self._commit = GroupCommit(store.journal, executor)
+        self._loop = asyncio.get_running_loop()
+        self._failed: asyncio.Future[None] = self._loop.create_future()
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
+        self._sending: set[int] = set()  # Members to which a `Deliver` is under way.
+        self._answering: list[int] = []  # Members whose `Deliver` takes their messages along.
+        self._promises: deque[tuple[int, Sequence[Message]]] = deque()  # With the record that they wait for.
+        self._promises_sent = asyncio.Event()
+        self._promises_sent.set()
+        self._must_sync = 0  # The last record with an entry or a vote.
+        self._sync_s = 0.0
+        self._proposals: dict[int, tuple[bytes, asyncio.Future[bytes]]] = {}  # By index in the log.
+        self._reads: dict[bytes, asyncio.Future[bytes]] = {}
+        self._reads_asked = 0
+        self._confirmed_reads: deque[tuple[int, bytes]] = deque()
+        self._blobs_held = asyncio.Lock()  # By a snapshot that is taken or installed.
+        self._arrived: dict[int, File] = {}  # Files of a snapshot whose installation was interrupted.
+        self._fetched_at = -FETCHED_AGO_S
+
+    async def run(self) -> None:
+        """Work until cancelled. Raises the failure that has ended the member."""
+        self._task(self._tick())
+        self._task(self._compact())
+        try:
+            await self._failed
+        finally:
+            for task in list(self._tasks):
+                task.cancel()
+
+    def _task(self, work: Coroutine[Any, Any, None]) -> None:
+        def done(task: asyncio.Task[None]) -> None:
+            del self._tasks[task]
+            if not task.cancelled() and (error := task.exception()) and not self._failed.done():
+                self._failed.set_exception(error)
+
+        task = asyncio.ensure_future(work)
+        self._tasks[task] = None
+        task.add_done_callback(done)
+
+    async def _tick(self) -> None:
+        while True:
+            with self._core() as raft:
+                raft.tick()
+                if raft.role is Role.FOLLOWER and raft.members.all_voters == {self.id}:
+                    raft.campaign()
+            await asyncio.sleep(TICK_S)
+
+    # Requests -------------------------------------------------------------------------------------------------------
+
+    async def handle(self, payload: bytes) -> bytes:
+        """Answer a request of `requests.py`."""
+        match request := decode_request(payload):
+            case Deliver():
+                return encode(await self._receive(request))
+            case Claim() | Batch():
+                if len(self.raft.members.voters) < VOTERS_MIN:
+                    raise self._not_now("belongs to no complete group yet")
+                if isinstance(request, Batch) and not self.store.table.is_new(request):
+                    return b""
+                return await self._propose(payload, lambda: self.raft.propose(payload))
+            case Change(change=change):
+                return await self._propose(encode_change(change), lambda: self.raft.propose_change(change))
+            case Read():
+                return await self._read()
+            case Fetch():
+                if self.store.applied < request.index:
+                    raise self._not_now("is behind")
+                self._fetched_at = self._loop.time()
+                return encode([self.store.blobs.read(*one) for one in request.ranges])
+            case Report():
+                return encode(self.report())
+            case Install():
+                await self._install(request.message)
+            case Transfer():
+                with self._core() as raft:
+                    raft.transfer(request.to)
+            case Ended():
+                self._task(self._succeed(request.member))
+        return b""
+
+    def report(self) -> MemberReport:
+        raft, table = self.raft, self.store.table
+        return MemberReport(
+            self.id,
+            raft.role.value,
+            raft.term,
+            raft.log.committed,
+            self.store.applied,
+            raft.members.ids,
+            table.nodes,
+            table.last_member,
+            {one: known.match for one, known in raft.progress.items() if raft.role is Role.LEADER},
+            self._sync_s,
+        )
+
+    def _not_now(self, why: str) -> NotNow:
+        return NotNow(f"{member_name(self.id)} {why}", leader=self.raft.leader)
+
+    async def _propose(self, data: bytes, propose: Callable[[], None]) -> bytes:
+        answer: asyncio.Future[bytes] = self._loop.create_future()
+        with self._core() as raft:
+            try:
+                propose()
+            except NotProposed:
+                answer.set_exception(self._not_now("takes no entries now"))
+            else:
+                self._proposals[raft.log.last] = data, answer
+        return await answer
+
+    async def _read(self) -> bytes:
+        if self.raft.role is not Role.LEADER:
+            raise self._not_now("does not lead")
+        self._reads_asked += 1
+        context = b"%d" % self._reads_asked
+        answer = self._reads[context] = self._loop.create_future()
+        with self._core() as raft:
+            raft.read(context)
+        return await answer
+
+    async def _succeed(self, ended: int) -> None:
+        """Elect a leader in place of one that has ended, without waiting for the election timer."""
+        others = sorted(self.raft.members.voters - {ended})
+        if self.raft.leader != ended or self.id not in others:
+            return
+        term = self.raft.term
+        with self._core() as raft:
+            raft.forget_leader()
+        await asyncio.sleep(TURN_S * others.index(self.id))
+        for turn in range(TURNS):
+            if self.raft.leader != NOBODY:
+                return
+            if turn or self.raft.term == term:  # Else another member has just got this one's vote.
+                with self._core() as raft:
+                    raft.campaign()
+            await asyncio.sleep(TURN_S * len(others))
+
+    # The work that follows from a step of the core -------------------------------------------------------------------
+
+    @contextmanager
+    def _core(self) -> Iterator[Raft]:
+        """The core, for calls whose consequences are carried out when the block ends."""
+        if self._failed.done():
+            raise self._not_now("has ended")
+        try:
+            yield self.raft
+            while self.raft.has_ready:
+                self._carry_out()
+        except Exception as error:
+            self._failed.set_exception(error)
+            raise self._not_now("has failed") from error
+
+    def _carry_out(self) -> None:
+        ready = self.raft.ready()
+        if ready.role is not None:
+            self._refuse_waiting()
+        for message in ready.messages:
+            if message.to == DISK:
+                self._write(message, must_sync=ready.must_sync)
+            elif message.to == STATE:
+                for entry in message.entries:
+                    self._apply(entry)
+                self._step(message.answers)
+            else:
+                self._post(message)
+        self._confirmed_reads += ready.reads
+        while self._confirmed_reads and self._confirmed_reads[0][0] <= self.store.applied:
+            answer = self._reads.pop(self._confirmed_reads.popleft()[1], None)
+            _settle(answer, encode((self.store.applied, self.store.table)))
+
+    def _refuse_waiting(self) -> None:
+        """Send clients to the next leader. Their entries may be committed all the same."""
+        waiting = [*(answer for _, answer in self._proposals.values()), *self._reads.values()]
+        self._proposals, self._reads = {}, {}
+        for answer in waiting:
+            _settle(answer, self._not_now("no longer leads"))
+
+    def _step(self, messages: Sequence[Message]) -> None:
+        for message in messages:
+            if message.to != self.id:
+                self._post(message)
+            else:
+                with suppress(NoMember):  # A late answer of a member that was removed.
+                    self.raft.step(message)
+
+    def _write(self, write: Message, *, must_sync: bool) -> None:
+        hard = HardState(write.term, write.vote, write.commit)
+        self.store.write(None if hard == HardState() else hard, write.entries, write.snapshot)
+        if must_sync:
+            self._must_sync = self.store.journal.last_index
+        if write.answers:
+            self._promises.append((self._must_sync, write.answers))
+            if self._promises_sent.is_set():
+                self._promises_sent.clear()
+                self._task(self._send_promises())
+
+    async def _send_promises(self) -> None:
+        while self._promises:
+            record, answers = self._promises.popleft()
+            if record > self.store.journal.durable_index:
+                began_s = self._loop.time()
+                await self._commit.durable(record)
+                self._sync_s = self._loop.time() - began_s
+            with self._core():
+                self._step(answers)
+        self._promises_sent.set()
+
+    def _apply(self, entry: Entry) -> None:
+        table = self.store.table
+        outcome: bytes | AIPError = b""
+        try:
+            if entry.kind is EntryKind.MEMBERS:
+                self._change_members(decode_change(entry.data))
+            elif entry.data:
+                match request := decode_request(entry.data):
+                    case Claim():
+                        outcome = encode(table.claim(request))
+                    case Batch():
+                        table.write(request, self.store.write_blob)
+        except (Superseded, OutOfStep, UsageError) as refusal:  # Every member refuses the same entries.
+            outcome = refusal
+        self.store.applied = entry.index
+        self._arrived.clear()
+        proposed, answer = self._proposals.pop(entry.index, (entry.data, None))
+        _settle(answer, outcome if proposed == entry.data else self._not_now("is changing the members"))
+
+    def _change_members(self, change: MembersChange) -> None:
+        """Raises `UsageError` for a change that was decided on an outdated view of the group."""
+        table, before = self.store.table, self.raft.members
+        for step, id in change.steps:
+            if step is Step.ADD_LEARNER and id <= table.last_member:
+                raise UsageError(f"there has been a member {member_name(id)} before")
+            if step is Step.ADD_VOTER and id not in before.learners:
+                raise UsageError(f"{member_name(id)} is no learner")
+        if len(before.changed(change).voters) < min(VOTERS_MIN, len(before.voters)):
+            raise UsageError(f"a group keeps at least {VOTERS_MIN} voters")
+        members = self.raft.apply_change(change)
+        self.store.members = members.ids
+        table.nodes = {id: table.nodes.get(id, change.context.decode()) for id in sorted(members.everybody)}
+        table.last_member = max(table.last_member, *members.everybody)
+
+    # Other members --------------------------------------------------------------------------------------------------
+
+    def _post(self, message: Message) -> None:
+        if message.kind is Kind.SNAPSHOT:
+            self._task(self._send_snapshot(message))
+            return
+        self._outboxes[message.to].append(message)
+        if message.to not in self._sending and self._is_due(message.to):
+            self._sending.add(message.to)
+            self._task(self._send(message.to))
+
+    def _is_due(self, to: int) -> bool:
+        """Whether messages for a member need a call now. News of a commit goes with the next entry or heartbeat."""
+        known = self.raft.progress.get(to)
+        is_following = known is not None and known.flow is Flow.REPLICATE
+        return to not in self._answering and any(
+            one.entries or one.kind is not Kind.APPEND or not is_following for one in self._outboxes[to]
+        )
+
+    async def _send(self, to: int) -> None:
+        while self._is_due(to):
+            try:
+                answer = await request_to(self._transport, to, Deliver(self.id, self._outboxes.pop(to)))
+            except UNANSWERED:
+                self._outboxes.pop(to, None)
+                with self._core() as raft:
+                    raft.unreachable(to)
+            else:
+                with self._core():
+                    self._step(_messages.decode(answer))
+        self._sending.discard(to)
+
+    async def _receive(self, request: Deliver) -> list[Message]:
+        self._answering.append(request.sender)
+        try:
+            with self._core():
+                self._step(request.messages)
+            with suppress(TimeoutError):  # The answers of a slow disk get a call of their own.
+                async with asyncio.timeout(TICK_S):
+                    await self._promises_sent.wait()
+        finally:
+            self._answering.remove(request.sender)
+        return self._outboxes.pop(request.sender, [])
+
+    # Snapshots ------------------------------------------------------------------------------------------------------
+
+    async def _send_snapshot(self, message: Message) -> None:
+        is_there = False
+        with suppress(*UNANSWERED, NotFetched):  # The core sends another one after the next heartbeat.
+            await request_to(self._transport, message.to, Install(message), INSTALL_WITHIN_S)
+            is_there = True
+        with self._core() as raft:
+            raft.snapshot_sent(message.to, is_there=is_there)
+
+    async def _install(self, message: Message) -> None:
+        """Fetch and sync the blobs of a snapshot, and only then let the core see it."""
+        if self._blobs_held.locked() or message.snapshot is None:
+            raise self._not_now("is busy with another snapshot")
+        async with self._blobs_held:
+            if message.snapshot.index > self.raft.log.committed:
+                try:
+                    await self._fetch_blobs(message.sender, message.snapshot)
+                except OSError as error:
+                    with self._core():
+                        raise error
+            with self._core() as raft:
+                raft.step(message)
+
+    async def _fetch_blobs(self, sender: int, snapshot: Snapshot) -> None:
+        store, table = self.store, decode_table(snapshot.state)
+        applied, visible = store.applied, set(table.files.values())
+
+        def check_unchanged() -> None:
+            if store.applied != applied:  # Its entries write to the same blobs.
+                raise self._not_now("is catching up from the log")
+
+        def write(blob: int, offset: int, data: bytes) -> None:
+            check_unchanged()
+            store.write_blob(blob, offset, data)
+
+        def on_whole(file: File) -> None:
+            if file in visible:  # Staged bytes may be others in the next snapshot.
+                self._arrived[file.blob] = file
+
+        present = {file.blob: file for file in store.table.files.values()} | self._arrived
+        spans = [(present.get(blob, File()), file) for blob, file in table.blobs().items()]
+        sources = [sender, *(one for one in snapshot.members.voters if one not in (sender, self.id))]
+        await fetch(self._transport, sources, snapshot.index, spans, write, on_whole)
+        await self._loop.run_in_executor(self._executor, store.blobs.sync, store.take_unsynced())
+        check_unchanged()
+
+    async def _compact(self) -> None:
+        store, limits = self.store, self._compaction
+        last_s, last_index = self._loop.time(), 0
+        while True:
+            await asyncio.sleep(TICK_S)
+            now = self._loop.time()
+            is_due = store.log_bytes >= limits.log_bytes or now - last_s >= limits.every_s
+            if now - self._fetched_at < FETCHED_AGO_S:
+                is_due = store.log_bytes >= LOG_SNAPSHOTS_MAX * limits.log_bytes
+            if is_due and store.applied > last_index:
+                async with self._blobs_held:
+                    last_s, last_index = now, store.applied
+                    await self._take_snapshot()
+
+    async def _take_snapshot(self) -> None:
+        store = self.store
+        snapshot, used, last_blob = store.snapshot(), store.table.blobs(), store.table.last_blob
+
+        def is_unused(blob: int) -> bool:
+            return blob <= last_blob and blob not in used
+
+        unsynced = [blob for blob in store.take_unsynced() if not is_unused(blob)]
+        await self._loop.run_in_executor(self._executor, store.blobs.sync, unsynced)
+        store.compact(snapshot)
+        await self._loop.run_in_executor(self._executor, store.blobs.remove, is_unused)
+
+
+def _settle(answer: asyncio.Future[bytes] | None, outcome: bytes | AIPError) -> None:
+    if answer is None or answer.done():
+        return
+    if isinstance(outcome, AIPError):
+        answer.set_exception(outcome)
+    else:
+        answer.set_result(outcome)

@@ -1,0 +1,205 @@
+"""The disk of a member: its Raft log in a journal, and the blobs of the file table.
+
+    journal/    a snapshot: the member's id, its vote, the table, and the entries behind it. Then a record for each entry or vote;
+                an entry at a place that is taken cuts the log there
+    blobs/N     the bytes of files (`file_table.py`)
+
+Only the journal is synced for each write. Blobs are synced before a snapshot; until then the log can write them again.
+
+A member is who its folder says. `create` is called once for an id, and a folder without a snapshot does not open: a member that
+has lost its disk could vote twice in a term, so it returns under a new id.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from ..private_file import sync_folder
+from ..runtime.journal import Journal, Storage
+from .file_table import FileTable, decode_table
+from .log import Compacted, LogBroken, size_bytes
+from .messages import Entry, HardState, MemberIds, Snapshot
+from .requests import encode
+
+RECORD = 1
+FOUNDER = 1  # The id of the member with which a group begins.
+ENTRIES_KEPT = 32  # In memory before a snapshot, for a follower that is a moment behind.
+
+
+class Blobs(Protocol):
+    """Numbered files. Failures are `OSError`s."""
+
+    def write(self, blob: int, offset: int, data: bytes) -> None: ...
+
+    def read(self, blob: int, offset: int, size_bytes: int) -> bytes:
+        """Fewer bytes where the blob is shorter or missing."""
+        ...
+
+    def sync(self, blobs: Iterable[int]) -> None:
+        """May run in another thread."""
+        ...
+
+    def remove(self, is_unused: Callable[[int], bool]) -> None:
+        """May run in another thread."""
+        ...
+
+
+class BlobFolder:
+    """`Blobs` on a real disk."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        sync_folder(folder.parent)
+        self._folder = folder
+
+    def write(self, blob: int, offset: int, data: bytes) -> None:
+        descriptor = os.open(f"{self._folder}/{blob}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            written = 0
+            while written < len(data):
+                written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+        finally:
+            os.close(descriptor)
+
+    def read(self, blob: int, offset: int, size_bytes: int) -> bytes:
+        try:
+            with open(f"{self._folder}/{blob}", "rb") as file:
+                return os.pread(file.fileno(), size_bytes, offset)
+        except FileNotFoundError:
+            return b""
+
+    def sync(self, blobs: Iterable[int]) -> None:
+        for blob in blobs:
+            with open(f"{self._folder}/{blob}", "rb") as file:
+                os.fdatasync(file.fileno())
+        sync_folder(self._folder)
+
+    def remove(self, is_unused: Callable[[int], bool]) -> None:
+        for name in os.listdir(self._folder):
+            if name.isdecimal() and is_unused(int(name)):
+                os.unlink(f"{self._folder}/{name}")
+
+
+class _Stored(msgspec.Struct, frozen=True, array_like=True):
+    id: int
+    hard: HardState
+    snapshot: Snapshot
+    entries: Sequence[Entry] = ()
+
+
+_record = msgspec.msgpack.Decoder(tuple[HardState, Entry | None])
+
+
+def create(storage: Storage, id: int, node: str) -> None:
+    """Make a new member. The founder is the only voter of its group; any other one waits for a snapshot."""
+    if id == FOUNDER:
+        table = FileTable(nodes={id: node}, last_member=id)
+        stored = _Stored(id, HardState(1, commit=1), Snapshot(1, 1, MemberIds((id,)), encode(table)))
+    else:
+        stored = _Stored(id, HardState(), Snapshot(0, 0, MemberIds(), encode(FileTable())))
+    journal = Journal(storage)
+    try:
+        if journal.newest_snapshot() is None:
+            journal.append(RECORD, encode((stored.hard, None)))  # A snapshot stands behind a record.
+            journal.compact(encode(stored))
+    finally:
+        journal.close()
+
+
+class MemberStore:
+    """The `Storage` of Raft's core, and the state that the entries up to `applied` lead to."""
+
+    def __init__(self, storage: Storage, blobs: Blobs) -> None:
+        """Raises `LogBroken` for an empty folder."""
+        self.journal = Journal(storage)
+        self.blobs = blobs
+        found = self.journal.newest_snapshot()
+        if found is None:
+            raise LogBroken("the folder of this member is empty")
+        stored = msgspec.msgpack.decode(found.state, type=_Stored)
+        self.id, self._hard = stored.id, stored.hard
+        self._begin_with(stored.snapshot)
+        self._entries += stored.entries
+        for record in self.journal.replay():
+            self._hard, entry = _record.decode(record.payload)
+            if entry is not None:
+                self._entries[entry.index - self.first :] = [entry]
+        self.log_bytes = size_bytes(self._entries)  # Written since the last snapshot.
+        self._unsynced: set[int] = set()
+
+    def _begin_with(self, snapshot: Snapshot) -> None:
+        self.table = decode_table(snapshot.state)
+        self.members = snapshot.members
+        self.applied = snapshot.index
+        self._base = Entry(snapshot.term, snapshot.index)  # The entry before the first one.
+        self._entries: list[Entry] = []
+
+    # The core reads
+
+    @property
+    def first(self) -> int:
+        return self._base.index + 1
+
+    @property
+    def last(self) -> int:
+        return self._base.index + len(self._entries)
+
+    def initial(self) -> tuple[HardState, MemberIds]:
+        return self._hard, self.members
+
+    def term(self, index: int) -> int:
+        return self._base.term if index == self._base.index else self.entries(index, index + 1)[0].term
+
+    def entries(self, begin: int, end: int) -> Sequence[Entry]:
+        if begin < self.first:
+            raise Compacted(f"entry {begin} is no longer in the log")
+        return self._entries[begin - self.first : end - self.first]
+
+    def snapshot(self) -> Snapshot:
+        return Snapshot(self.applied, self.term(self.applied), self.members, encode(self.table))
+
+    # The member writes
+
+    def write(self, hard: HardState | None, entries: Sequence[Entry], snapshot: Snapshot | None) -> None:
+        """Append to the journal, without a sync. The blobs of a `snapshot` must be synced already."""
+        self._hard = hard or self._hard
+        if snapshot is not None:
+            self._begin_with(snapshot)
+            self.compact(snapshot)
+        for entry in entries:
+            self._entries[entry.index - self.first :] = [entry]
+            self._append(entry)
+        if hard is not None and not entries:
+            self._append(None)
+
+    def _append(self, entry: Entry | None) -> None:
+        payload = encode((self._hard_so_far(), entry))
+        self.journal.append(RECORD, payload)
+        self.log_bytes += len(payload)
+
+    def _hard_so_far(self) -> HardState:
+        """The hard state that is true if a power cut takes the entries that are written next."""
+        return HardState(self._hard.term, self._hard.vote, min(self._hard.commit, self.last))
+
+    def write_blob(self, blob: int, offset: int, data: bytes) -> None:
+        self.blobs.write(blob, offset, data)
+        self._unsynced.add(blob)
+
+    def take_unsynced(self) -> set[int]:
+        """The blobs that were written since the last call."""
+        found, self._unsynced = self._unsynced, set()
+        return found
+
+    def compact(self, snapshot: Snapshot) -> None:
+        """Replace the log up to a snapshot, whose blobs are synced."""
+        behind = self.entries(snapshot.index + 1, self.last + 1)
+        self.journal.compact(encode(_Stored(self.id, self._hard_so_far(), snapshot, behind)))
+        self.log_bytes = 0
+        if (count := snapshot.index - ENTRIES_KEPT - self._base.index) > 0:
+            self._base = self._entries[count - 1]
+            del self._entries[:count]

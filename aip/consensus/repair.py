@@ -1,0 +1,76 @@
+"""Keeps a group at its size: decides from the members' reports which one is added, promoted or removed next. Pure.
+
+A new member begins as a learner on a node that has none. When it has caught up it becomes a voter, in one joint change with the
+removal of the member whose place it takes. So a group never has fewer voters than before, and a change is only proposed if the
+members that answer are a majority both before and after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from .members import Members, MembersChange, Outcome, Step
+from .raft import Role
+from .requests import Change, MemberReport, Transfer
+
+VOTERS_MIN = 3  # A group grows from one member, and promises nothing until it can lose one.
+CAUGHT_UP_ENTRIES = 100  # Under load a follower is always a few behind.
+LEARNER_LOST_S = 30.0  # Longer than the start of its process.
+
+
+def newest_of(reports: Mapping[int, MemberReport]) -> MemberReport | None:
+    """The report that knows the members best."""
+    return leader_of(reports) or max(reports.values(), key=lambda report: report.applied, default=None)
+
+
+def leader_of(reports: Mapping[int, MemberReport]) -> MemberReport | None:
+    """The report of the leader, if a majority answers."""
+    leaders = (report for report in reports.values() if report.role == Role.LEADER.value)
+    leader = max(leaders, key=lambda report: report.term, default=None)
+    return leader if leader is not None and is_majority(Members.of(leader.members), reports) else None
+
+
+def is_majority(members: Members, present: Collection[int]) -> bool:
+    return bool(members.voters) and members.outcome(dict.fromkeys(present, True)) is Outcome.WON
+
+
+def next_repair(
+    reports: Mapping[int, MemberReport],
+    replicas: int,
+    lost_s: Mapping[int, float],
+    unwanted: Collection[int],
+    spare_nodes: Sequence[str],
+) -> Change | Transfer | None:
+    """The next request for the leader. `lost_s`: how long members have not answered; `unwanted` voters are replaced."""
+    leader = leader_of(reports)
+    if leader is None or leader.members.outgoing:
+        return None
+    members = Members.of(leader.members)
+    # The first one is missed least.
+    voters = sorted(members.voters, key=lambda id: (id not in unwanted, id in reports, id == leader.id, -id))
+    is_short = len(voters) < replicas
+    needs_one = is_short or (len(voters) == replicas and voters[0] in unwanted)
+    learner = min(members.learners, default=0)
+    if learner and (not needs_one or lost_s.get(learner, 0.0) >= LEARNER_LOST_S):
+        return Change(MembersChange(((Step.REMOVE, learner),)))
+    if needs_one and not learner and spare_nodes:
+        new = (Step.ADD_LEARNER, leader.last_member + 1)
+        return Change(MembersChange((new,), context=spare_nodes[0].encode()))
+    if learner in reports and leader.matched[learner] >= max(1, leader.committed - CAUGHT_UP_ENTRIES):
+        steps = [(Step.ADD_VOTER, learner), *([] if is_short else [(Step.REMOVE, voters[0])])]
+    elif len(voters) > replicas:
+        steps = [(Step.REMOVE, voters[0])]
+    else:
+        return None
+    if (Step.REMOVE, leader.id) in steps:
+        return Transfer(next(id for id in reversed(voters) if id in reports and id != leader.id))
+    change = MembersChange(tuple(steps))
+    return Change(change) if is_majority(members.changed(change), reports) else None
+
+
+def is_removed(id: int, reports: Mapping[int, MemberReport]) -> bool:
+    """Whether a member's folder may be deleted. Until the others know of its removal, they may need its vote."""
+    leader = leader_of(reports)
+    if leader is None or id > leader.last_member:
+        return False
+    return all(id not in report.nodes for report in reports.values() if report.id in leader.nodes)

@@ -1,0 +1,183 @@
+"""The one writer of a group: sends the changes of a home's files, and tells when a majority has them.
+
+Guarantees
+  - When `flush` returns, a majority has synced all that was written to the files before the call. Callers that wait together
+    share one entry of the log.
+  - The replicas always hold a state that a power cut could have left. A round reads changed files until nothing but appends to
+    journals and logs has happened meanwhile, and becomes visible as a whole. So an artifact is there before the record that
+    names it, and a segment is complete before its successor exists.
+  - Changes that no caller waits for are sent after `SEND_EVERY_S`.
+  - The cost of a round is that of its changes: of a file that grows, only the new bytes are read and sent.
+
+A new replicator compares all files with the group's table, so it needs no state but the token of the last claim.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from enum import Enum
+from typing import Protocol
+
+import msgspec
+
+from .client import GroupClient
+from .file_table import EMPTY, REMOVED, Batch, Claim, File, Write, checksum_of
+from .requests import PART_BYTES_MAX, PART_FILES_MAX
+
+SEND_EVERY_S = 0.05
+CLAIM_EVERY_S = 300.0  # A copy of a running home that is older than this cannot overwrite the replicas.
+TAIL_BYTES = 4_096  # Compared before each append: a writer that cuts a torn line goes on at the same place.
+
+
+class Changed(Enum):
+    """The change of a file."""
+
+    PERHAPS = 1  # Found by a scan: it is unchanged if its stamp is.
+    GROWN = 2
+    ANYHOW = 3
+
+
+@dataclass(frozen=True, slots=True)
+class OpenFile:
+    size_bytes: int
+    stamp: int
+    read: Callable[[int, int], bytes]  # Takes size and offset, like pread(2).
+
+
+class Source(Protocol):
+    """The files to replicate."""
+
+    def begin(self, known: Collection[str]) -> None:
+        """Have `changes` list all files, and those of `known` that are gone."""
+        ...
+
+    def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
+        """The changes since the last call. With `settling` none, as long as all are appends that a power cut may lose."""
+        ...
+
+    def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
+        """None if there is no such file."""
+        ...
+
+
+class Tokens(Protocol):
+    """The tokens of claims, on the disk of the home."""
+
+    def next_claim(self) -> Claim:
+        """A claim after all that may have succeeded. Its token is durable when this returns."""
+        ...
+
+    def claimed(self, claim: Claim) -> None: ...
+
+
+class Replicator:
+    def __init__(self, source: Source, tokens: Tokens, group: GroupClient) -> None:
+        self._source = source
+        self._tokens = tokens
+        self._group = group
+        self._sent: dict[str, File] = {}
+        self._tails: dict[str, int] = {}  # Checksums of the last bytes that were sent.
+        self._term = self._number = 0
+        self._waiting: dict[asyncio.Future[None], None] = {}
+        self._is_wanted = asyncio.Event()
+        self.batches = self.sent_bytes = 0
+
+    async def flush(self) -> None:
+        """Return when a majority has all that was written before the call."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[done] = None
+        self._is_wanted.set()
+        try:
+            await done
+        finally:
+            self._waiting.pop(done, None)
+
+    async def run(self) -> None:
+        """Replicate until cancelled. Raises `Superseded`, and errors of the source; after those it may be run again."""
+        loop = asyncio.get_running_loop()
+        await self._claim()
+        _, table = await self._group.read()
+        self._sent, self._tails = table.files, {}
+        self._source.begin(self._sent)
+        claimed_s = loop.time()
+        while True:
+            self._is_wanted.clear()
+            waiting = list(self._waiting)
+            await self._send_round()
+            for done in waiting:
+                if not done.done():
+                    done.set_result(None)
+            if loop.time() - claimed_s > CLAIM_EVERY_S:
+                await self._claim()
+                claimed_s = loop.time()
+            timer = loop.call_later(SEND_EVERY_S, self._is_wanted.set)
+            await self._is_wanted.wait()
+            timer.cancel()
+
+    async def _claim(self) -> None:
+        claim = self._tokens.next_claim()
+        self._term, self._number = msgspec.msgpack.decode(await self._group.request(claim), type=int), 0
+        self._tokens.claimed(claim)
+
+    async def _send_round(self) -> None:
+        writes: list[Write] = []
+        size_bytes = 0
+        changes = self._source.changes()
+        while changes:
+            for path, changed in changes.items():
+                for write in self._writes(path, changed):
+                    if size_bytes + len(write.data) > PART_BYTES_MAX or len(writes) == PART_FILES_MAX:
+                        await self._send(writes, is_last=False)
+                        writes, size_bytes = [], 0
+                    writes.append(write)
+                    size_bytes += len(write.data)
+            changes = self._source.changes(settling=True)
+        if writes:
+            await self._send(writes, is_last=True)
+
+    async def _send(self, writes: list[Write], *, is_last: bool) -> None:
+        self._number += 1
+        await self._group.request(Batch(self._term, self._number, tuple(writes), is_last))
+        self.batches += 1
+        self.sent_bytes += sum(len(write.data) for write in writes)
+
+    def _writes(self, path: str, changed: Changed) -> Iterator[Write]:
+        """The writes that make the replica of a file equal to it."""
+        sent = self._sent.get(path)
+        with self._source.open(path) as file:
+            if file is None:
+                self._tails.pop(path, None)
+                if self._sent.pop(path, None) is not None:
+                    yield Write(path, REMOVED)
+                return
+            is_alike = sent is not None and (sent.size_bytes, sent.stamp) == (file.size_bytes, file.stamp)
+            if is_alike and changed is Changed.PERHAPS:
+                return
+            offset, checksum, tail = 0, EMPTY, b""
+            if sent is not None and (kept := self._kept_tail(path, file, sent, changed)) is not None:
+                if is_alike:
+                    return
+                offset, checksum, tail = sent.size_bytes, sent.checksum, kept
+            while True:
+                data = file.read(min(PART_BYTES_MAX, file.size_bytes - offset), offset)
+                checksum, tail = checksum_of(data, checksum), (tail + data[-TAIL_BYTES:])[-TAIL_BYTES:]
+                yield Write(path, offset, data, checksum, file.stamp)
+                offset += len(data)
+                if offset == file.size_bytes or not data:  # Without data it was cut, which is another change.
+                    break
+            self._sent[path], self._tails[path] = File(0, offset, checksum, file.stamp), checksum_of(tail)
+
+    def _kept_tail(self, path: str, file: OpenFile, sent: File, changed: Changed) -> bytes | None:
+        """The last bytes that were sent, if the file still begins with all of them."""
+        if file.size_bytes < sent.size_bytes:
+            return None
+        tail = file.read(min(TAIL_BYTES, sent.size_bytes), max(0, sent.size_bytes - TAIL_BYTES))
+        if changed is Changed.GROWN and self._tails.get(path) == checksum_of(tail):
+            return tail
+        checksum = EMPTY
+        for offset in range(0, sent.size_bytes, PART_BYTES_MAX):
+            checksum = checksum_of(file.read(min(PART_BYTES_MAX, sent.size_bytes - offset), offset), checksum)
+        return tail if checksum == sent.checksum else None

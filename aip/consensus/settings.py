@@ -1,0 +1,96 @@
+"""The section `consensus:` of aip.yaml, and the record that ties a home to its group."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated
+
+import msgspec
+from pydantic import AfterValidator, Field
+
+from ..errors import Corrupt
+from ..private_file import write_private
+from ..settings import GROUP_RECORD, Home
+from ..settings.file import Section, section
+from .file_table import Claim
+
+NAME = "consensus"
+SIZES = (1, 3, 5)
+
+
+def _size(replicas: int) -> int:
+    if replicas not in SIZES:
+        raise ValueError("must be 1, 3 or 5: an even number survives no more losses than the one below it")
+    return replicas
+
+
+def _absolute(folder: str) -> str:
+    if folder and not folder.startswith(("/", "~/")):
+        raise ValueError("must begin with / or ~/, since it is a folder on every node")
+    return folder
+
+
+class ConsensusSettings(Section):
+    """Replicas of the home on other nodes. A change holds from the next `aip up` on."""
+
+    replicas: Annotated[
+        int, AfterValidator(_size), Field(description="1, 3 or 5 nodes have the journals and files.")
+    ] = 1
+    folder: Annotated[
+        str,
+        AfterValidator(_absolute),
+        Field(description="Of the replica on each node; empty: beside the home, AIP_HOME.nodes."),
+    ] = ""
+    replace_after_s: Annotated[
+        float, Field(ge=1, le=30 * 86_400, description="A member that is lost this long is replaced.")
+    ] = 45.0
+
+
+def settings_of(home: Home) -> ConsensusSettings:
+    """Raises `SettingsInvalid`."""
+    return section(home, NAME, ConsensusSettings)
+
+
+class GroupRecord(msgspec.Struct, frozen=True):
+    """The group of a home: `state/consensus.json`. A home without it has one replica."""
+
+    group: str
+    replicas: int
+    folder: str = ""
+    tokens: tuple[str, ...] = ("",)  # Of the last claim that succeeded, and of later attempts.
+    unfinished: str = ""  # "found" or "restore", until that is done.
+
+
+def group_of(home: Home) -> GroupRecord | None:
+    path = home.root / GROUP_RECORD
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=GroupRecord)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError:
+        raise Corrupt(f"{path} is damaged", hint="remove it, then `aip up --restore`") from None
+
+
+def write_group(home: Home, record: GroupRecord) -> None:
+    home.state.mkdir(mode=0o700, exist_ok=True)
+    write_private(home.root / GROUP_RECORD, msgspec.json.encode(record), replace=True)
+
+
+class HomeTokens:
+    """The `Tokens` of a replicator, in the record of its home."""
+
+    def __init__(self, home: Home, record: GroupRecord) -> None:
+        self._home = home
+        self._record = record
+
+    def next_claim(self) -> Claim:
+        claim = Claim(os.urandom(16).hex(), self._record.tokens)
+        self._store(*claim.after, claim.token)
+        return claim
+
+    def claimed(self, claim: Claim) -> None:
+        self._store(claim.token)
+
+    def _store(self, *tokens: str) -> None:
+        self._record = msgspec.structs.replace(self._record, tokens=tokens)
+        write_group(self._home, self._record)

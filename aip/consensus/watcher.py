@@ -1,0 +1,218 @@
+"""Finds the changes of a home's files with inotify(7): the `Source` of the replicator.
+
+The kernel queues an event before the writer's system call returns. So reading the queue finds every change that was made before,
+by any process, and writers need not report theirs. If the queue overflows, all folders are scanned.
+
+A user may watch only so many folders (`fs.inotify.max_user_watches`). The folder of a run, a memory or a bundle of code is
+therefore not watched any more after `REST_AFTER_S` without a change. Before a journal writes there again it touches the folder
+(`aip/runtime/replicated_journal.py`), which the watch of its parent reports. Resting folders are also scanned in turn.
+
+A file that grows is compared from its beginning only if it is touched: its writer does so after cutting it (`cut_file`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from stat import S_ISREG
+
+from inotify_simple import INotify, flags
+
+from ..errors import Unavailable
+from ..settings import GROUP_RECORD
+from .home_files import Treatment, resting_folder, treatment_of
+from .replicator import Changed, OpenFile
+
+REST_AFTER_S = 120.0  # Far more than `TOUCH_EVERY_S` of a journal.
+SCANS_PER_S = 20  # Of resting folders.
+_EVENTS = flags.MODIFY | flags.ATTRIB | flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
+_GONE = (FileNotFoundError, NotADirectoryError)
+
+
+class HomeWatcher:
+    """Paths are relative to the home. Those of folders end with a slash, and the home's own is empty."""
+
+    def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:
+        self._root = f"{root}/"
+        self._clock = clock
+        self._inotify = INotify()
+        self._folders: dict[int, str] = {}  # By watch.
+        self._watches: dict[str, int] = {}
+        self._contents: defaultdict[str, set[str]] = defaultdict(
+            set
+        )  # By folder, the paths that were seen in it.
+        self._changes: dict[str, Changed] = {}
+        self._are_appends = True  # All of `_changes` are appends to logs.
+        self._active: dict[
+            str, float
+        ] = {}  # Watched folders that may rest, with the time of their last change.
+        self._resting: OrderedDict[str, None] = OrderedDict()
+        self._tidied_at = clock()
+
+    @property
+    def watches(self) -> int:
+        return len(self._watches)
+
+    def close(self) -> None:
+        self._inotify.close()
+
+    def begin(self, known: Collection[str]) -> None:
+        for path in known:
+            while path and path not in self._contents[folder := _parent(path)]:
+                self._contents[folder].add(path)
+                path = folder
+        self._scan("")
+
+    def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
+        now = self._clock()
+        self._read_events(now)
+        if settling and self._are_appends:
+            return {}
+        if not settling and abs(now - self._tidied_at) >= 1.0:
+            self._tidy(now)
+        found, self._changes, self._are_appends = self._changes, {}, True
+        return found
+
+    @contextmanager
+    def open(self, path: str) -> Iterator[OpenFile | None]:
+        try:
+            descriptor = os.open(self._root + path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        except _GONE:
+            if not os.path.exists(self._root + GROUP_RECORD):  # The replicas must not follow it.
+                raise Unavailable(
+                    f"the home {self._root} was moved or removed", hint="see `aip up --restore`"
+                ) from None
+            descriptor = -1
+        try:
+            if descriptor < 0 or not S_ISREG((status := os.fstat(descriptor)).st_mode):
+                self._contents.get(_parent(path), set()).discard(path)
+                yield None
+            elif treatment_of(path) is Treatment.PRIVATE:
+                yield OpenFile(0, 0, lambda size_bytes, offset: b"")
+            else:
+                stamp = hash((status.st_ino, status.st_ctime_ns))
+                yield OpenFile(status.st_size, stamp, partial(os.pread, descriptor))
+        finally:
+            if descriptor >= 0:
+                os.close(descriptor)
+
+    def _read_events(self, now: float) -> None:
+        for watch, mask, _, name in dict.fromkeys(self._inotify.read(timeout=0)):
+            if mask & flags.Q_OVERFLOW:
+                self._scan("")
+            folder = self._folders.get(watch)
+            if folder is None or not name:
+                continue
+            path = folder + name + "/" * bool(mask & flags.ISDIR)
+            treatment = _treatment(path)
+            if treatment is Treatment.LOCAL:
+                continue
+            self._contents[folder].add(path)
+            if resting := resting_folder(path):
+                self._active[resting] = now
+            if mask & flags.ISDIR:
+                if not (mask & flags.ATTRIB and path in self._watches):
+                    self._scan(path)
+            elif mask == flags.MODIFY and treatment in (Treatment.LOG, Treatment.GROWS):
+                self._note(path, Changed.GROWN, is_append=treatment is Treatment.LOG)
+            else:
+                self._note(path, Changed.ANYHOW)
+
+    def _note(self, path: str, changed: Changed, *, is_append: bool = False) -> None:
+        # A file that a scan has found may have changed in any way before it grew.
+        self._changes[path] = changed if self._changes.get(path, changed) is changed else Changed.ANYHOW
+        self._are_appends &= is_append
+
+    def _scan(self, folder: str) -> None:
+        """Watch a folder and those in it, and note all files that are or were there."""
+        try:
+            self._watch(folder)  # First: a file that is made meanwhile is listed, or has an event.
+            with os.scandir(self._root + folder) as entries:
+                listed = [folder + entry.name + "/" * _is_folder(folder, entry) for entry in entries]
+            changed_at = os.stat(self._root + folder).st_mtime
+        except _GONE:
+            self._forget(folder)
+            return
+        self._contents[folder].update(path for path in listed if _treatment(path) is not Treatment.LOCAL)
+        for path in sorted(self._contents[folder]):
+            if path.endswith("/"):
+                self._scan(path)
+            else:
+                self._note(path, Changed.PERHAPS)
+        if folder and folder == resting_folder(folder):
+            self._resting.pop(folder, None)
+            self._active[folder] = max(self._active.get(folder, 0.0), changed_at)
+            if self._clock() - self._active[folder] > REST_AFTER_S:
+                self._rest(folder)
+
+    def _forget(self, folder: str) -> None:
+        """Note the files of a folder that is gone."""
+        self._unwatch(folder)
+        self._active.pop(folder, None)
+        self._resting.pop(folder, None)
+        self._contents.get(_parent(folder), set()).discard(folder)
+        for path in self._contents.pop(folder, ()):
+            if path.endswith("/"):
+                self._forget(path)
+            else:
+                self._note(path, Changed.ANYHOW)
+
+    def _tidy(self, now: float) -> None:
+        self._tidied_at = now
+        for _ in range(min(SCANS_PER_S, len(self._resting))):
+            self._scan(self._resting.popitem(last=False)[0])
+        for folder in [folder for folder, at in self._active.items() if now - at > REST_AFTER_S]:
+            self._rest(folder)
+
+    def _rest(self, folder: str) -> None:
+        del self._active[folder]
+        self._resting[folder] = None
+        inside = [folder]
+        while inside:
+            self._unwatch(one := inside.pop())
+            inside += [path for path in self._contents.get(one, ()) if path.endswith("/")]
+
+    def _watch(self, folder: str) -> None:
+        try:
+            watch = self._inotify.add_watch(self._root + folder, _EVENTS | flags.ONLYDIR)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise Unavailable(
+                f"the kernel watches no more folders for this user; {self.watches} are of this home",
+                hint="raise the limit: sysctl fs.inotify.max_user_watches=524288",
+            ) from None
+        if self._watches.get(folder) != watch:
+            self._unwatch(folder)  # Of another folder that had this name.
+            if watch in self._folders:  # This folder had another name.
+                del self._watches[self._folders[watch]]
+            self._folders[watch], self._watches[folder] = folder, watch
+
+    def _unwatch(self, folder: str) -> None:
+        if (watch := self._watches.pop(folder, None)) is not None:
+            del self._folders[watch]
+            with suppress(OSError):  # The kernel has removed it with its folder.
+                self._inotify.rm_watch(watch)
+
+
+def _treatment(path: str) -> Treatment:
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        return Treatment.LOCAL  # AIP writes no such name.
+    return treatment_of(path)
+
+
+def _is_folder(parent: str, entry: os.DirEntry[str]) -> bool:
+    """Links count at the top only, where they put a part of the home on another disk. Below they could form a loop."""
+    return entry.is_dir(follow_symlinks=not parent)
+
+
+def _parent(path: str) -> str:
+    return path[: path.rfind("/", 0, len(path) - 1) + 1]
