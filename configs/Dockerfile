@@ -23,7 +23,7 @@ FROM ${BASE}
 # util-linux and procps are there for `isolation: container` and for whoever looks inside.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libatomic1 procps rsync util-linux wget && \
     rm -rf /var/lib/apt/lists/*
-RUN useradd --uid 1000 --create-home aip && install -d -o aip -g aip /var/lib/aip
+RUN useradd --uid 1000 --create-home aip && install -d -o aip -g aip /var/lib/aip /var/lib/aip.nodes
 COPY --from=environment --chown=aip:aip /opt/aip /opt/aip
 COPY --chown=aip:aip examples/hello /opt/aip/examples/hello
 ENV PATH=/opt/aip/bin:$PATH \

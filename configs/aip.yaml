@@ -40,7 +40,7 @@
 #      after_s: 30                        # How long it may be silent. [more than 0, at most 86400]
 #      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # Of a throttle, in turns a second. [more than 0]
-#    lost_quorum:                         # The control state has no majority: what is decided now may be decided otherwise elsewhere.
+#    lost_quorum:                         # The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back.
 #      enabled: true                      # Whether it watches; nothing to see with one replica.
 #      after_s: 10                        # How long it may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
@@ -98,3 +98,9 @@
 #nodes:
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/security.md).
+
+# Replicas of the home on other nodes. A change holds from the next `aip up` on.
+#consensus:
+#  replicas: 1                            # 1, 3 or 5 nodes have the journals and files.
+#  folder: ""                             # Of the replica on each node; empty: beside the home, AIP_HOME.nodes.
+#  replace_after_s: 45                    # A member that is lost this long is replaced. [1 to 2592000]

@@ -25,6 +25,7 @@ docker:
   run_options:
     - --security-opt=seccomp=$HOME/aip-seccomp.json
     - --security-opt=apparmor=unconfined
+    - --volume=aip-nodes:/var/lib/aip.nodes
   head_run_options:
     - --volume=aip-home:/var/lib/aip
 # The platform's control actors live on the head, agents elsewhere; each node says how many it takes.

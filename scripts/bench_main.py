@@ -22,6 +22,7 @@ from bench_rows import (
     breaker,
     cluster,
     compute,
+    consensus,
     durable,
     economy,
     effects,
@@ -157,6 +158,11 @@ def at_rest(_: Options) -> Iterator[Plain]:
     yield from plain(sealing.rows())
 
 
+def replicated(options: Options) -> Iterator[Plain]:
+    say("writing to three replicas, and killing their leaders")
+    yield from plain(consensus.rows(peers=options.peers, kills=100 if options.large else 10))
+
+
 def services(_: Options) -> Iterator[Plain]:
     say("calling a service that sleeps, and one that is awake")
     yield from plain(compute.rows())
@@ -191,6 +197,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "messages": accepting,
     "cluster": several_nodes,
     "compute": services,
+    "consensus": replicated,
     "economy": selling,
     "plan_check": lambda _: iter(plan_check.rows()),
     "start": first_second,

@@ -4,15 +4,28 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from aip.simulation import consensus, simulate
+from aip.simulation import consensus, replication, simulate
 
-SIMULATIONS = {"platform": simulate.simulate, "road": simulate.simulate, "consensus": consensus.simulate}
+
+def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
+    """The core of Raft alone, then a home on a running group."""
+    core = consensus.simulate(seed, verbose=verbose)
+    if core.violations:
+        return core
+    result = replication.simulate(seed, verbose=verbose)
+    result.events += core.events
+    return result
+
+
+SIMULATIONS = {"platform": simulate.simulate, "road": simulate.simulate, "consensus": raft}
 """`road` is the former name of `platform`."""
 
 
@@ -26,12 +39,23 @@ SIMULATIONS = {"platform": simulate.simulate, "road": simulate.simulate, "consen
 @click.option(
     "--verbose", "verbose_seed", type=click.IntRange(0), help="Run this seed alone and show all its events."
 )
-def main(name: str, seeds: int, first: int, as_json: bool, verbose_seed: int | None) -> None:
+@click.option(
+    "--replicas",
+    type=click.Choice(["1", "3", "5"]),
+    default="1",
+    help="platform: with more, the control node loses its disk.",
+)
+def main(name: str, seeds: int, first: int, as_json: bool, verbose_seed: int | None, replicas: str) -> None:
+    run: Callable[..., simulate.Result] = SIMULATIONS[name]
+    if replicas != "1":
+        if run is not simulate.simulate:
+            raise click.UsageError("--replicas is for the simulation `platform`")
+        run = partial(run, replicas=int(replicas))
     if verbose_seed is not None:
-        result = SIMULATIONS[name](verbose_seed, verbose=True)
+        result = run(verbose_seed, verbose=True)
         show(result)
         sys.exit(bool(result.violations))
-    row, failed = simulate.simulate_many(range(first, first + seeds), SIMULATIONS[name])
+    row, failed = simulate.simulate_many(range(first, first + seeds), run)
     for result in failed:
         show(result)
     click.echo(

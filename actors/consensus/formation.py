@@ -130,7 +130,7 @@ async def _restore(
         say(f"restoring from {', '.join(map(member_name, sorted(reports)))}")
         record = msgspec.structs.replace(record, replicas=record.replicas or voters | 1)
         group = GroupClient(transport, running_members)
-        await restore_home(site.home, record, group, say, waits_for_keys=mode == RESTORE_IF_LOST)
+        await restore_home(site.home, record, group, say, needs_keys=mode == RESTORE_IF_LOST)
     finally:
         external_ray.end_all_actors()
 

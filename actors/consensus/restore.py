@@ -35,7 +35,6 @@ from aip.settings import GROUP_RECORD, Home
 from ..launch.replicas import RESTORE
 
 MAJORITY_WITHIN_S = 60.0
-KEYS_EVERY_S = 5.0
 SAY_EVERY_S = 2.0
 NAMED_MAX = 20
 TO_BRING = "to-bring.txt"
@@ -45,14 +44,14 @@ Say = Callable[[str], None]
 
 
 async def restore_home(
-    home: Home, record: GroupRecord, group: GroupClient, say: Say, *, waits_for_keys: bool = False
+    home: Home, record: GroupRecord, group: GroupClient, say: Say, *, needs_keys: bool = False
 ) -> None:
-    """Raises `NoMajority`, `NotFetched` and `HomeKeyNeeded`."""
+    """Raises `NoMajority`, `NotFetched`, `NotFound` and `HomeKeyNeeded`."""
     _, table = await _read(group)
     if not table.files:
         raise NotFound("the replicas never had a complete copy of a home", hint="remove their folders")
-    if waits_for_keys:
-        await _await_keys(home, table, say)
+    if needs_keys:
+        _require_keys(home, table)
     claim = Claim(os.urandom(16).hex(), (table.token,))
     record = msgspec.structs.replace(record, tokens=(claim.token,))
     write_group(home, msgspec.structs.replace(record, unfinished=RESTORE))
@@ -107,15 +106,15 @@ def _named(paths: list[str]) -> str:
     return ", ".join(sorted(paths, key=lambda path: path.count("/"))[:NAMED_MAX]) + more
 
 
-async def _await_keys(home: Home, table: FileTable, say: Say) -> None:
-    """Wait for the files directly in `keys/` and `secrets/`. Keys of persons come and go, so no backup has all of them."""
-    said: list[str] = []
-    while missing := [
+def _require_keys(home: Home, table: FileTable) -> None:
+    """Insist on the files directly in `keys/` and `secrets/`. Keys of persons come and go, so no backup has all of them."""
+    if missing := [
         path for path in _missing_keys(home, table) if os.path.dirname(path) in ("keys", "secrets")
     ]:
-        if missing != said:
-            say(f"waiting for these files in {home.root}: {_named(said := missing)}")
-        await asyncio.sleep(KEYS_EVERY_S)
+        raise NotFound(
+            f"this home can be restored once it has these files: {_named(missing)}",
+            hint=f"put them into {home.root}, or go on without them: aip up --restore",
+        )
 
 
 def _set_aside(home: Home) -> str:

@@ -49,7 +49,7 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
     folder = settings.folder or (known.folder if known else "")
     if replicas not in (0, *SIZES):
         raise UsageError(f"a platform cannot have {replicas} replicas", hint="choose 1, 3 or 5")
-    if lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
+    if folder and lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
         raise UsageError("`consensus.folder` is inside the home", hint="choose a folder beside it")
     if options.restore:
         if replicas == 1:

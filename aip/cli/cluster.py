@@ -68,6 +68,7 @@ _KEYS = {
     "image": ("image",),
     "environment": ("environment",),
     "redis": ("redis",),
+    "replicas": ("replicas",),
     "tls": ("tls",),
 }
 
@@ -95,6 +96,7 @@ def _spec_options(function: F) -> F:
         click.option(
             "--redis", metavar="HOST:PORT", help="A Redis that keeps Ray's state if the head fails."
         ),
+        click.option("--replicas", type=int, help="kuberay: 3 or 5 pods keep the journals."),
         click.option("--tls", is_flag=True, default=None, help="Encrypt Ray's own traffic."),
     ]
     for option in reversed(options):

@@ -77,7 +77,7 @@ if TYPE_CHECKING:
 @click.option(
     "--restore-if-lost",
     is_flag=True,
-    help="For start scripts: restore if this home is empty and the nodes have replicas, once its keys are here.",
+    help="For start scripts: restore if this home is empty and the nodes have replicas; fail without its keys.",
 )
 def up(
     dashboard: bool,

@@ -16,6 +16,7 @@ from .spec import ClusterSpec
 KINDS = ("cluster", "service", "job", "secret")
 RAY = "2.60.0"  # As in the image: the operator's commands depend on it.
 HOME = "/var/lib/aip"
+BROUGHT = "/run/aip"  # Keys and secrets for a restore.
 GATEWAY_PORT = 8000
 GRACE_S = 60  # From SIGTERM to SIGKILL.
 DRAIN_S = 45  # The part of GRACE_S for a worker's agents to move; the rest is for Ray to end.
@@ -58,6 +59,8 @@ def _service(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
 
 def _job(spec: ClusterSpec) -> tuple[str, tuple[Json, ...]]:
     about = "One plan on a cluster of its own, which ends with it, for KubeRay 1.7."
+    if spec.replicas > 1:
+        raise UsageError("the cluster of a job ends with its replicas", hint="leave out `replicas`")
     job = {
         "entrypoint": "aip submit /opt/aip/examples/hello/plan.yaml",
         "submissionMode": "HTTPMode",  # Through Ray's job server: no further pod, and Ray's token stays inside.
@@ -120,7 +123,35 @@ def _spec(spec: ClusterSpec, *, gateway: bool = False) -> Json:
             "redisPassword": {"valueFrom": password},
             "externalStorageNamespace": spec.name,
         }
-    return found | {"headGroupSpec": _head(spec, gateway), "workerGroupSpecs": _groups(spec)}
+    head, groups = _head(spec, gateway), _groups(spec)
+    if spec.replicas > 1:
+        for group in (head, groups[0]):
+            _mount(group, "replicas", f"{HOME}.nodes", {"emptyDir": {}})
+            group["template"]["spec"]["topologySpreadConstraints"] = [_spread(spec)]
+        for name in ("keys", "secrets"):
+            _mount(
+                head,
+                name,
+                f"{BROUGHT}/{name}",
+                {"secret": {"secretName": f"{spec.name}-{name}", "optional": True}},
+            )
+    return found | {"headGroupSpec": head, "workerGroupSpecs": groups}
+
+
+def _mount(group: Json, name: str, path: str, source: Json) -> None:
+    pod = group["template"]["spec"]
+    pod.setdefault("volumes", []).append({"name": name, **source})
+    pod["containers"][0].setdefault("volumeMounts", []).append({"name": name, "mountPath": path})
+
+
+def _spread(spec: ClusterSpec) -> Json:
+    """Replicas on one machine are lost together."""
+    return {
+        "maxSkew": 1,
+        "topologyKey": "kubernetes.io/hostname",
+        "whenUnsatisfiable": "ScheduleAnyway",
+        "labelSelector": {"matchLabels": {"ray.io/cluster": spec.name}},
+    }
 
 
 def _head(spec: ClusterSpec, gateway: bool) -> Json:
@@ -134,7 +165,7 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
         "volumeMounts": [{"name": "home", "mountPath": HOME}],
         # The pod becomes ready after postStart, with the platform. preStop gives runs and agents time to be written.
         "lifecycle": {
-            "postStart": _exec(f"{_UP}{_GATEWAY_UP if gateway else ''}"),
+            "postStart": _exec(_start(spec, _GATEWAY_UP if gateway else "")),
             "preStop": _exec("aip down"),
         },
     }
@@ -159,6 +190,23 @@ _UP = f"until (exec 3<>/dev/tcp/127.0.0.1/{node.PORT}) 2>/dev/null; do sleep 1; 
 
 
 _GATEWAY_UP = f" && aip gateway up --host 0.0.0.0 --port {GATEWAY_PORT} --replicas 3"
+
+
+# Files of a Secret cannot be written and are open to the pod's group, so an empty home gets copies.
+_BRING = (
+    f"for file in {BROUGHT}/*/*; do name=${{file#{BROUGHT}/}}; "
+    "case $name in keys/effects.key|keys/issuer.pem|keys/identity.pem) name=platform/${name#*/};; esac; "
+    f'[ ! -f "$file" ] || [ -d {HOME}/state ] || {{ mkdir -p -m 700 "{HOME}/${{name%/*}}"; '
+    f'install -m 600 "$file" "{HOME}/$name"; }}; done'
+)
+
+
+def _start(spec: ClusterSpec, then: str) -> str:
+    """The head's start command. With replicas it waits for workers and keys, so it runs in the background, into the pod's log."""
+    if spec.replicas == 1:
+        return f"{_UP}{then}"
+    up = f"{_UP} --replicas {spec.replicas} --restore-if-lost"
+    return f"(until {_BRING}; {up}; do sleep 10; done{then}) </dev/null >/proc/1/fd/1 2>&1 &"
 
 
 def _exec(command: str) -> Json:

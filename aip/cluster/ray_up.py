@@ -54,7 +54,11 @@ def document(spec: ClusterSpec) -> dict[str, Any]:
             "image": spec.image,
             "container_name": "aip",
             "pull_before_run": True,
-            "run_options": [f"--security-opt=seccomp={_PROFILE}", "--security-opt=apparmor=unconfined"],
+            "run_options": [
+                f"--security-opt=seccomp={_PROFILE}",
+                "--security-opt=apparmor=unconfined",
+                "--volume=aip-nodes:/var/lib/aip.nodes",
+            ],
             "head_run_options": ["--volume=aip-home:/var/lib/aip"],
         }
     if spec.hosts is None:

@@ -95,6 +95,9 @@ class ClusterSpec(_Part):
     folder: Word = Field("~/.aip/clusters", description="Where token and certificates lie on this machine.")
     tls: bool = Field(False, description="Encrypt Ray's own traffic (gRPC, both sides with certificates).")
     redis: Word = Field("", description="HOST:PORT of a Redis: the cluster survives the loss of its head.")
+    replicas: int = Field(
+        1, description="kuberay: 3 or 5 pods keep the journals, and a lost head restores itself."
+    )
     dashboard: IPv4Address = Field(
         IPv4Address("127.0.0.1"), description="Where Ray's dashboard and job server listen on the head."
     )
@@ -116,7 +119,23 @@ class ClusterSpec(_Part):
             raise ValueError(
                 "KubeRay makes certificates itself: `tlsOptions` and its feature gate RayClusterMTLS"
             )
+        if self.replicas != 1:
+            self._check_replicas()
         return self
+
+    def _check_replicas(self) -> None:
+        if self.replicas not in (3, 5):
+            raise ValueError("replicas must be 1, 3 or 5")
+        if self.provider is not Provider.KUBERAY:
+            raise ValueError(
+                "with `ray up`, ask for replicas on the head: aip up --address auto --replicas 3"
+            )
+        if not self.redis:
+            raise ValueError(
+                "replicas need `redis`: without it the workers end with the head, and their replicas too"
+            )
+        if self.workers.min < self.replicas - 1:
+            raise ValueError(f"{self.replicas} replicas need `workers.min` of at least {self.replicas - 1}")
 
     @property
     def secrets(self) -> str:

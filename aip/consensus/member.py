@@ -201,7 +201,8 @@ class Member:
             raise self._not_now("does not lead")
         self._reads_asked += 1
         context = b"%d" % self._reads_asked
-        answer = self._reads[context] = self._loop.create_future()
+        answer: asyncio.Future[bytes] = self._loop.create_future()
+        self._reads[context] = answer
         with self._core() as raft:
             raft.read(context)
         return await answer

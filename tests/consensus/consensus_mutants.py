@@ -1,4 +1,4 @@
-"""Faults in the core of Raft, each of which breaks a promise. Tests must notice every one."""
+"""Faults in Raft and in the replication around it, each of which breaks a promise. Tests must notice every one."""
 
 from __future__ import annotations
 
@@ -6,10 +6,14 @@ import msgspec
 import pytest
 
 from aip.consensus import members, raft
+from aip.consensus.file_table import FileTable
 from aip.consensus.log import Log
+from aip.consensus.member import Member as RunningMember
+from aip.consensus.member_store import MemberStore
 from aip.consensus.members import Members, Outcome
 from aip.consensus.messages import NOBODY, Kind, MemberIds, Message
 from aip.consensus.raft import Raft
+from aip.runtime.replicated_journal import MajorityCommit
 from aip.simulation.consensus import Member, MemoryDisk
 
 Patch = pytest.MonkeyPatch
@@ -93,3 +97,41 @@ def a_vote_that_is_not_written(patch: Patch) -> None:
     patch.setattr(
         Raft, "hard_state", property(lambda self: msgspec.structs.replace(state(self), vote=NOBODY))
     )
+
+
+# Around the core
+
+
+def a_member_that_answers_before_its_fsync(patch: Patch) -> None:
+    write = RunningMember._write
+    patch.setattr(
+        RunningMember, "_write", lambda self, message, must_sync: write(self, message, must_sync=False)
+    )
+
+
+def a_snapshot_before_its_blobs_are_synced(patch: Patch) -> None:
+    patch.setattr(MemberStore, "take_unsynced", lambda self: set())
+
+
+def durable_on_the_local_disk_alone(patch: Patch) -> None:
+    patch.setattr(MajorityCommit, "durable", MajorityCommit.synced)
+
+
+def an_older_writer_let_in(patch: Patch) -> None:
+    patch.setattr(
+        FileTable, "is_new", lambda self, batch: batch.term < self.term or batch.number > self.batches
+    )
+
+
+def a_repeat_applied_twice(patch: Patch) -> None:
+    is_new = FileTable.is_new
+    patch.setattr(FileTable, "is_new", lambda self, batch: is_new(self, batch) or True)
+
+
+def a_restore_from_a_minority(patch: Patch) -> None:
+    """Any member gives its own table, without asking the others."""
+
+    async def read(self: RunningMember) -> bytes:
+        return msgspec.msgpack.encode((self.store.applied, self.store.table))
+
+    patch.setattr(RunningMember, "_read", read)

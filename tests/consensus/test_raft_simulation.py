@@ -162,7 +162,7 @@ def test_a_change_in_two_steps_needs_both_majorities(
 
 
 def test_every_mutant_is_tried() -> None:
-    source = Path(__file__).read_text()
+    source = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*_simulation.py"))
     named = [
         name for name, one in vars(mutants).items() if callable(one) and one.__module__ == mutants.__name__
     ]
