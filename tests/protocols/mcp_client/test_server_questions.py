@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from forked import forked
 
 import aip
 import aip.testing
@@ -18,7 +19,9 @@ from aip.protocols.mcp.tool_server import ToolServer
 from aip.protocols.mcp.untrusted import ToolFailed
 from aip.runtime.question import encode_answers, questions_in
 
-COMMAND = ["python", str(Path(__file__).with_name("asking.py"))]
+pytestmark = pytest.mark.usefixtures("fork_server")
+
+COMMAND = forked(Path(__file__).with_name("asking.py"))
 both_eras = pytest.mark.parametrize("protocol", ["2025-11-25", "auto"])
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from forked import forked
 from served import Served, hostile, served
 
 import aip
@@ -17,7 +18,9 @@ from aip.protocols.mcp import server_resources
 from aip.protocols.mcp.tool_server import ToolServer
 from aip.protocols.mcp.untrusted import ToolServerUnusable
 
-COMMAND = ["python", str(Path(__file__).with_name("notes.py"))]
+pytestmark = pytest.mark.usefixtures("fork_server")
+
+COMMAND = forked(Path(__file__).with_name("notes.py"))
 PICTURE = {"type": "image", "mime": "image/png", "data": "iVBORw0KGgowMDAw"}
 
 

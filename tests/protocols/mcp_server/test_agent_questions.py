@@ -12,6 +12,8 @@ from test_agent_server import ERAS, connected
 from aip.protocols.mcp.questions import Answers
 from aip.runtime.question import Question
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 Said = list[tuple[str, dict[str, Any]]]
 
 

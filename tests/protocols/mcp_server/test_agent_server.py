@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from forked import forked
 from mcp import Client, StdioServerParameters
 from mcp.server.subscriptions import ResourceUpdated
 from mcp.shared.exceptions import MCPError
@@ -19,9 +19,10 @@ from mcp.shared.exceptions import MCPError
 from aip.actors.resource_updates import Updates
 from aip.protocols.mcp.changes import Changes
 
-SERVER = StdioServerParameters(
-    command=sys.executable, args=[str(Path(__file__).with_name("offered_agents.py"))]
-)
+pytestmark = pytest.mark.usefixtures("fork_server")
+
+PROGRAM, *WORDS = forked(Path(__file__).with_name("offered_agents.py"))
+SERVER = StdioServerParameters(command=PROGRAM, args=WORDS)
 ERAS = ("legacy", "2026-07-28")
 
 

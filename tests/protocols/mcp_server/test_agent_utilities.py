@@ -13,6 +13,8 @@ from test_agent_server import ERAS, connected
 from aip.actors.resource_updates import KEPT_MAX, ResourceUpdates
 from aip.protocols.mcp.completion import VALUES_MAX, completion
 
+pytestmark = pytest.mark.usefixtures("fork_server")
+
 
 @pytest.fixture(scope="module", params=ERAS)
 def era(request: pytest.FixtureRequest) -> Any:
