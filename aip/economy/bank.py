@@ -21,7 +21,7 @@ Guarantees
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -44,7 +44,7 @@ TEXT_CHARS_MAX = 200  # Of an id, and of what an operation is for.
 ACCOUNTS_MAX = 100_000
 HOLDS_MAX = 100_000  # Open ones. Each call that is being paid has one.
 SETTLEMENTS_MAX = 1_000  # If so many are in doubt, no more should follow.
-REMEMBERED_MAX = 250_000  # Ended operations whose repetition is recognised: some 80 MB.
+REMEMBERED_MAX = 250_000  # Ended operations whose repetition is recognised: some 95 MB.
 LINES_MAX = (
     100_000  # Of the statements of one day. What is beyond them has a common line for each pair of accounts.
 )
@@ -182,7 +182,8 @@ class Books:
         self._credit: dict[str, int] = {}
         self._held: dict[str, Entry] = {}  # By id, in the order in which they began.
         self._held_of: Counter[str] = Counter()
-        self._ended: dict[str, Ended] = {}  # The oldest first.
+        # The oldest first. A dict would search for its first entry behind all those that were removed.
+        self._ended: OrderedDict[str, Ended] = OrderedDict()
         self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # Number and sum of payments.
         self._settlements: dict[str, Settlement] = {}  # By the id of their hold, the oldest first.
 
@@ -363,7 +364,7 @@ class Books:
     def _pay(self, entry: Entry, usd_micro: int, at: float) -> None:
         self._ended[entry.id] = Ended(entry, usd_micro)
         if len(self._ended) > REMEMBERED_MAX:
-            del self._ended[next(iter(self._ended))]
+            self._ended.popitem(last=False)
         if not usd_micro:
             return
         self._balances[entry.source] = self._balances.get(entry.source, 0) - usd_micro
@@ -395,7 +396,7 @@ class Books:
         self._held = {entry.id: entry for entry in found.held}
         for entry in found.held:
             self._held_of[entry.source] += entry.usd_micro
-        self._ended = {one.entry.id: one for one in found.ended}
+        self._ended = OrderedDict((one.entry.id, one) for one in found.ended)
         self._settlements = {one.id: one for one in found.settlements}
         self._days = {
             day: {pair: (count, total) for pair, count, total in lines} for day, lines in found.days.items()
