@@ -41,6 +41,8 @@ WAITING_MAX = 1_000  # Effects that wait for a slot of one connector; each holds
 DESCRIPTION_CHARS_MAX = 300  # One line of a screen or of an approval.
 PROBLEMS_SHOWN_MAX = 5
 
+_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode
+
 
 class NotAllowed(Denied):
     """The connector's own allow-list or bounds refuse the request; nothing was done."""
@@ -132,7 +134,7 @@ class Request(BaseModel):
 def json_body(value: Any) -> bytes:
     """A body. Raises `InvalidPayload` for a value without a JSON form."""
     try:
-        return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+        return _json(value).encode()
     except (TypeError, ValueError) as error:
         raise InvalidPayload(f"it has no JSON form: {error}") from None
 
@@ -194,7 +196,9 @@ class KeyedSemaphore:
     @asynccontextmanager
     async def acquire(self, name: str) -> AsyncIterator[None]:
         """Hold the semaphore of this name. A name is kept only while somebody holds it or waits for it."""
-        semaphore, present = self._semaphores.setdefault(name, (asyncio.Semaphore(self._of_each), []))
+        if name not in self._semaphores:
+            self._semaphores[name] = asyncio.Semaphore(self._of_each), []
+        semaphore, present = self._semaphores[name]
         present.append(None)
         try:
             async with semaphore:

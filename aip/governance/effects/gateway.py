@@ -126,6 +126,9 @@ class Ruling:
         return {"policy": self.revision, "decision": self.id, **self.elsewhere}
 
 
+_UNDECIDED = Ruling(False)
+
+
 class Grants(Protocol):
     async def check(self, stamp: Stamp) -> None:
         """Raises `NotGranted` (`request_auth.py`)."""
@@ -167,7 +170,7 @@ class _Effect:
     plain: Any = None  # The request, decoded.
     wish: Any = None  # The request as the connector's own model.
     description: str = ""
-    ruling: Ruling = field(default_factory=lambda: Ruling(False))
+    ruling: Ruling = _UNDECIDED
     keep_s: float = 0.0  # How long it may be kept.
     kept: bool = False
     committed: bool = False
@@ -234,6 +237,9 @@ class Gateway:
         self._ledger_of_kept = ledger_of_kept or ledger
         self._connectors: Mapping[str, Connector] = {}
         self._limits: dict[str, ConnectorLimits] = {}
+        self._keeping: dict[
+            str, tuple[Keeping, float]
+        ] = {}  # Connectors that keep effects, and for how long.
         self.under_way = 0
         self.replace(connectors)
 
@@ -248,6 +254,12 @@ class Gateway:
             else:
                 limits[name] = ConnectorLimits(name, config.concurrency, config.rate_per_s, config.burst, now)
         self._connectors, self._limits = dict(connectors), limits
+        # Found once: `isinstance` of a protocol takes longer than the check of a request.
+        self._keeping = {
+            name: (one, one.config.keep_s)
+            for name, one in connectors.items()
+            if self._keeper and one.config.keep_s and isinstance(one, Keeping)
+        }
 
     async def perform(self, stamp: Stamp, request: bytes) -> Any:
         """The effect's result, a plain value; or one typed error of the table above."""
@@ -319,8 +331,8 @@ class Gateway:
         effect.plain = _decode(effect.request)
         effect.wish = connector.check(effect.plain)
         effect.description = str(self._vault.redact(one_line(connector.describe(effect.wish))))
-        keep_s = connector.config.keep_s
-        if keep_s and self._keeper and isinstance(connector, Keeping) and connector.keeps(effect.wish):
+        keeping, keep_s = self._keeping.get(stamp.connector, (None, 0.0))
+        if keeping is not None and keeping.keeps(effect.wish):
             effect.keep_s = keep_s
         effect.step = Step.FENCE
         if (refusal := self._fence.against(effect.envelope, self._clock())) is not None:
@@ -392,7 +404,7 @@ class Gateway:
         except asyncio.CancelledError:
             grant = await written
             if grant.status == "go":
-                await self._end(effect, None)
+                await asyncio.shield(self._end(effect, None))
             raise
 
     @staticmethod
@@ -531,11 +543,11 @@ class Gateway:
         try:
             if len(data) > RESULT_BYTES_MAX:
                 raise InvalidPayload(f"its result of {len(data)} bytes exceeds {RESULT_BYTES_MAX}")
-            ended = asyncio.ensure_future(self._end(effect, data))
+            ended = self._end(effect, data)
             if effect.kept:  # Without this record another attempt finds the effect at the broker.
                 ended.add_done_callback(self._recorded)
                 return result
-            await ended
+            await asyncio.shield(ended)
         except AIPError as error:
             why = f"it was done, and that could not be recorded: {error.message}"
             self._note(effect, "effect.unknown", why=why)
@@ -556,7 +568,7 @@ class Gateway:
         kind = "effect.refused" if isinstance(error, Refused) else "effect.failed"
         self._note(effect, kind, why=why, code=getattr(error, "code", ""))
         try:
-            await self._end(effect, None)
+            await asyncio.shield(self._end(effect, None))
         except AIPError as lost:
             # Nothing happened, but the ledger has it as begun: in doubt, which is the safe way to be wrong.
             self._note(effect, "effect.unrecorded", why=lost.message)
@@ -564,10 +576,12 @@ class Gateway:
             return error
         return EffectFailed(f"{effect.description}: {why}", step=effect.step.value)
 
-    async def _end(self, effect: _Effect, result: bytes | None) -> None:
-        """Shielded: a cancelled caller does not cancel the record."""
+    def _end(self, effect: _Effect, result: bytes | None) -> asyncio.Future[None]:
+        """Record the outcome. Await it shielded, so that a cancelled caller does not cancel the record."""
         stamp, ledger = effect.stamp, self._ledger_of_kept if effect.kept else self._ledger
-        await asyncio.shield(ledger.end_effect(stamp.agent, stamp.incarnation, effect.ledger_key, result))
+        return asyncio.ensure_future(
+            ledger.end_effect(stamp.agent, stamp.incarnation, effect.ledger_key, result)
+        )
 
     @staticmethod
     def _doubt(effect: _Effect, why: str) -> EffectInDoubt:

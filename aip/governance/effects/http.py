@@ -28,7 +28,7 @@ import re
 import select
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, ClassVar, Literal, cast
 
 import h11
@@ -182,6 +182,7 @@ class HttpRequest(Request):
             raise ValueError(f"{self.method} has no body")
         return self
 
+    @cached_property
     def content(self) -> bytes:
         if "data" in self.model_fields_set:
             return json_body(self.data)
@@ -214,13 +215,13 @@ class HttpConnector:
             raise NotAllowed(f"{url.shown} matches no rule of this connector")
         if not any(wish.method in methods for methods in matching):
             raise NotAllowed(f"{wish.method} is not allowed at {url.shown}")
-        size = len(wish.content())
+        size = len(wish.content)
         if size > self.config.request_bytes_max:
             raise NotAllowed(f"a body of {size} bytes exceeds {self.config.request_bytes_max}")
         return wish
 
     def describe(self, wish: HttpRequest) -> str:
-        size = len(wish.content())
+        size = len(wish.content)
         return f"{wish.method} {Url.of(wish.url).shown}" + (f" with {size} bytes" if size else "")
 
     def keeps(self, wish: HttpRequest) -> bool:
@@ -250,7 +251,7 @@ class HttpConnector:
             _put(headers, "Authorization", f"Bearer {token}")
         if self.config.idempotency_header:
             _put(headers, self.config.idempotency_header, key)
-        return await self._client.open(Url.of(wish.url), wish.method, headers, wish.content())
+        return await self._client.open(Url.of(wish.url), wish.method, headers, wish.content)
 
 
 def is_later(status: int) -> bool:
