@@ -14,10 +14,12 @@ import contextlib
 import itertools
 import os
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import lru_cache
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -61,7 +63,7 @@ from aip.messaging import (
     addressed,
     queues,
 )
-from aip.messaging.messages import FORM, Progress, folder, progress_then
+from aip.messaging.messages import FORM, Progress, folder, progress_then, series
 from aip.messaging.topics import Subscription
 from aip.messaging.webhooks import Webhooks
 from aip.notifications import Delivery as Notifications
@@ -107,6 +109,7 @@ LOOK_EVERY_S = 1.0  # For messages that are due again, or whose lease or pause h
 _decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
 _new_messages = msgspec.msgpack.Decoder(list[NewMessage])
 _encode = msgspec.msgpack.Encoder().encode
+_parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
 
 
 class ProjectMessages:
@@ -294,69 +297,76 @@ class Broker(Process):
         if not self._cell.is_there:
             async with self._joined():
                 pass  # For its placement.
-        await self._read_types(one.recipient for one in given)
+        await self._read_types({one.recipient for one in given})
         checked: list[Message | AIPError] = []
         now = self.clock()
-        for one in given:
+        for _, group in itertools.groupby(given, _parties):
+            alike = list(group)
+            first = alike[0]
             try:
-                self._check_sender(one.sender, one.run, one.budget, one.tenant)
-                _known_address(one.recipient)
-                checked.append(self._checked(one, now))
-            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to this message alone
-                checked.append(error if isinstance(error, AIPError) else from_record(to_record(error)))
+                self._check_sender(first.sender, first.run, first.budget, first.tenant)
+                _known_address(first.recipient)
+                checked += self._checked(alike, now)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to these messages alone
+                checked += [_typed(error)] * len(alike)
         return await self._keep(checked)
 
-    def _checked(self, given: NewMessage, now: float) -> Message:
-        """A new message whose payload is its content, as its recipient takes it. Raises what refuses it."""
-        recipient, capability, payload = given.recipient, given.capability, given.content
-        content = codec.decode(payload)
-        is_whole = is_message(content)
-        if kind := described_type(recipient):
-            capability, arguments = addressed(self._manifest(kind), capability, content)
-            payload = codec.encode(arguments, self.site.limits)
-        made = Message(
-            given.id or new_id("m", now, self.rng),
-            given.sender,
-            recipient,
-            capability,
-            payload,
-            now,
-            given.key,
-            "",
-            given.tenant,
-            given.credential,
-            given.budget,
-            given.run,
-            content.get("conversation", "") if is_whole else given.conversation,
-            (given.content,) if is_whole else (),
-        )
-        self._check(made, made.credential, now)
-        return made
+    def _checked(self, alike: Sequence[NewMessage], now: float) -> list[Message | AIPError]:
+        """New messages that have the same `_parties`: each as its recipient takes it, or the error that refuses it."""
+        sender, recipient, tenant, credential, budget, run = _parties(alike[0])  # One copy in memory for all.
+        kind = described_type(recipient)
+        checked: list[Message | AIPError] = []
+        for given in alike:
+            try:
+                capability, payload = given.capability, given.content
+                content = codec.decode(payload)
+                is_whole = is_message(content)
+                if kind:
+                    capability, arguments = addressed(self._manifest(kind), capability, content)
+                    payload = codec.encode(arguments, self.site.limits)
+                made = Message(
+                    given.id or new_id("m", now, self.rng),
+                    sender,
+                    recipient,
+                    capability,
+                    payload,
+                    now,
+                    given.key,
+                    "",
+                    tenant,
+                    credential,
+                    budget,
+                    run,
+                    content.get("conversation", "") if is_whole else given.conversation,
+                    (given.content,) if is_whole else (),
+                )
+                self._check(made, credential, now)
+                checked.append(made)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to this message alone
+                checked.append(_typed(error))
+        return checked
 
     async def _keep(self, checked: Sequence[Message | AIPError]) -> list[str | AIPError]:
         """Journal new messages, and have them delivered: their ids, when they are durable. Errors stay in their places."""
-        answers: dict[int, str | AIPError] = {}
-        by_project: dict[str, dict[int, Message]] = {}
-        for place, one in enumerate(checked):
+        by_project: defaultdict[str, list[Message]] = defaultdict(list)
+        for one in checked:
             if isinstance(one, Message):
-                by_project.setdefault(one.tenant, {})[place] = one
-            else:
-                answers[place] = one
+                by_project[one.tenant].append(one)
+        answers: dict[str, Iterator[str | AIPError]] = {}
         for tenant, found in by_project.items():
             try:
-                ids = self._project(tenant).accept(found.values())
+                answers[tenant] = iter(self._project(tenant).accept(found))
             except AIPError as error:
-                ids = [error] * len(found)
-            answers.update(zip(found, ids, strict=True))
+                answers[tenant] = itertools.repeat(error)
         for tenant, found in by_project.items():
             project = self._project(tenant)
             try:
                 # Also for repetitions, which may come before the first ones are on disk.
                 await project.journal.durable()
-                project.delivery.serve(*(one.line for one in found.values()))
+                project.delivery.serve(*(alike[0].line for alike in series(found)))
             except AIPError as error:
-                answers.update(dict.fromkeys(found, error))
-        return [answers[place] for place in range(len(checked))]
+                answers[tenant] = itertools.repeat(error)
+        return [next(answers[one.tenant]) if isinstance(one, Message) else one for one in checked]
 
     async def _exchange(
         self, wait: bool = True, webhook: dict[str, Any] | None = None, **message: Any
@@ -539,10 +549,7 @@ class Broker(Process):
                 budget=message.budget,
                 conversation=message.conversation,
             )
-            try:
-                copies.append(self._checked(copy, self.clock()))
-            except AIPError as error:
-                copies.append(error)
+            copies += self._checked([copy], self.clock())
         answer, left = list[dict[str, str]](), None
         for one, made in zip(subscribers, await self._keep(copies), strict=True):
             if isinstance(made, str):
@@ -563,7 +570,7 @@ class Broker(Process):
     @asynccontextmanager
     async def _joined(self) -> AsyncIterator[ClientCell]:
         """The client cell, by whose placement messages are checked."""
-        async with self._cell.joined() as cell:
+        async with self._cell as cell:
             self._placement = cell.placement
             yield cell
 
@@ -825,6 +832,10 @@ def check_payer(home: Home, message: Message) -> None:
 def joined(parts: list[Any]) -> Any:
     """The parts of a streamed answer as one value."""
     return "".join(parts) if parts and all(isinstance(part, str) for part in parts) else parts
+
+
+def _typed(error: Exception) -> AIPError:
+    return error if isinstance(error, AIPError) else from_record(to_record(error))
 
 
 def _view(message: Message, progress: Progress) -> dict[str, Any]:

@@ -13,8 +13,8 @@ import os
 import random
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -101,20 +101,20 @@ class OnDemandCell:
     def is_there(self) -> bool:
         return self._cell is not None
 
-    @asynccontextmanager
-    async def joined(self) -> AsyncIterator[ClientCell]:
-        """The cell, which stays while it is used."""
-        self._users += 1
-        try:
+    async def __aenter__(self) -> ClientCell:
+        """The cell, which stays until the block ends."""
+        if self._cell is None:
             async with self._changing:
                 if self._cell is None:
                     cell = self._make()
                     await cell.join()
                     self._cell = cell
-            yield self._cell
-        finally:
-            self._users -= 1
-            self._used_at = time.monotonic()
+        self._users += 1
+        return self._cell
+
+    async def __aexit__(self, *_: object) -> None:
+        self._users -= 1
+        self._used_at = time.monotonic()
 
     async def leave(self, after_s: float) -> None:
         """Leave if it was not used for `after_s`."""
@@ -250,7 +250,10 @@ class ClientCell:
         sent: list[asyncio.Future[str] | AIPError] = []
         for message in messages:
             try:
-                sent.append(message if isinstance(message, AIPError) else self.send(**message))
+                if isinstance(message, AIPError):
+                    sent.append(message)
+                else:
+                    sent.append(self._broker.send(self._new_message(**message)))
             except AIPError as refusal:
                 sent.append(refusal)
         answers: list[str | AIPError] = []
@@ -288,17 +291,22 @@ class ClientCell:
     ) -> dict[str, Any]:
         """A message of the person `by`, whose rights are as for `call`, for the broker (`aip.messaging.NewMessage`)."""
         sender = sender_of(by)
-        return {
+        made = {
             "sender": sender,
             "recipient": target,
             "content": codec.encode(message, self._limits),
-            "capability": capability,
             "key": f"{sender} {key or next(self._idempotency_keys)}",
-            "tenant": tenant,
-            "budget": budget,
-            "conversation": conversation,
-            **self._credential(person, may, ACCEPTED_WITHIN_S),
         }
+        if capability or tenant or budget or conversation:
+            made |= {
+                "capability": capability,
+                "tenant": tenant,
+                "budget": budget,
+                "conversation": conversation,
+            }
+        if person is not None:
+            made |= self._credential(person, may, ACCEPTED_WITHIN_S)
+        return made
 
     async def ask_broker(self, method: str, /, **arguments: Any) -> Any:
         """The answer of the broker to an idempotent request."""

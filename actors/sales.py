@@ -61,7 +61,7 @@ class Sales:
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
         self.stakes = Stakes(bank, self.projects)
-        self._running: dict[str, asyncio.Future[Any]] = {}  # By buyer, offer and idempotency key.
+        self._running: dict[str, asyncio.Task[Any] | None] = {}  # By buyer, offer and idempotency key.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # By name and project, and until when.
 
     async def buy(
@@ -161,13 +161,11 @@ class Sales:
         key: str,
         depth: int = 0,
     ) -> Any:
-        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels it."""
+        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels the task that waits."""
         name = _name(buyer.partition(":")[2], offer, key)
-        self._running[name] = asyncio.ensure_future(
-            self._call(offer, seller, sold, buyer, arguments, timeout_s, key, depth)
-        )
+        self._running[name] = asyncio.current_task()
         try:
-            return await self._running[name]
+            return await self._call(offer, seller, sold, buyer, arguments, timeout_s, key, depth)
         finally:
             del self._running[name]
 
@@ -184,7 +182,7 @@ class Sales:
     ) -> Any:
         tenant, own = seller.tenant, buyer.partition(":")[2]
         pays = tenant or seller.quota.usd_a_day is not None
-        async with self.cell.joined() as cell:
+        async with self.cell as cell:
             address = f"{await self._newest(cell, sold.agent, tenant)}/{own}"
 
             async def call(timeout_s: float) -> Any:

@@ -26,7 +26,8 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
-from itertools import islice
+from itertools import chain, groupby, islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -173,6 +174,11 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
 _snapshot = msgspec.msgpack.Decoder(_Snapshot)
 
 
+def series(messages: Iterable[Message]) -> Iterator[list[Message]]:
+    """Split messages, in their order, into series that have one sender, one recipient and one time of acceptance."""
+    return (list(alike) for _, alike in groupby(messages, attrgetter("sender", "recipient", "accepted_at")))
+
+
 def folder(home: Home, tenant: str) -> Path:
     """The journal of a project's messages."""
     return home.state / "broker" / (tenant or "default")
@@ -284,10 +290,12 @@ class Messages:
 
     def take_over(self, ahead: Ahead) -> None:
         """Do what its records say, once they are journaled: the same as `apply`, without decoding them."""
+        size_bytes = self.size_bytes + ahead.size_bytes
         for id in ahead.forgotten:
             self._forget(id)
-        for message in ahead.accepted:
-            self._enter(message)
+        for alike in series(ahead.accepted):
+            self._enter(alike)
+        self.size_bytes = size_bytes
 
     def begin(self, id: str, now: float) -> Written:
         return self.move(id, State.WORKING, now)
@@ -372,7 +380,9 @@ class Messages:
 
     def apply(self, record: Record) -> None:
         if record.kind == _MESSAGE:
-            self._enter(_message.decode(record.payload))
+            message = _message.decode(record.payload)
+            self._enter([message])
+            self.size_bytes += _size(message)
         elif record.kind == _PROGRESS:
             self._change(*_progress.decode(record.payload))
         elif record.kind == _FORGOTTEN:
@@ -388,33 +398,36 @@ class Messages:
             self.webhooks.apply(record)
 
     def snapshot(self) -> bytes:
-        kept = [(message, self._progress[id]) for id, message in self._messages.items()]
-        order = [*self._ended, *(id for line in self._lines.values() for id in line)]
+        # Both maps get and lose each id together, so they have one order.
+        kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
+        order = list(chain(self._ended, *self._lines.values()))
         return _encode(_Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all()))
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshot.decode(snapshot)
         for message, progress in found.kept:
-            self._add(message, progress)
+            self._add([message], progress)
+            self.size_bytes += _size(message, progress)
         for id in found.order:
             self._place(self._messages[id], self._progress[id])
         self.webhooks.restore(found.webhooks)
         for subscription in found.subscriptions:
             self.topics.add(subscription)
 
-    def _enter(self, message: Message) -> None:
-        self._add(message, Progress(State.ACCEPTED, message.accepted_at))
-        self._join(message)
+    def _enter(self, alike: list[Message]) -> None:
+        """Add a series of new messages. They share the record of their progress, which is immutable."""
+        self._add(alike, Progress(State.ACCEPTED, alike[0].accepted_at))
+        self._join(alike)
 
-    def _add(self, message: Message, progress: Progress) -> None:
-        self._messages[message.id] = message
-        if message.key:
-            self._by_key[message.key] = message.id
-        self._progress[message.id] = progress
-        self.size_bytes += _size(message, progress)
-        if (sent := self._by_sender.get(message.sender)) is None:
-            sent = self._by_sender[message.sender] = {}
-        sent[message.id] = None
+    def _add(self, alike: list[Message], progress: Progress) -> None:
+        sent = self._by_sender.setdefault(alike[0].sender, {})
+        for message in alike:
+            id = message.id
+            self._messages[id] = message
+            self._progress[id] = progress
+            sent[id] = None
+            if message.key:
+                self._by_key[message.key] = id
 
     def _change(self, id: str, progress: Progress) -> None:
         message = self._messages[id]
@@ -433,7 +446,7 @@ class Messages:
             self.taken.pop(id, None)
         if progress.state in (State.ACCEPTED, State.WORKING):
             if id not in self._lines.get(line, ()):
-                self._join(message)
+                self._join([message])
             return
         if id in self._lines.get(line, ()):
             del self._lines[line][id]
@@ -445,13 +458,12 @@ class Messages:
         if progress.state in ENDED:
             self._ended[id] = None
 
-    def _join(self, message: Message) -> None:
-        """Put a message at the end of its line."""
-        line, recipient = message.line, message.recipient
-        if (waiting := self._lines.get(line)) is None:
-            waiting = self._lines[line] = {}
-        waiting[message.id] = None
-        self._waiting[recipient] = self._waiting.get(recipient, 0) + 1
+    def _join(self, alike: list[Message]) -> None:
+        """Put a series of messages at the end of its line."""
+        waiting = self._lines.setdefault(alike[0].line, {})
+        for message in alike:
+            waiting[message.id] = None
+        self._waiting[alike[0].recipient] += len(alike)
 
     def _forget(self, id: str) -> None:
         message = self._messages.pop(id)

@@ -8,10 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from messages_kit import sending
 from processes_kit import POOL, Processes, processes
+
+from aip.runtime.frame_auth import SenderNotAllowed
 
 AGENTS = 10_000
 TASKS = 1_000
@@ -125,3 +128,20 @@ async def test_messages_that_are_sent_at_once(tmp_path: Path, monkeypatch: pytes
         assert costs["send"] == 1, "so do the agents of a cell"
         assert costs["fsyncs"] <= 2 * FSYNCS_MAX, "those of the run, too"
         assert await in_order() == list(range(MESSAGES))
+
+
+async def test_a_series_of_messages_is_guarded_one_by_one_and_shares_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with sending(tmp_path, monkeypatch) as sender:
+        broker = sender.brokers[-1]
+        monkeypatch.setattr(broker, "_check_sender", senders := Mock(wraps=broker._check_sender))
+        monkeypatch.setattr(broker, "_check", guarded := Mock(wraps=broker._check))
+        order = {"target": "queue/orders", "message": "tea", "by": "user:ada"}
+        foreign = {**order, "budget": "project:acme/calls"}
+        *ids, refused, last = await sender.cell.send_all([*[order] * MESSAGES, foreign, order])
+        assert isinstance(refused, SenderNotAllowed)
+        assert isinstance(last, str)
+        assert (senders.call_count, guarded.call_count) == (3, MESSAGES + 1)
+        kept = [broker._project("").messages.get(str(one)) for one in ids]
+        assert len({(id(one.sender), id(one.recipient), id(progress)) for one, progress in kept}) == 1
