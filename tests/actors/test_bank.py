@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -331,3 +332,18 @@ async def test_a_project_buys_over_the_gateway(
         assert (
             await http.post("/v1/offers/default/echo", json={"n": 3})
         ).status_code == 404  # Its own offer.
+
+
+async def test_a_sale_costs_one_request_and_no_task_of_its_own(
+    client: Client, shop: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.pay(OWNER, "project:beta", 10)
+    await shop("echo", "starts what the first sale needs")
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "create_task", started := Mock(wraps=loop.create_task))
+    client.made.costs.clear()
+    await shop("echo", "2")
+    names = [call.args[0].__qualname__ for call in started.call_args_list]
+    assert names
+    assert [name for name in names if name.startswith("Sales.")] == []
+    assert client.made.costs["buy"] == 1

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -131,3 +132,16 @@ async def test_only_the_effect_gateway_has_effects_kept(shop: Shop) -> None:
         await peers_as(shop.site, CELL).request("broker", "keep", encode([]))
     with pytest.raises(SenderNotAllowed):
         await peers_as(shop.site, CELL).request(NAME, "send_kept", b"")
+
+
+async def test_a_kept_effect_costs_one_task_in_the_gateway_and_one_request_to_the_broker(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.sell(0)  # Finds out that the receiver is away.
+    loop, costs = asyncio.get_running_loop(), shop.sender.made.costs
+    monkeypatch.setattr(loop, "create_task", started := Mock(wraps=loop.create_task))
+    costs.clear()
+    await shop.sell(1)
+    names = [call.args[0].__qualname__ for call in started.call_args_list]
+    assert sum(name.startswith("Gateway.") for name in names) == 1
+    assert (costs["keep"], costs["begin"], costs["end"]) == (1, 0, 0), "no fsync of the ledger is awaited"
