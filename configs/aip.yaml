@@ -41,7 +41,7 @@
 #      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # Of a throttle, in turns a second. [more than 0]
 #    lost_quorum:                         # The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back.
-#      enabled: true                      # Whether it watches; nothing to see with one replica.
+#      enabled: false                     # Whether it watches; nothing to see with one replica.
 #      after_s: 10                        # How long it may be lost. [more than 0, at most 86400]
 #      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
 #      rate: 1                            # Of a throttle, in turns a second. [more than 0]

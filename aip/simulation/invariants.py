@@ -45,6 +45,7 @@ VIOLATIONS_MAX = 20  # The first one matters; the others show its consequences.
 DELIVERY = ("D1", "D2", "D3", "D4", "D5", "O1", "O2", "O3", "O4", "O5")
 STATE = ("B3", "A2", "A3", "A4", "A5", "E1", "E2", "E3", "E4", "J1", "R1", "R2", "R3", "K1", "K4")
 ROWS = (*DELIVERY, *STATE, "alive", "settled", "leak", "live", "internal")
+REPLICAS = ("C1", "C2", "C3", "read", "applied")  # Only where there are any (`replication.py`).
 
 
 class Place(Protocol):
@@ -142,7 +143,7 @@ class Checker:
         self.tail.append((now, text))
 
     def violate(self, row: str, text: str) -> None:
-        assert row in ROWS, row
+        assert row in (*ROWS, *REPLICAS), row
         self.event("VIOLATION", row, text)
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(Violation(row, text, self._clock()))

@@ -3,9 +3,9 @@
 Requests are lost, late, doubled and cut off. Members are killed, lose power with torn ends, get slow disks, lose their disks, and
 are replaced. The control node loses power, or is restored elsewhere while its old incarnation goes on writing. Checked are
 
-    durable     a restored journal is a prefix of what was written, with all that was acknowledged
-    order       each file that a restored record names is there
-    writer      nothing that a superseded home writes is acknowledged
+    C1          a restored journal is a prefix of what was written, with all that was acknowledged
+    C1          each file that a restored record names is there
+    C3          nothing that a superseded home writes is acknowledged
     read        a read has all that was acknowledged or read before it began; with one writer, that is linearizability
     applied     at the end all members have the same table, and intact blobs
     live        after the faults, writes are acknowledged and the group is whole
@@ -32,7 +32,7 @@ from .replica_group import CONTROL, Disks, MemoryTokens, ReplicatorProcess, Simu
 from .simulate import Result, end_tasks
 
 FAULTS_S = 25.0
-PATIENCE_S = 300.0
+PATIENCE_S = 200.0
 JOURNALS = ("one", "two")
 FILES = "files"
 ROUGH = Conditions(not_sent=0.02, lost_after=0.04, late=0.02, twice=0.04)
@@ -80,9 +80,7 @@ class ControlNode:
             if story.rng.random() < 0.6:
                 was_superseded = self.is_superseded
                 await commit.durable()
-                story.checker.check(
-                    "writer", not was_superseded, f"{file} of a superseded home was acknowledged"
-                )
+                story.checker.check("C3", not was_superseded, f"{file} of a superseded home was acknowledged")
                 story.acknowledged[name].add(file)
 
 
@@ -113,6 +111,8 @@ class Replication:
         while self._loop.time() < FAULTS_S:
             await asyncio.sleep(rng.expovariate(0.6))
             self._inject(rng.choice(FAULTS), rng.choice(list(group.folders)))
+            if self.checker.violations:
+                return
         group.conditions, group.cut = CALM, set()
         for speed in group.speeds.values():
             speed.pause_s = 0.0
@@ -167,14 +167,14 @@ class Replication:
         files = self.home.disks[FILES]
         for name, found in self.home.written.items():
             lost = self.acknowledged[name] - set(found)
-            self.checker.check("durable", not lost, f"journal {name} has lost {sorted(lost)}")
+            self.checker.check("C1", not lost, f"journal {name} has lost {sorted(lost)}")
             is_prefix = any(one.written[name][: len(found)] == found for one in self._earlier)
-            self.checker.check("durable", is_prefix, f"journal {name} has what was never written")
+            self.checker.check("C1", is_prefix, f"journal {name} has what was never written")
             missing = set(found) - {
                 file for file in files.names() if files.read(file).endswith(file.encode())
             }
             self.checker.check(
-                "order", not missing, f"journal {name} names {sorted(missing)}, which are missing"
+                "C1", not missing, f"journal {name} names {sorted(missing)}, which are missing"
             )
 
     async def _read(self) -> None:

@@ -11,11 +11,6 @@ groups:
         expr: changes(max(aip_root_started_seconds)[15m:10s]) > 2
         labels: {severity: page}
         annotations: {summary: "The root was restarted {{ $value }} times in 15 minutes."}
-      - alert: AipMemberMissing
-        expr: max(aip_consensus_members_missing) > 0
-        for: 2m
-        labels: {severity: ticket}
-        annotations: {summary: "{{ $value }} replicas are missing: see `aip consensus status`."}
       - alert: AipNotReplicating
         expr: max(aip_consensus_majority_lost) > 0 or max(aip_consensus_failing) > 0
         for: 30s
@@ -59,6 +54,11 @@ groups:
         expr: sum(increase(aip_policies_refused_total[10m])) > 0
         labels: {severity: ticket}
         annotations: {summary: "A policy did not come into force; the one before it holds."}
+      - alert: AipMemberMissing
+        expr: max(aip_consensus_members_missing) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $value }} replicas are missing: see `aip consensus status`."}
       - alert: AipAuditUnsigned
         expr: sum(aip_audit_unsigned) > 5000
         for: 1m

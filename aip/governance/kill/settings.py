@@ -65,7 +65,9 @@ class LostQuorum(Section):
     """The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back."""
 
     # Off as long as aip.yaml does not name this trigger (`Triggers`).
-    enabled: Annotated[bool, Field(description="Whether it watches; nothing to see with one replica.")] = True
+    enabled: Annotated[
+        bool, Field(description="Whether it watches; nothing to see with one replica.", examples=[False])
+    ] = True
     after_s: Annotated[float, Field(gt=0, le=86_400, description="How long it may be lost.")] = 10.0
     level: Level = "quarantine"
     rate: Rate = 1.0
