@@ -310,6 +310,49 @@ def head_lost(lab: Lab, report: FaultReport) -> None:
     report.check("A5", "no acknowledged count is lost or given twice", not lost, lost)
 
 
+def replicas_lost(lab: Lab, report: FaultReport) -> None:
+    """With three replicas, the leader's host is cut off for good; then the control node is lost with its disk."""
+
+    def voters() -> set[str]:
+        return {
+            row["member"] for row in lab.aip("consensus", "members") if row["role"] in ("leader", "follower")
+        }
+
+    redis(lab)
+    client, agents, others = start_agents(lab, report)
+    lab.aip("down")
+    lab.up("--replicas", "3")
+    lab.add("worker-3", 2 * SLOTS)
+    lab.aip("project", "create", "acme")
+    lab.aip("bank", "deposit", "acme", "1")
+    (folder,) = (lab.workers["worker-1"].root / HOME[1:]).glob(".aip.nodes/*/*/m-*")
+    lab.aip("consensus", "transfer", folder.name)
+    cut_s = lab.link(lab.workers["worker-1"], "down")
+    lab.aip("bank", "deposit", "acme", "1")
+    report.note(f"a payment was durable {time.monotonic() - cut_s:.1f} s after the leader's host was cut off")
+    until(lambda: "m-4" in voters(), MOVED_TIMEOUT_S, "a new member votes")
+    took_s = time.monotonic() - cut_s
+    report.note(f"m-4 votes after {took_s:.0f} s", replaced_s=took_s)
+    report.check("C4", "the place of a lost member is taken within a minute", took_s < 60.0, took_s)
+
+    load = Load(lab.client(), agents + others)
+    until(lambda: load.answered_since(0.0, agents + others), MOVED_TIMEOUT_S, "all agents answer")
+    load.end()
+    lab.aip("bank", "deposit", "acme", "1")
+    lost_s = time.monotonic()
+    lab.kill_all(lab.head)
+    lab.head.run("rm", "-r", f"{HOME}/.aip", f"{HOME}/.aip.nodes")
+    client = lab.start("--restore")
+    after = Load(client, agents + others)
+    until(lambda: after.answered_since(0.0, agents + others), MOVED_TIMEOUT_S, "all agents answer again")
+    report.note(f"all agents answer {time.monotonic() - lost_s:.0f} s after the loss of the control node")
+    after.end()
+    after.asked += [one for one in load.asked if one.is_answered]
+    report.check("C1", "no count from before the last payment is lost", not after.lost(), after.lost())
+    paid = [row["usd_micro"] for row in lab.aip("bank", "accounts") if row["account"] == "project:acme"]
+    report.check("C1", "no payment is lost", paid == [3_000_000], paid)
+
+
 def redis(lab: Lab) -> None:
     """A host with Redis, which Ray's control store is told to keep its state in."""
     store = lab.hosts.add("store")
@@ -392,6 +435,7 @@ FAULTS: dict[
     "clock-set": (clock_set, ()),
     "control-store-lost": (control_store_lost, ("redis-server",)),
     "head-lost": (head_lost, ("redis-server",)),
+    "replicas-lost": (replicas_lost, ("redis-server",)),
     "disk-full": (disk_full, ()),
 }
 

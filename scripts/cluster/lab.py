@@ -112,19 +112,19 @@ class Lab:
             **SILENCE,
         }
 
-    def start(self) -> Client:
+    def start(self, *options: str) -> Client:
         """Ray's head, and the platform on it."""
         self.start_ray(self.head, "--head", f"--port={PORT}", "--no-monitor", "--include-dashboard=false")
-        self.up()
+        self.up(*options)
         return self.client()
 
     def client(self) -> Client:
         return Client(self.head, self.environment)
 
-    def up(self) -> None:
+    def up(self, *options: str) -> None:
         """`aip up`, once Ray is ready for it."""
         deadline_s = time.monotonic() + START_TIMEOUT_S
-        words = (sys.executable, "-m", "aip.cli", "up", "--address", f"{self.head.address}:{PORT}")
+        words = (sys.executable, "-m", "aip.cli", "up", "--address", f"{self.head.address}:{PORT}", *options)
         while (
             done := self.head.run(*words, env=self.environment, check=False, capture_output=True)
         ).returncode:
@@ -132,6 +132,13 @@ class Lab:
                 raise Broken(f"the platform did not start: {done.stdout[-2000:]}{done.stderr[-2000:]}")
             time.sleep(1.0)
         self.say(done.stdout.strip().splitlines()[-1])
+
+    def aip(self, *words: str) -> Any:
+        """The JSON that a command prints on the head, whatever its exit code."""
+        command = (sys.executable, "-m", "aip.cli", *words, "-o", "json")
+        return json.loads(
+            self.head.run(*command, env=self.environment, check=False, capture_output=True).stdout
+        )
 
     def host(self, name: str) -> Host:
         if name not in self.workers:
