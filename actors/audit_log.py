@@ -5,6 +5,7 @@
     checkpoint   a signed checkpoint over all entries so far, with the key to verify it
     erase        destroys a person's key; the entry about it is durable first
     retain       drops the bodies of old segments; the entry about it is durable first
+    keys         requests to the keeper of the keys that nodes hold (`keys/keeper.py`)
 
 An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
 covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`audit_witnesses.py`): a
@@ -21,7 +22,7 @@ import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -42,6 +43,9 @@ from .audit_witnesses import Cosigner, witnesses_of
 from .live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from .live_settings import LiveSettings
 from .process import Process, rpc
+
+if TYPE_CHECKING:
+    from .keys.keeper import Keeper
 
 __all__ = ["AuditLog", "LogUnwritable"]
 
@@ -76,6 +80,8 @@ class AuditLog(Process):
         self.methods["checkpoint"] = rpc(self._checkpoint)
         self.methods["erase"] = rpc(self._erase)
         self.methods["retain"] = rpc(self._retain)
+        self.methods["keys"] = rpc(self._keys)
+        self._keeper: Keeper | None = None
         self.feed._send = self._append_batch  # The log appends its own entries directly.
 
     def begin(self) -> None:
@@ -84,6 +90,19 @@ class AuditLog(Process):
         self.task(self._cosign_on())
         self.task(self._index_on(self.site.home.audit))
         self.task(self._follow_settings())
+        if self.site.home.shared_keys:
+            self._start_keeper()
+
+    def _start_keeper(self) -> Keeper:
+        from .keys.keeper import Keeper, ProvingLog
+
+        self._keeper = Keeper(self, ProvingLog(self._writer, self._signer, self._sync))
+        self._cosigning.holders = self._keeper.cosign
+        self.task(self._keeper.keep())
+        return self._keeper
+
+    async def _keys(self, **request: Any) -> Any:
+        return await (self._keeper or self._start_keeper()).answer(**request)
 
     async def _follow_settings(self) -> None:
         while True:

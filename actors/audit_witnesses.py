@@ -4,7 +4,8 @@ The rules of a witness are in `aip.governance.audit`. This module has its folder
 of the log, which is trusted on first use. On one machine a witness detects mistakes, such as a log restored from a copy, lost
 writes, or two platforms on one folder, and manipulated processes of the platform. The owner of the account owns the witness
 too, so only nodes of other owners make it a witness in the full sense. On a cluster some of the other nodes cosign as well, the
-same ones as long as they answer. The public key of each that ever cosigned is stored beside the log.
+same ones as long as they answer. The public key of each that ever cosigned is stored beside the log. An issuing key
+that nodes hold cosigns as one more witness.
 
 A witness that *refuses* has seen another history of the log. Each disputed size is entered once as `audit.disputed`, and the
 log continues: stopping it is for the operator, or for a trigger on that entry.
@@ -15,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -86,6 +87,7 @@ class Cosigner:
         self._there = there
         self._sizes: dict[str, int] = {}  # By witness, the size of the log that it last cosigned.
         self.keys: dict[str, str] = {}  # By name, of witnesses that have answered.
+        self.holders: Callable[[str, int], Awaitable[tuple[str, Verifier] | None]] | None = None
         self._disputed: set[tuple[str, int]] = set()
         self._latest: tuple[str, int] | None = None
         self._arrived = asyncio.Event()
@@ -103,7 +105,8 @@ class Cosigner:
                 note, size = self._latest
                 self._choose()
                 lines = await asyncio.gather(
-                    *(self._cosignature_of(name, note, size) for name in self._sizes)
+                    *(self._cosignature_of(name, note, size) for name in self._sizes),
+                    self._cosignature_of_holders(note, size),
                 )
                 if any(lines):
                     return note + "".join(lines)
@@ -124,6 +127,19 @@ class Cosigner:
         except (AIPError, NotSent, CellLost, TimeoutError):
             return ""  # It is restarted, and can cosign the next checkpoint.
         return ""
+
+    async def _cosignature_of_holders(self, note: str, size: int) -> str:
+        if self.holders is None:
+            return ""
+        try:
+            found = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
+        except (AIPError, TimeoutError):
+            return ""  # The keeper reports lies and disputes.
+        if found is None:
+            return ""
+        line, key = found
+        self.keys[key.name] = str(key)
+        return line
 
     async def _request(self, name: str, note: str, size: int) -> str:
         try:

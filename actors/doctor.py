@@ -446,7 +446,7 @@ def _sealing(home: Home) -> tuple[str, str]:
         if sealing is None:
             wanted = key_name(home)
             return "", f"aip.yaml has a key, {wanted}, but this home is not sealed yet" if wanted else ""
-        seal_of(sealing)
+        seal_of(home, sealing)
         bare = lying_open(home) + open_journals(home)
     except SettingsInvalid:
         return "", ""  # Reported by the check of the settings.

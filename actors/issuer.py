@@ -2,7 +2,7 @@
 
 It works on files alone, like the kill switch's service, so no process lives for it:
 
-    platform/issuer.pem    the key, whose public half is the platform's `did:key`
+    platform/issuer.pem    the key, whose public half is the platform's `did:key`. If nodes hold it, signing needs them
     state/credentials      the journal of issued and revoked credentials (`aip.identity.status.IssuedCredentials`)
 
 Guarantees
@@ -20,7 +20,6 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,6 +34,7 @@ from aip.identity import credential
 from aip.identity.card import Card, card
 from aip.identity.credential import Issuers, Kind
 from aip.identity.did import agent_key, agent_name, did_of, keys_of
+from aip.identity.proof import SigningKey
 from aip.identity.reputation import FORM as REPUTATION_FORM
 from aip.identity.reputation import Reputations, summary
 from aip.identity.status import Issued, IssuedCredentials, entry, list_credential
@@ -50,10 +50,11 @@ from aip.settings import Home
 
 from .deployed_types import TypeRecord, deployed_types
 from .name_resolution import resolve, unknown
-from .platform_keys import agents_seed, issuing_key
+from .platform_keys import agents_seed, is_spread, issuing_key
 from .reputation_records import FOLDER as REPUTATIONS
 
 LIST_S = 3_600.0  # A verifier may believe an old list so long at most.
+VERSION_S = 300.0  # A status list that nodes sign is valid for this much less, at most.
 LIST_PATH = "/v1/credentials/status"
 HELD_S, HELD_EVERY_S = 10.0, 0.05  # Another command that issues takes milliseconds.
 
@@ -94,13 +95,23 @@ class Issuer:
         self._rng = rng or random.SystemRandom()
         self._folder = home.state / "credentials"
         self._fence = Fence(home.state / "kill")
+        self._whole_key: SigningKey | None = None
         self._revoked: tuple[object, frozenset[int]] = (None, frozenset())
 
-    @cached_property
-    def key(self) -> Ed25519PrivateKey:
-        return issuing_key(self._home)
+    @property
+    def key(self) -> SigningKey:
+        if is_spread(self._home):  # It may be spread or replaced while a gateway has this issuer.
+            self._whole_key = None
+            return issuing_key(self._home)
+        self._whole_key = self._whole_key or issuing_key(self._home)
+        return self._whole_key
 
-    @cached_property
+    def public_time(self) -> float:
+        """The time for documents that are signed whenever they are read. Nodes sign and log each version once."""
+        now = self._clock()
+        return now - now % VERSION_S if is_spread(self._home) else now
+
+    @property
     def did(self) -> str:
         return did_of(self.key.public_key())
 
@@ -126,9 +137,9 @@ class Issuer:
             version=full.partition("/")[0].partition("@")[2].rpartition(".")[2],
             project=project_of(full) or DEFAULT,
             url=self._url,
-            credentials=self._credentials_of(full),
+            credentials=self.valid(full),
         )
-        return made.signed(self.key, self._clock())
+        return made.signed(self.key, self.public_time())
 
     def _agent(self, address: str) -> tuple[str, TypeRecord]:
         """The whole address of an agent, and its deployed type."""
@@ -139,15 +150,15 @@ class Issuer:
             raise unknown(kind)
         return full, types[kind]
 
-    def _credentials_of(self, address: str) -> Iterator[Json]:
-        revoked, now = self.revoked(), self._clock()
+    def valid(self, address: str = "") -> Iterator[Json]:
+        """The valid credentials of one agent, or of all. Those of a key that was replaced have no status list any more."""
+        revoked, now, did = self.revoked(), self._clock(), self.did
         for one in self._issued():
-            if (
-                agent_name(one.address) == agent_name(address)
-                and one.until > now
-                and one.place not in revoked
-            ):
-                yield json.loads(one.document)
+            is_wanted = not address or agent_name(one.address) == agent_name(address)
+            if is_wanted and one.until > now and one.place not in revoked:
+                document = json.loads(one.document)
+                if document["issuer"] == did:
+                    yield document
 
     # Credentials ------------------------------------------------------------------------------------------------------
 
@@ -237,7 +248,7 @@ class Issuer:
 
     def status_list(self, url: str = "", life_s: float | None = LIST_S) -> Json:
         """The signed list, under the name that a credential has for it."""
-        now = self._clock()
+        now = self.public_time()
         until = None if life_s is None else now + life_s
         return list_credential(url or self.list_url, self.revoked(), self.key, now, until)
 

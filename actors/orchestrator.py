@@ -193,6 +193,7 @@ class Orchestrator(Process):
             want_effects=rpc(self._want_effects),
             want_broker=rpc(self._want_broker),
             want_bank=rpc(self._want_bank),
+            keep_node_agents=rpc(self.cluster.keep_agents),
             slots_of=rpc(self._slots_of),
             outlived=rpc(kill_fallback.outlived),
             membership=lambda _: self.membership.newest(),

@@ -7,7 +7,8 @@
     its key for MCP's request state  derived from it: the gateway's replicas seal with it what clients carry for them
     its seed of agents' keys         derived from it: an agent's `did:key` follows from the seed and the agent's name
     AIP_HOME/platform/identity.pem   signs the tokens that prove agents to outside systems; the gateway serves its public half
-    AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`
+    AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
+                                     Nodes may hold it instead (`keys/`); after a recovery from them it is `issuer.key`
     SOCKETS/visitor.key              proves clients, and is of no use for any other name
 
 Another node receives the platform's key from the orchestrator (`nodes/admission.py`).
@@ -24,19 +25,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from aip.at_rest import read_file, write_file
-from aip.errors import Denied
+from aip.errors import Corrupt, Denied
 from aip.governance.effects.request_auth import KEY_BYTES, cell_key
 from aip.private_file import write_private
 from aip.runtime.credential import Credentials
 from aip.runtime.peer_identity import VISITOR, PeerIdentity, PeerProver, peer_key
-from aip.settings import Home
+from aip.settings import SHARED_KEYS, Home
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+    from aip.identity.proof import SigningKey
+
 KEY_FILE = "effects.key"
 IDENTITY_FILE = "identity.pem"
 ISSUER_FILE = "issuer.pem"
+RECOVERED_FILE = "issuer.key"
 VISITOR_FILE = "visitor.key"
 
 
@@ -75,11 +79,38 @@ def identity_key(home: Home) -> ec.EllipticCurvePrivateKey:
     return found
 
 
-def issuing_key(home: Home) -> ed25519.Ed25519PrivateKey:
+def issuing_key(home: Home) -> SigningKey:
     """The key that signs credentials and cards, made on first use. Raises `Denied` if others can read it."""
+    whole = whole_issuer_files(home)  # First: such a file is erased only after the record is written.
+    if is_spread(home):
+        from .keys import client, files
+
+        if (record := files.record_of(home, files.ISSUING)) is not None:
+            return client.SpreadKey(home, record)
+    return whole_issuing_key(whole[0] if whole else home.platform / ISSUER_FILE)
+
+
+def is_spread(home: Home) -> bool:
+    """Whether nodes hold the issuing key."""
+    return (home.root / SHARED_KEYS["issuing"]).exists()
+
+
+def whole_issuer_files(home: Home) -> list[Path]:
+    """The files that have a whole issuing key. The first one counts."""
+    return [path for name in (RECOVERED_FILE, ISSUER_FILE) if (path := home.platform / name).exists()]
+
+
+def whole_issuing_key(path: Path) -> SigningKey:
     from cryptography.hazmat.primitives.asymmetric import ed25519
 
-    found = _key_pair(home.platform / ISSUER_FILE, ed25519.Ed25519PrivateKey.generate)
+    if path.name == RECOVERED_FILE:
+        from .keys.client import RecoveredKey
+
+        with contextlib.suppress(ValueError):
+            if len(secret := bytes.fromhex(_private(path).decode())) == KEY_BYTES:
+                return RecoveredKey(secret)
+        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this home")
+    found = _key_pair(path, ed25519.Ed25519PrivateKey.generate)
     assert isinstance(found, ed25519.Ed25519PrivateKey)
     return found
 

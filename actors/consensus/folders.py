@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -20,7 +20,6 @@ from aip.consensus.requests import member_id, member_name
 from aip.errors import Unavailable
 from aip.runtime.disk import DiskStorage
 
-from ..nodes.cluster import kinds_of
 from ..nodes.paths import lasting_folder
 
 PREFIX = "replica-"
@@ -53,11 +52,6 @@ class MemberFolders:
     def delete(self, group: str, id: int) -> None:
         with suppress(FileNotFoundError):
             shutil.rmtree(self.path(group, id))
-
-
-def takes_members(node: Mapping[str, Any]) -> bool:
-    """Whether a node of Ray's list is an ordinary one. Those of a kind, such as `edge` or `gpu`, are far away or dear."""
-    return kinds_of(node["Resources"]) <= {"agent"}
 
 
 def pinned_to(ray_node: str) -> dict[str, Any]:

@@ -32,9 +32,10 @@ from aip.settings import Home
 from ..launch import boot, external_ray, running
 from ..launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST
 from ..nodes.admission import seal_for_node
+from ..nodes.cluster import is_ordinary
 from ..nodes.paths import CONTROL, NodePaths, lasting_folders
 from ..process import spawn
-from .folders import PREFIX, MemberFolders, on_node, pinned_to, takes_members
+from .folders import PREFIX, MemberFolders, on_node, pinned_to
 from .member import MemberProcess, RayTransport, group_key, running_members
 from .restore import restore_home
 
@@ -92,7 +93,7 @@ async def _nodes(site: NodePaths, count: int) -> list[str]:
     deadline, said = time.monotonic() + NODES_WITHIN_S, 0
     while True:
         alive = [node for node in ray.nodes() if node["Alive"]]
-        nodes = [node["NodeID"] for node in alive if node["NodeID"] == site.control or takes_members(node)]
+        nodes = [node["NodeID"] for node in alive if node["NodeID"] == site.control or is_ordinary(node)]
         if len(nodes) >= count:
             return nodes
         if time.monotonic() > deadline:

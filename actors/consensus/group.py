@@ -28,13 +28,13 @@ from aip.runtime.supervision import ChildSpec, ChildState, Restart
 from aip.settings.file import SettingsInvalid
 from aip.telemetry.metrics import Measure
 
-from ..nodes.cluster import ClusterNodes
+from ..nodes.cluster import ClusterNodes, is_ordinary
 from ..nodes.paths import CONTROL
 from ..peers import REPLICATOR
 from ..platform_keys import platform_key
 from ..process import Process
 from ..supervisor import Branch, Child
-from .folders import MemberFolders, on_node, pinned_to, takes_members
+from .folders import MemberFolders, on_node, pinned_to
 from .member import MemberProcess, RayTransport, group_key
 from .replicator import ReplicatorProcess
 
@@ -123,7 +123,7 @@ class ConsensusGroup:
         self._found = {node: ids for node, ids in self._found.items() if node in living}
         self._places = {id: node for id, node in self._places.items() if node in living}
         for name, node in living.items():
-            if name not in self._found and (name == CONTROL or takes_members(node)):
+            if name not in self._found and (name == CONTROL or is_ordinary(node)):
                 self._found[name] = None
                 self._root.task(self._list_folders(name, node["NodeID"]))
         for name, ids in self._found.items():

@@ -79,7 +79,7 @@ def silent(_: str) -> None:
 
 def start(home: Home, options: LaunchOptions | None = None, on_progress: Progress = silent) -> PlatformRecord:
     """The running platform of this home, started if necessary. Raises `PlatformUnavailable`."""
-    from . import replicas  # Imported late: every command imports this module.
+    from . import keys, replicas  # Imported late: every command imports this module.
 
     options = options or LaunchOptions()
     with locked(home):
@@ -98,8 +98,8 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             _forget_processes(home)
         limits = _limits(home)
         formation = replicas.formation_of(home, options)
-        options = replicas.with_nodes(home, options, formation)
-        _seal(home)
+        options = keys.with_holders(home, options, replicas.with_nodes(home, options, formation))
+        keys.seal(home)
         if options.address:
             on_progress("joining Ray")
             starting = external_ray.attach(home, options.address, limits)
@@ -109,7 +109,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             running = starting if options.address else _bring_up(home, starting, options, on_progress)
             replicas.form(home, running, formation, on_progress)
             if formation.mode:  # A restore brings aip.yaml.
-                _seal(home)
+                keys.seal(home)
                 write_record(home, running := replace(running, limits=_limits(home)))
             return running
         except BaseException:  # After Ctrl-C too: an interrupted start leaves nothing.
@@ -150,14 +150,6 @@ def _limits(home: Home) -> dict[str, float]:
 
     found: dict[str, float] = check(home)["limits"].model_dump(exclude_defaults=True)
     return found
-
-
-def _seal(home: Home) -> None:
-    """Seal the files that aip.yaml says. Raises `HomeKeyNeeded`: a platform does not start without the key of its home."""
-    # Imported late: every command imports this module.
-    from aip.at_rest.conversion import seal_home
-
-    seal_home(home)
 
 
 def _sign_audit_log(home: Home) -> str:

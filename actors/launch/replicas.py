@@ -16,12 +16,12 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from aip.consensus.settings import SIZES, group_of, settings_of, write_group
+from aip.consensus.settings import SIZES, folder_of, group_of, settings_of, write_group
 from aip.errors import AIPError, ErrorRecord, NoMajority, PlatformUnavailable, UsageError, from_record
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import GROUP_RECORD, Home
 
-from ..nodes.paths import lasting_folders
+from ..nodes.paths import last_node_with, lasting_folders
 from ..peers import REPLICATOR, Peers
 from .ray_head import LOG_TAIL_LINES, LaunchOptions, Progress
 from .record import PlatformRecord, driver_environment
@@ -46,7 +46,7 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
     """Raises `UsageError`. Changes nothing."""
     settings, known = settings_of(home), group_of(home)
     replicas = options.replicas or (settings.replicas if "replicas" in settings.model_fields_set else 0)
-    folder = settings.folder or (known.folder if known else "")
+    folder = folder_of(home)
     if replicas not in (0, *SIZES):
         raise UsageError(f"a platform cannot have {replicas} replicas", hint="choose 1, 3 or 5")
     if folder and lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
@@ -86,10 +86,11 @@ def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> Laun
     """The options of an embedded platform, with a node for each member. Raises `UsageError` if they name too few."""
     if options.address or formation.replicas == 1:
         return options
-    members = lasting_folders(str(home.root), formation.folder).glob("*/replica-*/m-*")
-    numbers = [int(name) for member in members if (name := member.parents[1].name).isdecimal()]
     if not options.nodes and not options.nodes_max:
-        return replace(options, nodes=max(2, formation.replicas - 1, *numbers))
+        return replace(
+            options,
+            nodes=max(2, formation.replicas - 1, last_node_with(home, formation.folder, "replica-*/m-*")),
+        )
     if options.nodes < formation.replicas - 1:
         raise UsageError(
             f"{formation.replicas} replicas need {formation.replicas - 1} nodes beside the control node",

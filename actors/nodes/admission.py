@@ -11,46 +11,35 @@ guest that gave it can open the answer; the challenge is new each time, so that 
 
 So the key appears neither in an actor's arguments, nor in Ray's store, nor on the network. This is no defence against the owner
 of the cluster's token, who can start actors on a node and so read its files.
-
-Sources: RFC 7748 (X25519), RFC 5869 (HKDF), RFC 8439 (ChaCha20-Poly1305). Each sealing has its own key pair, so that the
-constant nonce is used once.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
+from aip import sealed_box
 from aip.errors import Denied
 
-PUBLIC_BYTES = 32
+PUBLIC_BYTES = sealed_box.KEY_BYTES
 CHALLENGE_BYTES = 32
-_NONCE = bytes(12)
 
 
 class JoiningNode:
     """The node agent's side."""
 
     def __init__(self) -> None:
-        self._private = X25519PrivateKey.generate()
+        self._private = os.urandom(sealed_box.KEY_BYTES)
 
     @property
     def public(self) -> bytes:
-        return self._private.public_key().public_bytes_raw()
+        return sealed_box.public_of(self._private)
 
     def opened(self, box: bytes) -> bytes:
         """Open the sealed key. Raises `Denied` if it was sealed for another node, or altered."""
-        theirs, sealed = box[:PUBLIC_BYTES], box[PUBLIC_BYTES:]
-        try:
-            shared = self._private.exchange(X25519PublicKey.from_public_bytes(theirs))
-            return ChaCha20Poly1305(_key(shared, theirs, self.public)).decrypt(_NONCE, sealed, None)
-        except (InvalidTag, ValueError):
-            raise Denied("what was handed to this node was not sealed for it") from None
+        if (secret := sealed_box.unseal(self._private, box)) is None:
+            raise Denied("what was handed to this node was not sealed for it")
+        return secret
 
 
 def signed_data(challenge: bytes, public: bytes) -> bytes:
@@ -60,14 +49,7 @@ def signed_data(challenge: bytes, public: bytes) -> bytes:
 
 def seal_for_node(public: bytes, secret: bytes) -> bytes:
     """Seal a secret for a node's public key. Raises `Denied` for an invalid key."""
-    own = X25519PrivateKey.generate()
-    ours = own.public_key().public_bytes_raw()
     try:
-        shared = own.exchange(X25519PublicKey.from_public_bytes(public))
+        return sealed_box.seal(public, secret, os.urandom(sealed_box.KEY_BYTES))
     except ValueError:
         raise Denied("a node introduced itself with what is no public key") from None
-    return ours + ChaCha20Poly1305(_key(shared, ours, public)).encrypt(_NONCE, secret, None)
-
-
-def _key(shared: bytes, sender: bytes, receiver: bytes) -> bytes:
-    return HKDF(hashes.SHA256(), 32, salt=None, info=b"aip admission" + sender + receiver).derive(shared)

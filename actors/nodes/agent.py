@@ -25,6 +25,7 @@ to the other nodes. The agent of another node is its first process. It receives 
 begins there, and synchronises files.
 
 Every node agent is a witness of the audit log (`audit_witnesses.py`), since it is another process than the log and outlives it.
+It also holds its node's shares of keys, if there are any (`keys/holders.py`).
 """
 
 from __future__ import annotations
@@ -36,18 +37,19 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from aip.compute.attestation.evidence import Evidence, ask_kernel
-from aip.errors import AIPError
+from aip.errors import AIPError, Denied
 from aip.governance.kill import PLATFORM, Treatment, lease
 from aip.governance.kill.lease import WAIT_S, Grant, LeaseHolder, NodeReport, Renewal, boot_ns
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.orders import names_of
 from aip.ids import pool_of, type_of
 from aip.runtime import platform_time
+from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
 from aip.telemetry.metrics import Measure
@@ -59,12 +61,15 @@ from ..membership import decode
 from ..metrics import MetricsCollector, resident_bytes
 from ..peers import NotOpen, relay
 from ..platform_keys import forget_key, link_key, link_key_of, store_key
-from ..process import Process, rpc
+from ..process import AUDIT_LOG, Process, rpc
 from . import secrets
 from .admission import JoiningNode, signed_data
 from .clock import ClockSync
 from .paths import CONTROL, NodePaths
 from .sync import NodeSyncClient, NodeSyncServer, SyncRequest
+
+if TYPE_CHECKING:
+    from ..keys.holders import NodeHolder
 
 KILL_SWITCH, ROOT = "kill", "orchestrator"
 LOOK_EVERY_S = 1.0
@@ -85,6 +90,8 @@ class NodeAgent(Process):
     def __init__(self, site: NodePaths, name: str, generation: int) -> None:
         super().__init__(site, name, generation)
         self._joining = JoiningNode()
+        self._control_home = site.root
+        self._holder: NodeHolder | None = None
         self._clock_sync: ClockSync | None = None  # The control node needs none.
 
     async def introduce(self) -> bytes:
@@ -121,6 +128,7 @@ class NodeAgent(Process):
         self.methods["health"] = rpc(self._health)
         self.methods[LABELS] = self.label_sync.answer
         serve_witness(self.methods, self.site.home, self.name)
+        self.methods["holder"] = self._ask_holder
         self._overrun_since: dict[tuple[str, int], float] = {}  # cell and generation -> first seen
         self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
         self.task(MetricsCollector(self).export())
@@ -156,6 +164,15 @@ class NodeAgent(Process):
             with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
                     await self.peers.request(KILL_SWITCH, "good_bye", _encode({"node": self.name}))
+
+    async def _ask_holder(self, payload: bytes) -> bytes:
+        if (peer := PEER.get()) is None or peer.name != AUDIT_LOG:
+            raise Denied(f"{peer} may not use shares of keys", hint="see `aip keys --help`")
+        if self._holder is None:
+            from ..keys.holders import NodeHolder
+
+            self._holder = NodeHolder(self._control_home, self.clock)
+        return await self._holder.answer(payload)
 
     # The state of this node
 

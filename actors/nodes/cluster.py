@@ -2,7 +2,7 @@
 
 A new cell waits until it is admitted on its node. The orchestrator learns where Ray placed it, and starts the agent there. The
 agent leaves some seconds after the last cell: Ray counts a node as idle, so that its autoscaler can end it, only if it has no
-actor at all.
+actor at all. The agent of a node with a share of a key stays.
 
 A node that is about to go is marked as draining by Ray: `ray start --block` does so on SIGTERM, which every pod gets that
 Kubernetes deletes, and so does `ray drain-node`. Ray places nothing more there, and ends the node once it is empty. So its
@@ -63,6 +63,11 @@ def kinds_of(resources: Iterable[str]) -> set[str]:
     return {name.removesuffix("_slots") for name in resources if name.endswith("_slots")}
 
 
+def is_ordinary(node: Mapping[str, Any]) -> bool:
+    """Whether a node of Ray's list takes replicas and shares. Those of a kind, such as `edge` or `gpu`, are far away or dear."""
+    return kinds_of(node["Resources"]) <= {"agent"}
+
+
 class ClusterNodes:
     def __init__(
         self,
@@ -77,6 +82,7 @@ class ClusterNodes:
         self._nodes_with_cells = nodes_with_cells  # Nodes that have cells.
         self._starting_until: dict[str, float] = {}  # Node -> deadline of a cell that is starting there.
         self._needed_at: dict[str, float] = {}  # Node -> when it last had a cell.
+        self._holding: list[str] = []  # Nodes whose agents the keeper of keys needs.
         self.living: dict[str, dict[str, Any]] = {}  # Name -> Ray's description of the node.
         self._reading = asyncio.Lock()  # Answers must not overtake each other.
         self.refused: dict[str, str] = {}  # Node -> why it does not get the platform's key.
@@ -113,6 +119,7 @@ class ClusterNodes:
             self._starting_until.pop(name, None)
             self._needed_at[name] = now
         self._needed_at |= {name: now for name, until in self._starting_until.items() if until > now}
+        self._needed_at |= dict.fromkeys(self._holding, now)
         for name, node in living.items():
             if name == CONTROL:
                 continue
@@ -136,6 +143,14 @@ class ClusterNodes:
     async def admit_cell(self, cell: Any) -> None:
         """Admit a new cell, wherever Ray placed it."""
         self._keep_nodes([await cell.node_name.remote()])
+
+    async def keep_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
+        """Keep agents on these nodes, or on all ordinary ones too, until the next call. Returns them, and those that leave."""
+        if everywhere:
+            staying = (await self.now()).items()
+            nodes += [name for name, node in staying if name == CONTROL or is_ordinary(node)]
+        self._holding = [name for name in dict.fromkeys(nodes) if name in self.living]
+        return [name for name in self._holding if name not in self.refused], list(self.leaving)
 
     def adopt(self, actors: Iterable[str]) -> None:
         """Take over actors of the last orchestrator. Node agents among them end if they are not needed."""

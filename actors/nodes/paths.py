@@ -20,6 +20,7 @@ from aip.settings import DEFAULT_LIMITS, Home, Limits
 CONTROL = "node-0"  # The control node, in kill orders, memberships and names.
 NODE_ROOT = "AIP_NODE_ROOT"
 NODE_NUMBER = "AIP_NODE_NUMBER"
+SHARES = "shares"  # In a lasting folder: the node's shares of keys.
 NAME_DIGITS = 8  # Of Ray's id of a node, enough to tell thousands apart.
 
 
@@ -80,6 +81,12 @@ def lasting_folders(control_home: str, folder: str = "") -> Path:
 def lasting_folder(control_home: str, folder: str = "") -> Path:
     """This node's own part of `lasting_folders`. The nodes of `aip up --nodes` share a machine, and have a number each."""
     return lasting_folders(control_home, folder) / os.environ.get(NODE_NUMBER, "0")
+
+
+def last_node_with(home: Home, folder: str, pattern: str) -> int:
+    """The highest number among the nodes of this machine whose lasting folder has such a path; 0 without any."""
+    nodes = (one for one in lasting_folders(str(home.root), folder).glob("*") if one.name.isdecimal())
+    return max((int(one.name) for one in nodes if any(one.glob(pattern))), default=0)
 
 
 def node_name(ray_node: str) -> str:

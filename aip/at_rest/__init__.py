@@ -37,6 +37,8 @@ from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 RECORD = "keys/at_rest.json"
 KEYS_MAX = 4  # Keys that a process remembers: a home has one.
 
+_recovered: dict[Path, str] = {}  # By home.
+
 
 @dataclass(frozen=True, slots=True)
 class Sealing:
@@ -67,7 +69,7 @@ def sealed(home: Home, path: Path, data: bytes) -> bytes:
     sealing = sealing_of(home)
     if sealing is None or not sealing.seals_new:
         return data
-    return seal_of(sealing).seal(*place_of(home, path), data)
+    return seal_of(home, sealing).seal(*place_of(home, path), data)
 
 
 def opened(home: Home, path: Path, data: bytes) -> bytes:
@@ -80,7 +82,7 @@ def opened(home: Home, path: Path, data: bytes) -> bytes:
             f"{path} is sealed, but {record_path(home)}, which names its key, is missing",
             hint="restore that file from a backup, or set `at_rest` in aip.yaml and run `aip keys seal`",
         )
-    return seal_of(sealing).open(*place_of(home, path), data)
+    return seal_of(home, sealing).open(*place_of(home, path), data)
 
 
 def read_file(path: Path) -> bytes:
@@ -118,7 +120,7 @@ def cipher_at(path: Path) -> Cipher | None:
 
     if not is_listed(path.relative_to(home.root)):
         return None
-    return seal_of(sealing).cipher(*place_of(home, path))
+    return seal_of(home, sealing).cipher(*place_of(home, path))
 
 
 def opener_at(path: Path) -> Cipher:
@@ -130,7 +132,7 @@ def opener_at(path: Path) -> Cipher:
             f"{path} is sealed, but {RECORD} of its home, which names the key, is missing",
             hint="restore that file from a backup, or set `at_rest` in aip.yaml and run `aip keys seal`",
         )
-    return seal_of(sealing).cipher(*place_of(home, path))
+    return seal_of(home, sealing).cipher(*place_of(home, path))
 
 
 def sealed_home_of(path: Path) -> Home | None:
@@ -169,9 +171,9 @@ def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
         os.close(descriptor)
 
 
-def seal_of(sealing: Sealing) -> Seal:
+def seal_of(home: Home, sealing: Sealing) -> Seal:
     """The seal of a home. Raises `HomeKeyNeeded` if its key is missing or another one."""
-    seal = seal_under(sealing.key)
+    seal = seal_under(home, sealing.key)
     if seal.key_id.hex() != sealing.key_id:
         raise another_key(sealing, sealing.key)
     return seal
@@ -198,9 +200,23 @@ def another_key(sealing: Sealing, name: str) -> HomeKeyNeeded:
     )
 
 
-def seal_under(name: str) -> Seal:
-    """The seal with the key of this name, from the environment or the keyring."""
-    return _derived(os.environ.get(name) or _in_keyring(name))
+def seal_under(home: Home, name: str) -> Seal:
+    return _derived(key_named(home, name))
+
+
+def key_named(home: Home, name: str) -> str:
+    """The key of this name, from the environment or the keyring. Raises `HomeKeyNeeded`."""
+    return _recovered.get(home.root) or os.environ.get(name) or _in_keyring(name)
+
+
+@contextmanager
+def using_key(home: Home, key: str) -> Iterator[None]:
+    """Let this process use a key that recovery shares have brought back."""
+    _recovered[home.root] = key
+    try:
+        yield
+    finally:
+        del _recovered[home.root]
 
 
 @lru_cache(KEYS_MAX)

@@ -39,14 +39,14 @@ def seal_home(home: Home) -> int:
     name, sealing = key_name(home), sealing_of(home)
     if not name:
         if sealing is not None:
-            seal_of(sealing)
+            seal_of(home, sealing)
         return 0
     if os.path.lexists(file_of(name, home)):
         raise Denied(
             f"the key {name} is a file in the home that it is to seal: a stolen disk would have both",
             hint=f"keep its value in the environment or the keyring, then remove {file_of(name, home)}",
         )
-    seal = seal_under(name)
+    seal = seal_under(home, name)
     wanted = Sealing(name, seal.key_id.hex())
     if sealing is not None and sealing.key_id != wanted.key_id:
         raise another_key(sealing, name)
@@ -64,7 +64,7 @@ def seal_rest(home: Home) -> int:
     sealing = sealing_of(home)
     if sealing is None or not sealing.seals_new:
         return 0
-    return _convert(home, REST, seal_of(sealing), to_sealed=True)
+    return _convert(home, REST, seal_of(home, sealing), to_sealed=True)
 
 
 def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
@@ -77,10 +77,15 @@ def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
             "aip.yaml has `at_rest.key`, so the next start would seal this home again",
             hint="remove `at_rest` from aip.yaml, then repeat this",
         )
+    return open_files(home, open_journals)
+
+
+def open_files(home: Home, open_journals: Callable[[Home], int]) -> int:
+    """Do the same whatever aip.yaml says: after a recovery, the next start seals the home under a new key."""
     sealing = sealing_of(home)
     if sealing is None:
         return 0
-    seal = seal_of(sealing)
+    seal = seal_of(home, sealing)
     _write_record(home, replace(sealing, seals_new=False))
     count = _convert(home, SECRETS | REST, seal, to_sealed=False) + open_journals(home)
     record_path(home).unlink()

@@ -16,7 +16,7 @@ SECRETS: Patterns = {
     "secrets": re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z"),  # Names of secrets (`aip/secret.py`).
     "keys": re.compile(r"(audit|witness-.+)\.key\Z"),
     "keys/persons": re.compile(r"[0-9a-f]{64}\.key\Z"),
-    "platform": re.compile(r"(effects\.key|identity\.pem|issuer\.pem)\Z"),
+    "platform": re.compile(r"(effects\.key|identity\.pem|issuer\.(pem|key))\Z"),
 }
 REST: Patterns = {
     "runs/*": re.compile(r"(spec\.msgpack|view\.json|log(\.old)?\.jsonl)\Z"),

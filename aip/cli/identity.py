@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from .framework.output import show_value
 from .framework.session import Json, Session, current_session
 
 if TYPE_CHECKING:
-    from ..identity.credential import Issuers
+    from ..identity.credential import Issuers, Verified
 
 PATH = click.Path(path_type=Path, dir_okay=False)
 LIFE_S = 30 * 86_400.0  # Long enough to be of use, short enough to end if it is forgotten.
@@ -143,7 +143,6 @@ def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
     Exit code 8 if it proves nothing; the error says why.
     """
     from ..identity import credential
-    from ..identity import status as lists
     from ..identity.card import verify_card
 
     session = current_session()
@@ -161,9 +160,7 @@ def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
             document,
             issuers,
             now,
-            is_revoked=lambda one: lists.is_revoked(
-                one, issuers, now, _list_reader(session, status, one.issuer)
-            ),
+            is_revoked=lambda one: _is_revoked(session, one, issuers, status),
         )
         result = {
             "valid": True,
@@ -254,26 +251,24 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
 
 def _own_issuer(session: Session) -> Any:
     """This home as an issuer; None if it never issued anything. Nothing is made by asking."""
-    from aip.actors.platform_keys import ISSUER_FILE
+    from aip.actors.platform_keys import is_spread, whole_issuer_files
 
-    if not (session.home.platform / ISSUER_FILE).exists():
+    if not whole_issuer_files(session.home) and not is_spread(session.home):
         return None
     from aip.actors.issuer import issuer_of
 
     return issuer_of(session.home, session.clock)
 
 
-def _list_reader(session: Session, path: Path | None, issuer: str) -> Callable[[str], Json]:
-    """Reads an issuer's status list: from the file, from this home if it is the issuer, or over HTTP."""
+def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path | None) -> bool:
+    """Look in the issuer's status list: in the file, in this home if it is the issuer, or over HTTP."""
     from ..client.documents import fetch_document
+    from ..identity.status import is_revoked
 
-    def read(url: str) -> Json:
-        if path is not None:
-            return read_file(path)
-        own = _own_issuer(session)
-        if own is not None and own.did == issuer:
-            found: Json = own.status_list(url)
-            return found
-        return fetch_document(url)
-
-    return read
+    own = _own_issuer(session) if path is None and found.statuses else None
+    if own is not None and own.did == found.issuer:  # Without a signed list, which may need a platform.
+        revoked = set(map(str, own.revoked()))
+        return any(one.get("statusListIndex") in revoked for one in found.statuses)
+    return is_revoked(
+        found, issuers, session.clock(), fetch_document if path is None else lambda _: read_file(path)
+    )

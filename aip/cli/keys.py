@@ -1,29 +1,216 @@
-"""`aip keys`: seals files of the home under the owner's key, and opens them again."""
+"""`aip keys`: lists the keys of the home, has nodes hold them, recovers them, and seals files."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
 import click
 
-from ..errors import UsageError
-from ..settings import Home
+from ..errors import AIPError, UsageError
+from ..settings import RECOVERY_RECORD, Home
 from .framework import text
 from .framework.command import CommandGroup
-from .framework.output import show_value
-from .framework.session import current_session
+from .framework.output import Column, show_rows, show_value
+from .framework.session import Json, Session, current_session, person
+
+COLUMNS = (
+    Column("KEY", lambda row: row["key"]),
+    Column("FOR", lambda row: row["use"]),
+    Column("HELD BY", lambda row: row["held_by"]),
+    Column("MADE", lambda row: text.moment(row["made_at_s"])),
+    Column("RECOVERY", lambda row: row["recovery"] or ""),
+)
+HOLDERS = click.option(
+    "--holders",
+    type=click.IntRange(1),
+    metavar="N",
+    help="How many nodes get a share: 4 to 16 (default: as before, or 4).",
+)
+WITHOUT = click.option(
+    "--without", multiple=True, metavar="NAME", help="A node or holder that gets no share; repeatable."
+)
+
+
+class KeysGroup(CommandGroup):
+    """Takes `aip keys` without a command for `aip keys list`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        is_bare = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        return super().parse_args(ctx, ["list", *args] if is_bare and not ctx.resilient_parsing else args)
 
 
 @click.group(
     "keys",
-    cls=CommandGroup,
+    cls=KeysGroup,
     examples="""
+    aip keys list
+    aip keys recovery --need 2 ada bob eve
+    aip keys spread
     aip keys seal
-    aip keys open
     """,
 )
 def keys() -> None:
-    """Encrypt files of the home on disk, and decrypt them again: seal, open."""
+    """List the keys of the home, spread them over nodes, recover them, and seal files."""
+
+
+@keys.command("list", examples="aip keys list")
+def list_() -> None:
+    """List the keys of this home: what each is for, who holds it, and since when."""
+    from aip.actors.keys import client, files
+    from aip.actors.launch.running import find
+
+    session = current_session()
+    is_running = bool(session.home.shared_keys) and find(session.home) is not None
+    rows = list(files.rows(session.home, client.ask_keeper(session.home, "nodes") if is_running else {}))
+    show_rows(session, rows, COLUMNS, nothing="this home has no keys yet")
+    if not session.machine:
+        _write_holders(session, rows, "missing" if is_running else "no platform runs")
+
+
+def _write_holders(session: Session, rows: Sequence[Json], absent: str = "missing") -> None:
+    for row in rows:
+        if "holders" in row:
+            dealt = f"epoch {row['epoch']} since {text.moment(row['dealt_at_s'])}"
+            session.write(f"{row['key']} key: {row['held_by']}, {dealt}")
+            for one in row["holders"]:
+                session.write(f"  {one['holder']}  {one['node'] or absent}")
+
+
+@keys.command("spread", examples="aip keys spread\naip keys spread --holders 7")
+@HOLDERS
+@WITHOUT
+def spread(holders: int | None, without: tuple[str, ...]) -> None:
+    """Deal the issuing key to four or more nodes, and erase it from the home. Its public key stays."""
+    session = current_session()
+    rows = _deal(session, "spread", holders, without)
+    show_value(session, rows[0], lambda: _write_holders(session, rows))
+
+
+@keys.command("refresh", examples="aip keys refresh\naip keys refresh --without h-5d1c09e2")
+@HOLDERS
+@WITHOUT
+def refresh(holders: int | None, without: tuple[str, ...]) -> None:
+    """Deal new shares of the keys that nodes hold, and replace missing holders. The keys stay."""
+    session = current_session()
+    rows = _deal(session, "refresh", holders, without)
+    show_value(session, rows, lambda: _write_holders(session, rows))
+
+
+@keys.command("replace", examples="aip keys replace > endorsement.json")
+@HOLDERS
+@WITHOUT
+@click.option("--yes", is_flag=True, help="Go on although credentials of the old key are still valid.")
+def replace(holders: int | None, without: tuple[str, ...], yes: bool) -> None:
+    """Have the nodes make a new issuing key that never exists in one place.
+
+    The platform gets a new DID, and its credentials must be issued again. Prints the old key's endorsement of the new one.
+    """
+    from aip.actors.issuer import Issuer
+
+    session = current_session()
+    if not yes and (valid := sum(1 for _ in Issuer(session.home, clock=session.clock).valid())):
+        raise UsageError(
+            f"{text.count(valid, 'credential')} of the present key would no longer verify",
+            hint="add --yes, then issue them again; `aip keys refresh` keeps them",
+        )
+    endorsement = _deal(session, "replace", holders, without)[0]["endorsement"]
+    session.say(f"the platform is now {endorsement['credentialSubject']['id']}")
+    show_value(session, endorsement, lambda: session.write(text.pretty_json(endorsement)))
+
+
+def _deal(
+    session: Session, action: str, holders: int | None = None, without: Sequence[str] = ()
+) -> list[Json]:
+    from aip.actors.keys.client import ask_keeper
+
+    session.say("finding the nodes, and dealing shares to them")
+    return list(ask_keeper(session.home, action, holders=holders or 0, without=without, by=person()))
+
+
+@keys.command("recovery", examples="aip keys recovery --need 2 ada bob eve")
+@click.argument("people", metavar="PERSON...", nargs=-1, required=True)
+@click.option("--need", type=int, required=True, metavar="N", help="How many of them a recovery takes.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=".",
+    help="The folder for the files PERSON.share (default: the current one).",
+)
+@click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
+def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
+    """Deal shares to people, who together can recover the key of a sealed home and the keys that nodes hold."""
+    from aip.actors.keys.recovery import deal_shares
+    from aip.actors.launch.running import find
+
+    from ..threshold.records import Recovery
+
+    session = current_session()
+    home = session.home
+    if not yes and (home.root / RECOVERY_RECORD).exists():
+        raise UsageError("this home has recovery shares already", hint="add --yes to replace them")
+    if home.shared_keys and find(home) is None:
+        raise UsageError("the holders of this home's keys must learn of new shares", hint="aip up")
+
+    def record(made: Recovery) -> None:
+        _record(session, "keys.recovery_dealt", made.id, {"need": need, "shares": len(people)})
+
+    made, paths = deal_shares(home, people, need, out, int(session.clock()), record)
+    session.say(text.line(f"a recovery takes {made}: give each their file, and keep no copy"))
+    if home.shared_keys:
+        session.say("keep the former shares until this, or `aip keys refresh`, has succeeded")
+        _deal(session, "refresh")
+    result = {"recovery": made.id, "need": need, "files": [str(path) for path in paths]}
+    show_value(session, result, lambda: session.write("\n".join(map(text.line, paths))))
+
+
+@keys.command(
+    "recover",
+    examples="""
+    aip keys recover ada.share eve.share --dry-run
+    aip keys recover ada.share eve.share
+    """,
+)
+@click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
+@click.option("--key", type=click.Choice(["issuing", "home"]), help="Recover only this key.")
+@click.option("--dry-run", is_flag=True, help="Verify that the shares recover the keys, and change nothing.")
+def recover(paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
+    """Bring keys back with recovery shares: put the issuing key whole into the home, and open a sealed home."""
+    from aip.actors.keys.recovery import Recovered, read_share
+
+    session = current_session()
+    shares = [read_share(path) for path in paths]
+    if dry_run:
+        names = Recovered(session.home, shares, key).names
+        lines = [f"these shares recover the {name} key" for name in names]
+    else:
+        with _stopped(session.home):
+            found = Recovered(session.home, shares, key)
+            names = found.names
+            session.say("the shares are good: writing the home")
+            found.restore(lambda: _record_recovery(session, shares[0].recovery, names))
+        done = {
+            "issuing": "the issuing key is whole in this home; `aip keys spread` deals it again",
+            "home": "the home is open; the next start seals it again if aip.yaml has `at_rest`",
+        }
+        lines = [done[name] for name in names]
+    show_value(session, {"keys": names, "dry_run": dry_run}, lambda: session.write("\n".join(lines)))
+
+
+def _record_recovery(session: Session, recovery_id: str, names: list[str]) -> None:
+    try:
+        _record(session, "keys.recovered", recovery_id, {"keys": names})
+    except AIPError as error:  # A damaged log may be the reason for the recovery.
+        session.say(text.line(f"the recovery is not in the audit log: {error.message}"))
+
+
+def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
+    from aip.actors.issuer import Change
+
+    from .audit.log import recorder
+
+    recorder(session)([Change(kind, subject, detail)])
 
 
 @keys.command("seal", examples="aip keys seal")
@@ -32,16 +219,21 @@ def seal() -> None:
 
     Every start of the platform does the same. Memories and messages are journals.
     """
-    from ..at_rest.conversion import seal_home, seal_rest
+    from aip.actors.launch.keys import seal as seal_secrets
+
+    from ..at_rest.conversion import seal_rest
     from ..at_rest.settings import key_name
     from ..runtime.disk import convert_journals
 
-    if not key_name(current_session().home):
+    session = current_session()
+    if not key_name(session.home):
         raise UsageError(
             "aip.yaml does not name a key for this home",
             hint="write `at_rest: {key: secret:HOME_KEY}` into it, and keep a random key in the keyring",
         )
-    _convert(lambda home: seal_home(home) + seal_rest(home) + convert_journals(home), "sealed")
+    _convert(lambda home: seal_secrets(home) + seal_rest(home) + convert_journals(home), "sealed")
+    if not (session.home.root / RECOVERY_RECORD).exists():
+        session.say("these files are lost with their key; `aip keys recovery` deals shares of it to people")
 
 
 @keys.command("open", examples="aip keys open")
@@ -53,13 +245,20 @@ def open_() -> None:
     _convert(lambda home: open_home(home, convert_journals), "opened")
 
 
-def _convert(convert: Callable[[Home], int], done: str) -> None:
+@contextmanager
+def _stopped(home: Home) -> Iterator[None]:
+    """Keep a platform from starting. Raises `UsageError` if one runs."""
     from aip.actors.launch import launcher
     from aip.actors.launch.record import locked
 
-    session = current_session()
-    with locked(session.home):
-        if launcher.find(session.home) is not None:
+    with locked(home):
+        if launcher.find(home) is not None:
             raise UsageError("a platform is running in this home, and uses these files", hint="aip down")
+        yield
+
+
+def _convert(convert: Callable[[Home], int], done: str) -> None:
+    session = current_session()
+    with _stopped(session.home):
         count = convert(session.home)
     show_value(session, {done: count}, lambda: session.say(text.line(f"{done} {text.count(count, 'file')}")))

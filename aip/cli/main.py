@@ -178,7 +178,9 @@ SECTIONS = {
             "secret:secret",
             "Manage keys for models and tools, which plans refer to as secret:NAME: set, list, rm.",
         ),
-        "keys": Listed("keys:keys", "Encrypt files of the home on disk, and decrypt them again: seal, open."),
+        "keys": Listed(
+            "keys:keys", "List the keys of the home, spread them over nodes, recover them, and seal files."
+        ),
     },
     "This command": {
         "completion": Listed(

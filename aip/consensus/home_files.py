@@ -22,7 +22,7 @@ _RULES = (
     (r"artifacts/temp/.*|audit/audit\.index.*|platform/[^/]+/.*", Treatment.LOCAL),
     (r"(state|keys)/witness-.*", Treatment.LOCAL),  # A witness belongs to its node.
     (r"state/(consensus\.json|sessions/labels|kill/(fence|nodes/.*|[^/]*\.commits))", Treatment.LOCAL),
-    (r"keys/at_rest\.json|operators/[^/]*\.pub|[^/]*\.yaml", Treatment.WHOLE),
+    (r"keys/(at_rest|issuer|home|recovery)\.json|operators/[^/]*\.pub|[^/]*\.yaml", Treatment.WHOLE),
     (r"(keys|secrets|operators)/.*|platform/|(platform|policy|releases)/.*\.(key|pem)", Treatment.PRIVATE),
     (r"(state|runs|memory)/.*/segment-\d+\.log|runs/[^/]+/log\.jsonl", Treatment.LOG),
     (r"audit/audit\.(jsonl|tree/.+|messages/.+)", Treatment.LOG),

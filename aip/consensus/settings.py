@@ -39,10 +39,13 @@ class ConsensusSettings(Section):
     folder: Annotated[
         str,
         AfterValidator(_absolute),
-        Field(description="Of the replica on each node; empty: beside the home, AIP_HOME.nodes."),
+        Field(
+            description="Of each node's replica and shares of keys; empty: beside the home, AIP_HOME.nodes."
+        ),
     ] = ""
     replace_after_s: Annotated[
-        float, Field(ge=1, le=30 * 86_400, description="A member that is lost this long is replaced.")
+        float,
+        Field(ge=1, le=30 * 86_400, description="A member or key holder that is lost this long is replaced."),
     ] = 45.0
 
 
@@ -69,6 +72,11 @@ def group_of(home: Home) -> GroupRecord | None:
         return None
     except msgspec.DecodeError:
         raise Corrupt(f"{path} is damaged", hint="remove it, then `aip up --restore`") from None
+
+
+def folder_of(home: Home) -> str:
+    """`consensus.folder`, or the one that the home's group was made in."""
+    return settings_of(home).folder or (known.folder if (known := group_of(home)) else "")
 
 
 def write_group(home: Home, record: GroupRecord) -> None:

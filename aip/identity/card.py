@@ -12,12 +12,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from . import proof
 from .credential import Issuers
 from .did import ProofRefused, did_of, method_of
-from .proof import Json, time_text
+from .proof import Json, SigningKey, time_text
 
 
 class Card(msgspec.Struct, frozen=True):
@@ -32,7 +31,7 @@ class Card(msgspec.Struct, frozen=True):
     authentication: dict[str, str] = {}
     credentials: list[Json] = []
 
-    def signed(self, key: Ed25519PrivateKey, now: float) -> Json:
+    def signed(self, key: SigningKey, now: float) -> Json:
         document: Json = msgspec.to_builtins(self)
         return proof.sign(document, key, method_of(did_of(key.public_key())), created=time_text(now))
 

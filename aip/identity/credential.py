@@ -33,11 +33,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
 from . import proof
 from .did import Keys, ProofRefused, did_of, keys_of, method_of
-from .proof import AUTHENTICATION, LEEWAY_S, Json, time_of, time_text
+from .proof import AUTHENTICATION, LEEWAY_S, Json, SigningKey, time_of, time_text
 
 V2 = "https://www.w3.org/ns/credentials/v2"
 UNDEFINED_TERMS = (
@@ -84,7 +82,7 @@ class Verified:
 
 
 def issue(
-    key: Ed25519PrivateKey,
+    key: SigningKey,
     kind: Kind,
     subject: str,
     claims: Mapping[str, Any],
@@ -110,7 +108,20 @@ def issue(
     return signed(credential, key, now)
 
 
-def signed(document: Mapping[str, Any], key: Ed25519PrivateKey, now: float) -> Json:
+def endorse(key: SigningKey, successor: str, now: float) -> Json:
+    """A credential in which an issuer names the DID that takes its place."""
+    did = did_of(key.public_key())
+    document = {
+        "@context": [V2, UNDEFINED_TERMS],
+        "type": [CREDENTIAL, "IssuerSuccessionCredential"],
+        "issuer": did,
+        "validFrom": time_text(now),
+        "credentialSubject": {"id": successor, "replaces": did},
+    }
+    return signed(document, key, now)
+
+
+def signed(document: Mapping[str, Any], key: SigningKey, now: float) -> Json:
     """A document with the proof of its issuer. Raises `ProofRefused` if it breaks the data model."""
     check_credential(document)
     return proof.sign(document, key, method_of(did_of(key.public_key())), created=time_text(now))
@@ -180,7 +191,7 @@ def _check_contexts(document: Mapping[str, Any], known: frozenset[str]) -> None:
 
 def present(
     credentials: Sequence[Mapping[str, Any]],
-    key: Ed25519PrivateKey,
+    key: SigningKey,
     audience: str,
     nonce: str,
     now: float,

@@ -18,16 +18,18 @@ Sources: W3C Verifiable Credential Data Integrity 1.0, 4.2 to 4.6; Data Integrit
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Literal, Protocol
 
+import msgspec
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from ..canonical_json import NotCanonical, canonical
 from .did import Keys, ProofRefused, from_multibase, to_multibase
@@ -41,6 +43,40 @@ PROOFS_MAX = 16  # Each costs a hash of the document. A quorum of signers fits.
 LEEWAY_S = 60.0  # Between two clocks that are set by the network.
 JWS_ALGORITHM = "EdDSA"
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)\Z", re.ASCII)
+
+
+class Signable(msgspec.Struct, frozen=True):
+    """A document before it is signed. The head has the options of a proof, or a JWS header. Both parts are canonical JSON."""
+
+    form: Literal["proof", "jws"]
+    head: bytes
+    body: bytes
+
+    @property
+    def message(self) -> bytes:
+        """The bytes to sign."""
+        if self.form == "jws":
+            return f"{_base64url(self.head)}.{_base64url(self.body)}".encode()
+        return hashlib.sha256(self.head).digest() + hashlib.sha256(self.body).digest()
+
+
+class DocumentSigner(Protocol):
+    """A key that has to see a document, not only its hash, such as one that nodes hold."""
+
+    def public_key(self) -> Ed25519PublicKey: ...
+
+    def sign_document(self, document: Signable) -> bytes: ...
+
+
+SigningKey = Ed25519PrivateKey | DocumentSigner
+
+
+def _signature(key: SigningKey, document: Signable) -> bytes:
+    return key.sign(document.message) if isinstance(key, Ed25519PrivateKey) else key.sign_document(document)
+
+
+def _base64url(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 # Documents ------------------------------------------------------------------------------------------------------------
@@ -97,7 +133,7 @@ def time_of(text: object) -> float:
 
 def sign(
     document: Mapping[str, Any],
-    key: Ed25519PrivateKey,
+    key: SigningKey,
     method: str,
     *,
     created: str,
@@ -116,7 +152,7 @@ def sign(
     }
     if "@context" in document:
         proof["@context"] = document["@context"]
-    proof["proofValue"] = to_multibase(key.sign(signed_bytes(document, proof, proofs)))
+    proof["proofValue"] = to_multibase(_signature(key, _signable(document, proof, proofs)))
     return {**document, "proof": [*proofs, proof] if proofs else proof}
 
 
@@ -156,10 +192,14 @@ def proofs_of(document: Mapping[str, Any]) -> list[Json]:
 
 def signed_bytes(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Iterable[Json]) -> bytes:
     """The 64 bytes that a proof signs. Raises `ProofRefused`."""
+    return _signable(document, proof, proofs).message
+
+
+def _signable(document: Mapping[str, Any], proof: Mapping[str, Any], proofs: Iterable[Json]) -> Signable:
     options = {name: value for name, value in proof.items() if name != "proofValue"}
     content = covered(document, proof, proofs)
     try:
-        return hashlib.sha256(canonical(options)).digest() + hashlib.sha256(canonical(content)).digest()
+        return Signable("proof", canonical(options), canonical(content))
     except NotCanonical as error:
         raise ProofRefused(f"the document has no canonical form: {error}", reason="form") from None
 
@@ -204,18 +244,16 @@ def _check_options(proof: Mapping[str, Any], now: float, purpose: str) -> None:
 # JSON Web Signatures --------------------------------------------------------------------------------------------------
 
 
-def sign_jws(document: Mapping[str, Any], key: Ed25519PrivateKey, method: str) -> dict[str, str]:
+def sign_jws(document: Mapping[str, Any], key: SigningKey, method: str) -> dict[str, str]:
     """A signature over the canonical document, which stays outside of it, as A2A's cards have them (A2A 1.0, 8.4)."""
-    import jwt  # Not at the top: every process of the platform has this module, and plans may bring a version of their own.
-
-    text = jwt.PyJWS().encode(canonical(document), key, JWS_ALGORITHM, {"typ": "JOSE", "kid": method})
-    protected, _, signature = text.split(".")
-    return {"protected": protected, "signature": signature}
+    head = canonical({"alg": JWS_ALGORITHM, "typ": "JOSE", "kid": method})
+    signature = _signature(key, Signable("jws", head, canonical(document)))
+    return {"protected": _base64url(head), "signature": _base64url(signature)}
 
 
 def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: Keys) -> str:
     """The method whose signature holds. A `jku` or `jwk` that it names for itself is ignored. Raises `ProofRefused`."""
-    import jwt
+    import jwt  # Not at the top: every process of the platform has this module, and plans may bring a version of their own.
 
     payload = jwt.utils.base64url_encode(canonical(document)).decode()
     text = f"{signature.get('protected')}.{payload}.{signature.get('signature')}"

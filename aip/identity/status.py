@@ -21,14 +21,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import UsageError
 from ..runtime.journal_format import Record
 from . import credential
 from .credential import CREDENTIAL, V2, Issuers, Verified
 from .did import ProofRefused, did_of
-from .proof import Json, time_text
+from .proof import Json, SigningKey, time_text
 
 ENTRIES = 131_072  # The least that the specification allows, so that a credential hides among many.
 LIST_BYTES_MAX = 2**20  # Eight million credentials of one list.
@@ -80,7 +79,7 @@ def entry(url: str, place: int) -> Json:
 
 
 def list_credential(
-    url: str, places: Iterable[int], key: Ed25519PrivateKey, now: float, until: float | None
+    url: str, places: Iterable[int], key: SigningKey, now: float, until: float | None
 ) -> Json:
     """The signed list of revoked credentials."""
     document: Json = {

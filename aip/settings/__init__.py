@@ -8,6 +8,8 @@ from pathlib import Path
 
 VERSION = "0.1.0"
 GROUP_RECORD = "state/consensus.json"  # A home with replicas has this file.
+SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}  # Records of keys that nodes hold.
+RECOVERY_RECORD = "keys/recovery.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,3 +112,8 @@ class Home:
     @property
     def is_replicated(self) -> bool:
         return (self.root / GROUP_RECORD).exists()
+
+    @property
+    def shared_keys(self) -> list[str]:
+        """The names of the keys that nodes hold."""
+        return [name for name, record in SHARED_KEYS.items() if (self.root / record).exists()]

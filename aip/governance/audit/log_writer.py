@@ -142,12 +142,14 @@ class LogWriter:
         mark = self._chain.mark(batch.producer)
         return self._write(self._chain.entered(batch), mark)
 
-    def enter(self, at: float, kind: str, subject: str, detail: dict[str, Any]) -> None:
-        """Write an entry of the log itself."""
+    def enter(self, at: float, kind: str, subject: str, detail: dict[str, Any]) -> bytes:
+        """Write an entry of the log itself. Returns its line."""
         self._check()
         self._make_room(at)
         mark = self._chain.mark("")
-        self._write([self._chain.own(at, kind, subject, detail)], mark)
+        line = self._chain.own(at, kind, subject, detail)
+        self._write([line], mark)
+        return line
 
     def sync(self) -> int:
         """Make all entries durable that were written before the call. Returns their number."""

@@ -119,6 +119,10 @@ class Verifier:
             raise UsageError(f"the key id of {name!r} does not fit its key", hint="copy the whole key again")
         return verifier
 
+    def line(self, signature: bytes) -> str:
+        """The line of a note with a signature of this key."""
+        return f"{_MARK}{self.name} {base64.b64encode(self.key_id + signature).decode()}\n"
+
     def check(self, text: str, signature: bytes) -> int | None:
         """Check a signature. Returns the time that a witness's signature states. Raises `Unverified`."""
         message, at, proper = text.encode(), None, signature
@@ -126,7 +130,7 @@ class Verifier:
             if len(signature) != SIGNATURE_BYTES + 8:
                 raise Unverified(f"the cosignature of {self.name} has the wrong length")
             (at,) = struct.unpack(">Q", signature[:8])
-            message, proper = _cosigned(text, at), signature[8:]
+            message, proper = cosigned(text, at), signature[8:]
         try:
             Ed25519PublicKey.from_public_bytes(self.public).verify(proper, message)
         except InvalidSignature:
@@ -168,9 +172,8 @@ class Signer:
         if self.kind == COSIGNATURE:
             if at_s is None or not 0 < at_s < 2**63:
                 raise UsageError("a cosignature states its time")
-            message, stated = _cosigned(text, at_s), struct.pack(">Q", at_s)
-        signature = self.verifier.key_id + stated + self._key.sign(message)
-        return f"{_MARK}{self.name} {base64.b64encode(signature).decode()}\n"
+            message, stated = cosigned(text, at_s), struct.pack(">Q", at_s)
+        return self.verifier.line(stated + self._key.sign(message))
 
     @property
     def _key(self) -> Ed25519PrivateKey:
@@ -281,7 +284,8 @@ def _checkpoint(text: str) -> Checkpoint:
         raise Unverified(f"not a checkpoint: {error}", hint="origin, size and root, a line each") from None
 
 
-def _cosigned(text: str, at_s: int) -> bytes:
+def cosigned(text: str, at_s: int) -> bytes:
+    """The bytes that a witness signs."""
     return f"cosignature/v1\ntime {at_s}\n{text}".encode()
 
 

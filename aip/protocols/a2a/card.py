@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
 from ...identity.did import did_of, method_of
-from ...identity.proof import sign_jws
+from ...identity.proof import SigningKey, sign_jws
 from ...model_tools import DOC_CHARS_MAX
 
 PATH, VERSION = "/a2a", "1.0"
@@ -44,7 +42,7 @@ def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str
     }
 
 
-def sign_card(card: Mapping[str, Any], key: Ed25519PrivateKey) -> Json:
+def sign_card(card: Mapping[str, Any], key: SigningKey) -> Json:
     """The card with the signature of a platform, whose `did:key` names the key."""
     unsigned = {name: value for name, value in card.items() if name != "signatures"}
     return {**unsigned, "signatures": [sign_jws(unsigned, key, method_of(did_of(key.public_key())))]}

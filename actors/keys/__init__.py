@@ -1,0 +1,8 @@
+"""Threshold keys on a platform (`aip/threshold`). No process lives for them, and a home without them imports none of this.
+
+files.py       the public records in a home, and the list of its keys
+holders.py     the holder in a node agent
+keeper.py      the coordinator in the audit log's process: signs, deals, and replaces lost holders
+client.py      requests to the keeper, and the issuing key as its users see it
+recovery.py    deals recovery shares, and brings keys back with them
+"""

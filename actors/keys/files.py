@@ -1,0 +1,128 @@
+"""The public records of a home's shared keys, and the list of all its keys.
+
+keys/issuer.json      the issuing key, once it is spread. This record counts before a key file in `platform/`
+keys/home.json        the key of the home, with `at_rest: {key: nodes}`
+keys/recovery.json    the recovery key, and the owner's key of a sealed home, sealed for it
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from aip import at_rest
+from aip.errors import Corrupt, UsageError
+from aip.private_file import sync_folder, write_private
+from aip.settings import RECOVERY_RECORD, SHARED_KEYS, Home
+from aip.threshold.records import KeyRecord, Recovery, name_of, read_json
+
+from ..platform_keys import IDENTITY_FILE, KEY_FILE, whole_issuer_files
+
+ISSUING, HOME = SHARED_KEYS
+USES = {
+    ISSUING: "credentials, cards, status lists",
+    HOME: "seals files of the home",
+    "audit": "checkpoints of the audit log",
+    "platform": "processes, effects, agents' keys",
+    "tokens": "tokens for outside systems",
+    "recovery": "brings back other keys",
+}
+_DAMAGED = "restore that file from a backup of this home"
+
+Json = dict[str, Any]
+
+
+class RecoveryRecord(msgspec.Struct, frozen=True):
+    recovery: Recovery
+    id: str  # As a checksum: shares that are sealed for a damaged key could never be opened.
+    owner_keys: dict[str, bytes] = {}  # By key id.
+    format: Literal[1] = 1
+
+    def __post_init__(self) -> None:
+        if self.id != self.recovery.id:
+            raise ValueError("the id does not fit the key")
+
+
+def record_of(home: Home, name: str) -> KeyRecord | None:
+    """Raises `Corrupt`."""
+    path = home.root / SHARED_KEYS[name]
+    record = read_json(path, KeyRecord, _DAMAGED)
+    if record is not None and not record.is_confirmed():
+        raise Corrupt(f"{path} is not what the holders of that key have signed", hint=_DAMAGED)
+    return record
+
+
+def records_of(home: Home) -> dict[str, KeyRecord]:
+    return {name: record for name in SHARED_KEYS if (record := record_of(home, name)) is not None}
+
+
+def store(home: Home, name: str, record: KeyRecord) -> None:
+    write_json(home.root / SHARED_KEYS[name], record)
+
+
+def remove(home: Home, name: str) -> None:
+    path = home.root / SHARED_KEYS[name]
+    path.unlink(missing_ok=True)
+    sync_folder(path.parent)
+
+
+def write_json(path: Path, record: msgspec.Struct) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_private(path, msgspec.json.format(msgspec.json.encode(record)) + b"\n", replace=True)
+
+
+def recovery_record(home: Home) -> RecoveryRecord | None:
+    return read_json(home.root / RECOVERY_RECORD, RecoveryRecord, _DAMAGED)
+
+
+def require_recovery(home: Home) -> Recovery:
+    """Raises `UsageError`."""
+    if (record := recovery_record(home)) is None:
+        raise UsageError(
+            "this home has no recovery shares, so a key on its nodes would be lost with them",
+            hint="deal them first: aip keys recovery --need 2 ada bob eve",
+        )
+    return record.recovery
+
+
+def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[Json]:
+    """The keys that exist. `nodes` has, by key and holder, the nodes that answer. No private key is read."""
+    records, sealing, kept = records_of(home), at_rest.sealing_of(home), recovery_record(home)
+    for name, record in records.items():
+        yield shared_row(name, record, nodes.get(name, {}))
+    paths = [(ISSUING, path) for path in whole_issuer_files(home)[:1] if ISSUING not in records]
+    paths += [("audit", home.root / "keys" / "audit.key"), ("platform", home.platform / KEY_FILE)]
+    for name, path in (*paths, ("tokens", home.platform / IDENTITY_FILE)):
+        if path.exists():
+            yield _row(name, str(path.relative_to(home.root)), path.stat().st_mtime)
+    if sealing is not None and HOME not in records:
+        recovery = kept.recovery if kept and sealing.key_id in kept.owner_keys else None
+        yield _row(HOME, f"secret:{sealing.key}", at_rest.record_path(home).stat().st_mtime, recovery)
+    if kept is not None:
+        yield _row("recovery", str(kept.recovery), kept.recovery.made_at_s, kept.recovery)
+
+
+def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> Json:
+    committee = record.committee
+    held_by = f"{committee.need} of {len(committee.holders)} nodes"
+    return _row(name, held_by, record.key.made_at_s, committee.recovery) | {
+        "public": record.key.public.hex(),
+        "epoch": committee.epoch,
+        "dealt_at_s": committee.since_s,
+        "need": committee.need,
+        "holders": [{"holder": one, "node": nodes.get(one)} for one in map(name_of, committee.holders)],
+        "endorsement": msgspec.json.decode(record.endorsement or "null"),
+    }
+
+
+def _row(name: str, held_by: str, made_at_s: float, recovery: Recovery | None = None) -> Json:
+    return {
+        "key": name,
+        "use": USES[name],
+        "held_by": held_by,
+        "made_at_s": int(made_at_s),
+        "recovery": None if recovery is None else recovery.id,
+    }

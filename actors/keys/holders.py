@@ -1,0 +1,54 @@
+"""The holder of a node, on the folder `shares` in the node's lasting folder."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from aip.errors import Unavailable
+from aip.threshold.holder import Holder, HolderFolder
+
+from ..nodes.paths import SHARES, lasting_folder
+
+REASONS_MAX = 10  # In one error.
+
+
+class NodeHolder:
+    def __init__(
+        self, control_home: str, clock: Callable[[], float] = time.time, unseals: bool = False
+    ) -> None:
+        self._control_home = control_home
+        self._clock = clock
+        self._unseals = unseals
+        self._holder: tuple[str, Holder] | None = None
+        self._thread = ThreadPoolExecutor(1, "aip-holder")  # One request at a time, also if one is cancelled.
+
+    async def answer(self, payload: bytes) -> bytes:
+        """The payload is `consensus.folder` and a request."""
+        return await asyncio.wrap_future(self._thread.submit(self._answer, payload))
+
+    def _answer(self, payload: bytes) -> bytes:
+        folder, request = msgspec.msgpack.decode(payload, type=tuple[str, msgspec.Raw])
+        path = lasting_folder(self._control_home, folder) / SHARES
+        try:
+            # A holder whose folder is lost must not go on under an identity that no restart would find.
+            if self._holder is None or self._holder[0] != folder or not (path / "holder.key").exists():
+                self._holder = (
+                    folder,
+                    Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals),
+                )
+            return self._holder[1].answer(bytes(request))
+        except OSError as error:
+            raise Unavailable(f"{path} cannot be used: {error.strerror}") from None
+
+
+def too_few_nodes(wanted: int, found: int, reasons: Iterable[str]) -> Unavailable:
+    return Unavailable(
+        "; ".join([f"{wanted} holders need as many nodes, and {found} can be used", *reasons][:REASONS_MAX]),
+        hint=f"add nodes, each with its own `consensus.folder` to write in; on one machine: aip up --nodes {wanted}",
+    )

@@ -1,0 +1,318 @@
+"""The keeper of a home's shared keys: finds their holders, has them sign and deal, and replaces those that are gone.
+
+It lives in the process of the audit log from its first use on, because holders demand proofs from that log. Its only state is the
+home's records. A change of a key is made in this order, so that a kill at any point loses nothing:
+
+    1. all new holders have their share on disk, beside the old one
+    2. the record is written, and with replicas reaches their majority
+    3. holders are shown the record, and erase the old share; a whole key is erased from the home
+
+Each look at the holders repeats step 3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import os
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from aip.consensus.settings import folder_of, settings_of
+from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from aip.governance.audit.log_writer import LogWriter
+from aip.governance.audit.merkle_tree import Tree, inclusion_proof
+from aip.governance.audit.signed_note import COSIGNATURE, Checkpoint, Signer, Verifier, sign
+from aip.identity import credential
+from aip.identity.did import did_of
+from aip.identity.proof import Signable
+from aip.private_file import shred
+from aip.runtime.ports import CellLost, NotSent
+from aip.threshold import requests
+from aip.threshold.coordinator import DISPUTE, Coordinator
+from aip.threshold.dealing import Fault
+from aip.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord, encode, name_of
+from aip.threshold.requests import Entry, LogProof, Request
+
+from ..nodes.paths import CONTROL
+from ..platform_keys import issuing_key, whole_issuer_files, whole_issuing_key
+from ..process import Process
+from . import files
+from .client import SpreadKey, secret_of
+from .files import ISSUING, Json
+from .holders import too_few_nodes
+
+LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
+AGENTS_WITHIN_S = 30.0  # For node agents to start.
+ANSWER_WITHIN_S = 5.0
+STEP_WITHIN_S = 60.0  # Of a dealing: with BLS and many holders one takes seconds.
+SIGNATURES_MAX = (
+    1_000  # Remembered, so that a public card is signed and logged once, however often it is read.
+)
+
+
+class ProvingLog:
+    """The `Log` of a coordinator. `sync` makes all written entries durable."""
+
+    def __init__(self, writer: LogWriter, signer: Signer, sync: Callable[[], Awaitable[None]]) -> None:
+        self._writer = writer
+        self._signer = signer
+        self._sync = sync
+        self.key = signer.verifier
+        self.proved = 0  # The size of the last checkpoint that was made here.
+
+    @property
+    def tree(self) -> Tree:
+        return self._writer.tree
+
+    async def prove(self, entry: Entry) -> LogProof:
+        line = self._writer.enter(time.time(), entry.kind, entry.subject, entry.detail)
+        self.proved = size = self._writer.size
+        await self._sync()
+        note = sign(Checkpoint(self.key.name, size, self.tree.root(size)), self._signer)
+        return LogProof(
+            note, str(self.key), line, size - 1, tuple(inclusion_proof(self.tree, size - 1, size))
+        )
+
+
+class Keeper:
+    def __init__(self, process: Process, log: ProvingLog) -> None:
+        self._process = process
+        self._home = process.site.home
+        self._log = log
+        self._coordinator = Coordinator(self._request, os.urandom, self._report, log)
+        self._changing = asyncio.Lock()  # Held by a look at the holders, and by a whole change.
+        self._acting = asyncio.Lock()  # Held while holders sign or deal: they see checkpoints in order.
+        self._started_at = time.monotonic()
+        self._settings: tuple[str, float] | None = None  # The holders' folder, and `replace_after_s`.
+        self._records: dict[str, KeyRecord] = {}  # Those that the holders were shown last.
+        self._leaving: Collection[str] = ()
+        self._whole_at: dict[str, float] = {}  # By key, when it last had all holders, or a repair has failed.
+        self._signatures: dict[bytes, bytes] = {}
+        self._reported: set[tuple[bytes, str]] = set()
+        self._trouble = ""
+
+    async def answer(self, action: str, **arguments: Any) -> Any:
+        if action == "sign":
+            return await self._sign(arguments["public"], msgspec.convert(arguments["document"], Signable))
+        if action == "nodes":
+            await self._await_holders(lambda committee: len(committee.holders), patience_s=0.0)
+            return {name: self._nodes_of(record) for name, record in self._records.items()}
+        # A change is finished even if its caller goes away.
+        return await asyncio.shield(self._change(action, **arguments))
+
+    # Signing
+
+    async def _sign(self, public: bytes, document: Signable) -> bytes:
+        known = hashlib.sha256(public + document.message).digest()
+        if known in self._signatures:
+            return self._signatures[known]
+        await self._await_holders(lambda committee: committee.need, patience_s=2 * LOOK_EVERY_S)
+        async with self._acting:
+            if known not in self._signatures:
+                record = self._records.get(ISSUING)
+                if record is None or record.key.public != public:
+                    why = self._trouble or "it was replaced just now"
+                    raise PlatformUnavailable(f"the issuing key cannot sign: {why}", hint="try again")
+                self._signatures[known] = await self._coordinator.sign(record.key, document)
+                if len(self._signatures) > SIGNATURES_MAX:
+                    del self._signatures[next(iter(self._signatures))]
+            return self._signatures[known]
+
+    async def cosign(self, note: str, size: int) -> tuple[str, Verifier] | None:
+        """The issuing key's signature line on a checkpoint, and its key as a witness. Raises `TooFewHolders`."""
+        if ISSUING not in self._records:
+            return None
+        async with self._acting:
+            record = self._records.get(ISSUING)
+            if record is None or size < self._log.proved:  # Then a later checkpoint follows.
+                return None
+            key, at_s = record.key, int(time.time())
+            signature = await self._coordinator.cosign(key, LogProof(note, str(self._log.key)), at_s)
+        witness = Verifier(f"aip/issuer/{key.public[:8].hex()}", key.public, COSIGNATURE)
+        return witness.line(at_s.to_bytes(8) + signature), witness
+
+    async def _await_holders(self, count: Callable[[Committee], int], patience_s: float) -> None:
+        deadline = time.monotonic() + patience_s
+        while self._is_starting() or time.monotonic() < deadline:
+            record = self._records.get(ISSUING) or self._records.get(files.HOME)
+            if record and len(self._coordinator.ready(record.committee)) >= count(record.committee):
+                return
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    # Holders
+
+    async def keep(self) -> None:
+        while True:
+            try:
+                async with self._changing:
+                    await self._look(everywhere=not self._is_whole())
+                    for name in list(self._records):
+                        await self._repair(name)
+            except (AIPError, OSError) as error:
+                if str(error) != self._trouble:
+                    self._trouble = str(error)
+                    self._process.feed.note("keys.failed", "keys", {"error": self._trouble[:1_000]})
+            await asyncio.sleep(
+                LOOK_AGAIN_S if self._is_starting() and not self._is_whole() else LOOK_EVERY_S
+            )
+
+    def _is_starting(self) -> bool:
+        is_waiting = not self._records or bool(self._coordinator.absent)
+        return is_waiting and time.monotonic() < self._started_at + AGENTS_WITHIN_S
+
+    def _nodes_of(self, record: KeyRecord) -> dict[str, str]:
+        return {
+            name_of(one): self._coordinator.nodes[one] for one in self._coordinator.ready(record.committee)
+        }
+
+    def _staying(self, record: KeyRecord) -> int:
+        return sum(node not in self._leaving for node in self._nodes_of(record).values())
+
+    def _is_whole(self) -> bool:
+        return all(self._staying(one) == len(one.committee.holders) for one in self._records.values())
+
+    async def _look(self, *, everywhere: bool) -> None:
+        """Find the holders, and bring them and the home to the same records."""
+        self._settings = self._settings or (folder_of(self._home), settings_of(self._home).replace_after_s)
+        records = await asyncio.to_thread(files.records_of, self._home)
+        if (is_news := records != self._records) and self._process.replicas is not None:
+            await self._process.peers.flush_replicas()
+        holding = [node for record in self._records.values() for node in self._nodes_of(record).values()]
+        wanted = encode({"nodes": holding, "everywhere": everywhere or is_news})
+        answer = await self._process.peers.request_with_retry("orchestrator", "keep_node_agents", wanted)
+        nodes, self._leaving = msgspec.msgpack.decode(answer)
+        await self._coordinator.find(nodes, records.values())
+        self._records = records
+        for name, record in records.items():
+            if (newest := self._coordinator.newest(record)) is not record:
+                await asyncio.to_thread(files.store, self._home, name, newest)
+        if (issuing := records.get(ISSUING)) and len(self._nodes_of(issuing)) >= issuing.committee.need:
+            await asyncio.to_thread(self._erase_whole_key, issuing)
+
+    def _erase_whole_key(self, record: KeyRecord) -> None:
+        known = {
+            did_of(SpreadKey(self._home, record).public_key()),
+            json.loads(record.endorsement or "{}").get("issuer"),
+        }
+        for path in whole_issuer_files(self._home):
+            if did_of(whole_issuing_key(path).public_key()) in known:
+                # Renamed first: a kill must leave no file of zeros under the name of a key.
+                shred(path.rename(path.with_name(f".{path.name}.{os.urandom(8).hex()}.part")))
+
+    async def _repair(self, name: str) -> None:
+        """Replace holders that are gone, have lost their share, or are about to leave."""
+        assert self._settings is not None
+        record, now = self._records[name], time.monotonic()
+        size, ready = len(record.committee.holders), len(self._nodes_of(record))
+        if self._staying(record) == size:
+            self._whole_at[name] = now
+            return
+        after_s = LOOK_EVERY_S if ready == size and not self._trouble else self._settings[1]
+        is_due = now - self._whole_at.setdefault(name, now) >= after_s
+        if is_due and ready >= record.committee.need and len(self._candidates(())) >= size:
+            self._whole_at[name] = now
+            await self._deal("refresh", name, size, (), "platform")
+
+    def _candidates(self, without: Collection[str]) -> list[bytes]:
+        """Present holders come first. The control node comes last, since it has the home."""
+        nodes, excluded = self._coordinator.nodes, {*without, *self._leaving}
+        present = {one for record in self._records.values() for one in record.committee.holders}
+        liars = {holder for holder, reason in self._reported if reason != DISPUTE}
+        found = [one for one, node in nodes.items() if not excluded & {node, name_of(one)}]
+        return sorted(found, key=lambda one: (one in liars, nodes[one] == CONTROL, one not in present))
+
+    async def _request(self, node: str, request: Request) -> bytes:
+        assert self._settings is not None
+        is_quick = isinstance(request, requests.Hello | requests.Offer | requests.Commit | requests.Sign)
+        try:
+            async with asyncio.timeout(ANSWER_WITHIN_S if is_quick else STEP_WITHIN_S):
+                return await self._process.peers.request(node, "holder", encode((self._settings[0], request)))
+        except (NotSent, CellLost, TimeoutError):
+            raise PlatformUnavailable(f"{node} does not answer") from None
+
+    def _report(self, holder: bytes, fault: Fault) -> None:
+        """Enter each lie and dispute once: an entry brings a checkpoint, and with it the next signature."""
+        if (fault.is_lie or fault.reason == DISPUTE) and (holder, fault.reason) not in self._reported:
+            self._reported.add((holder, fault.reason))
+            detail = {"node": self._coordinator.nodes.get(holder, ""), "reason": fault.reason}
+            self._process.feed.note(
+                "keys.holder_lied" if fault.is_lie else "audit.disputed", name_of(holder), detail
+            )
+
+    # Changes
+
+    async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[Json]:
+        """Spread, refresh or replace. Returns the rows of the keys that were dealt."""
+        async with self._changing:
+            records = files.records_of(self._home)
+            if action == "spread" and ISSUING in records:
+                raise UsageError("the issuing key is spread already", hint="`aip keys refresh` deals it anew")
+            if action == "refresh" and not records:
+                raise UsageError("no key of this home is on its nodes", hint="aip keys spread")
+            files.require_recovery(self._home)
+            await self._find_all(without)
+            names = list(records) if action == "refresh" else [ISSUING]
+            for name in names:
+                size = holders or (len(records[name].committee.holders) if name in records else HOLDERS_MIN)
+                await self._deal(action, name, size, without, by)
+            return [
+                files.shared_row(one, self._records[one], self._nodes_of(self._records[one])) for one in names
+            ]
+
+    async def _find_all(self, without: Sequence[str]) -> None:
+        deadline, found = time.monotonic() + AGENTS_WITHIN_S, self._coordinator
+        await self._look(everywhere=True)
+        while found.absent.keys() - set(without) and time.monotonic() < deadline:
+            await asyncio.sleep(LOOK_AGAIN_S)
+            await self._look(everywhere=True)
+        holders = [
+            *found.nodes,
+            *(one for record in self._records.values() for one in record.committee.holders),
+        ]
+        if unknown := set(without) - {*map(name_of, holders), *found.nodes.values(), *found.absent}:
+            raise NotFound(f"there is no holder or node {min(unknown)[:80]!r}", hint="see `aip keys`")
+
+    async def _deal(self, action: str, name: str, size: int, without: Collection[str], by: str) -> None:
+        candidates, before = self._candidates(without), self._records.get(name)
+        if not HOLDERS_MIN <= size <= HOLDERS_MAX:
+            raise UsageError(
+                f"a key cannot have {size} holders", hint=f"choose {HOLDERS_MIN} to {HOLDERS_MAX}"
+            )
+        if len(candidates) < size:
+            raise too_few_nodes(size, len(candidates), self._coordinator.absent.values())
+        old, spares = before and before.committee, candidates[size:]
+        id, group, log = (
+            (old.id, old.group, old.log) if old else (os.urandom(8).hex(), "ed25519", self._log.key.name)
+        )
+        recovery, epoch = files.require_recovery(self._home), old.epoch + 1 if old else 1
+        committee = Committee(id, group, log, epoch, tuple(candidates[:size]), recovery, int(time.time()))
+        async with self._acting:
+            if action == "replace":
+                record = await self._coordinator.deal(committee, None, spares)
+            elif before is not None:
+                record = await self._coordinator.deal(committee, before.key, spares)
+                record = replace(record, endorsement=before.endorsement)
+            else:
+                secret = secret_of(issuing_key(self._home))
+                made_at_s = int(whole_issuer_files(self._home)[0].stat().st_mtime)
+                record = await self._coordinator.spread(committee, secret, made_at_s, spares)
+        if action == "replace":
+            record = replace(record, endorsement=await asyncio.to_thread(self._endorsement, record))
+        async with self._acting:
+            await asyncio.to_thread(files.store, self._home, name, record)
+            holders = [name_of(one) for one in record.committee.holders]
+            detail = {"action": action, "epoch": epoch, "holders": holders, "by": by}
+            self._process.feed.note("keys.dealt", name, detail)
+            self._trouble = ""
+            await self._look(everywhere=True)
+
+    def _endorsement(self, record: KeyRecord) -> str:
+        """Have the key in force sign for its successor, as any user of that key does. It blocks."""
+        successor = did_of(SpreadKey(self._home, record).public_key())
+        return json.dumps(credential.endorse(issuing_key(self._home), successor, time.time()))

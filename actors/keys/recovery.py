@@ -1,0 +1,125 @@
+"""Deals the recovery shares of a home as files, and brings its keys back with them (`aip/threshold/recovery.py`)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from aip import at_rest, sealed_box, text_file
+from aip.at_rest.conversion import open_files
+from aip.errors import Corrupt, NotFound, UsageError
+from aip.private_file import write_private
+from aip.runtime.disk import convert_journals
+from aip.settings import RECOVERY_RECORD, Home
+from aip.threshold import recovery
+from aip.threshold.records import Recovery
+from aip.threshold.recovery import BadShare, PersonShare
+
+from ..platform_keys import RECOVERED_FILE
+from . import files
+from .files import HOME, ISSUING, RecoveryRecord
+
+SHARE_BYTES_MAX = 2**20  # A share may be in a long mail.
+
+
+def deal_shares(
+    home: Home, people: Sequence[str], need: int, folder: Path, now_s: int, record: Callable[[Recovery], None]
+) -> tuple[Recovery, list[Path]]:
+    """Write a file for each person, call `record`, and then make theirs the home's recovery key."""
+    made, texts = recovery.deal(people, need, now_s, os.urandom)
+    if folder.resolve().is_relative_to(home.root.resolve()):
+        raise UsageError(
+            "shares in the home would be stolen or lost with it", hint="name another folder with --out"
+        )
+    kept = _with_owner_key(home, RecoveryRecord(made, made.id))
+    with ExitStack() as undo:
+        paths = [folder / f"{person}.share" for person in people]
+        try:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for path, text in zip(paths, texts, strict=True):
+                write_private(path, text)
+                undo.callback(path.unlink)
+        except OSError as error:
+            raise UsageError(
+                f"the shares cannot be written: {error}", hint="name another folder with --out"
+            ) from None
+        record(made)
+        undo.pop_all()
+    files.write_json(home.root / RECOVERY_RECORD, kept)
+    return made, paths
+
+
+def keep_owner_key(home: Home) -> None:
+    """Make the owner's key recoverable, in a home that was sealed after its shares were dealt."""
+    before = files.recovery_record(home)
+    if before is not None and (after := _with_owner_key(home, before)) != before:
+        files.write_json(home.root / RECOVERY_RECORD, after)
+
+
+def _with_owner_key(home: Home, kept: RecoveryRecord) -> RecoveryRecord:
+    sealing = at_rest.sealing_of(home)
+    if sealing is None or sealing.key_id in kept.owner_keys:
+        return kept
+    at_rest.seal_of(home, sealing)  # Raises for another key.
+    key = at_rest.key_named(home, sealing.key).encode()
+    box = sealed_box.seal(kept.recovery.public, key, os.urandom(sealed_box.KEY_BYTES))
+    return RecoveryRecord(kept.recovery, kept.id, {sealing.key_id: box})
+
+
+def read_share(path: Path) -> PersonShare:
+    """Raises `NotFound` and `BadShare`."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(SHARE_BYTES_MAX)
+    except OSError as error:
+        raise NotFound(f"{path} cannot be read: {error.strerror}") from None
+    try:
+        text = text_file.decoded(data)
+    except text_file.NotText:  # Marks and digits are the same in all code pages.
+        text = data.decode("ascii", "ignore")
+    return recovery.parse(text, str(path))
+
+
+class Recovered:
+    """The keys that shares have brought back, in memory. Making it verifies all, and changes nothing."""
+
+    def __init__(self, home: Home, shares: Sequence[PersonShare], only: str | None) -> None:
+        self._home = home
+        issuing = None if only == HOME else files.record_of(home, ISSUING)
+        self._issuing = None if issuing is None else recovery.recover(issuing, shares)
+        try:
+            self._home_key = _home_key(home, shares)
+        except BadShare:
+            if only != ISSUING:
+                raise
+            self._home_key = ""
+        found = {ISSUING: self._issuing, HOME: self._home_key}
+        self.names = [name for name, key in found.items() if key and only in (None, name)]
+        if not self.names:
+            raise NotFound(f"{home.root} has no such key to recover", hint="see `aip keys`")
+
+    def restore(self, record: Callable[[], None]) -> None:
+        """Call `record`, put the issuing key whole into the home, and open the home. A repetition continues."""
+        home = self._home
+        with at_rest.using_key(home, self._home_key):
+            record()
+            if self._issuing is not None:
+                at_rest.write_file(home.platform / RECOVERED_FILE, f"{self._issuing.hex()}\n".encode())
+                files.remove(home, ISSUING)
+            if HOME in self.names:
+                open_files(home, convert_journals)
+                files.remove(home, HOME)
+
+
+def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
+    sealing, kept = at_rest.sealing_of(home), files.recovery_record(home)
+    if sealing is None or kept is None or sealing.key_id not in kept.owner_keys:
+        return ""
+    key = sealed_box.unseal(recovery.private_key(kept.recovery, shares), kept.owner_keys[sealing.key_id])
+    if key is None:
+        raise Corrupt(
+            f"{home.root / RECOVERY_RECORD} is damaged", hint="restore it from a backup of this home"
+        )
+    return key.decode()
