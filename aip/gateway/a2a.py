@@ -17,6 +17,7 @@ A2A 1.0.0, get `application/json`.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 import time
@@ -128,7 +129,7 @@ class CallersMessages:
     async def card(self) -> Json:
         """The card with the capabilities that the caller's key allows."""
         found = await self._type()
-        return card_of(self._service, self._kind, found, self._place, self._caller)
+        return await card_of(self._service, self._kind, found, self._place, self._caller)
 
     async def _ask(self, method: str, **arguments: Any) -> Json:
         found: Json = await self._service.ask_broker(self._caller, method, sender=self._sender, **arguments)
@@ -160,13 +161,14 @@ def place_of(request: Request, url: str) -> Place:
     return Place(str(request.base_url).rstrip("/"), request.url.hostname in (*OWN_NAMES, own[0]))
 
 
-def card_of(
+async def card_of(
     service: Service, name: str, found: TypeRecord, place: Place, caller: Caller | None = None
 ) -> Json:
     manifest = found.manifest if caller is None else allowed(caller, found)
     version = found.name.rpartition("@")[2].rpartition(".")[2]
     card = agent_card(name, manifest, place.url, version=version)
-    return sign_card(card, service.issuer.key) if place.is_known else card
+    # In a thread: nodes may hold the key.
+    return await asyncio.to_thread(sign_card, card, service.issuer.key) if place.is_known else card
 
 
 def card_response(request: Request, card: Mapping[str, Any], deployed_at: float) -> Response:
@@ -286,7 +288,7 @@ class AgentApp:
                     "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
                 )
             )
-        card = card_of(self._service, name, found[name], place, caller)
+        card = await card_of(self._service, name, found[name], place, caller)
         return card_response(request, card, found[name].at)
 
     def _endpoint(self, request: Request, rest: str) -> Endpoint:

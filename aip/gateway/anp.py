@@ -11,7 +11,7 @@ public where gateway.yaml names `dids` that may come in. An agent that signed is
 
 from __future__ import annotations
 
-import time
+import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Annotated, Any
@@ -151,7 +151,7 @@ class AgentNetwork:
             if name not in found:
                 raise NotFound(f"there is no public agent {name!r}")
             manifest = allowed(caller, found[name]) if caller else found[name].manifest
-            key = issuer.key_of_agent(f"{found[name].name}/{ANY}")
+            key: proof.SigningKey = issuer.key_of_agent(f"{found[name].name}/{ANY}")
         elif caller is None and not self._has_strangers:
             raise KeyRefused("authentication required", hint="send Authorization: Bearer KEY")
         else:
@@ -160,7 +160,8 @@ class AgentNetwork:
         made = agent_description(name or REGISTRY_NAME, manifest, url, place_of(url, name), did)
         if not place.is_known:  # A request can name any host.
             return made
-        return proof.sign(made, key, method_of(did), created=proof.time_text(time.time()))
+        created = proof.time_text(issuer.public_time())
+        return await asyncio.to_thread(proof.sign, made, key, method_of(did), created=created)
 
     def _document(self, found: Json) -> Response:
         return Response(_encode(found), 200, {"Cache-Control": f"max-age={DOCUMENT_S}"}, "application/json")
