@@ -27,7 +27,7 @@ import psutil
 from aip.actors import central_opa
 from aip.actors.launch import launcher, processes, ray_head, running
 from aip.actors.launch.record import PlatformRecord, read_record, version_difference, versions_here
-from aip.at_rest import seal_of, sealing_of
+from aip.at_rest import NODES, seal_of, sealing_of
 from aip.at_rest.conversion import lying_open
 from aip.at_rest.settings import key_name
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
@@ -446,7 +446,8 @@ def _sealing(home: Home) -> tuple[str, str]:
         if sealing is None:
             wanted = key_name(home)
             return "", f"aip.yaml has a key, {wanted}, but this home is not sealed yet" if wanted else ""
-        seal_of(home, sealing)
+        if sealing.key != NODES or launcher.find(home) is not None:  # Else it is absent on purpose.
+            seal_of(home, sealing)
         bare = lying_open(home) + open_journals(home)
     except SettingsInvalid:
         return "", ""  # Reported by the check of the settings.

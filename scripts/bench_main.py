@@ -32,6 +32,7 @@ from bench_rows import (
     identity,
     journal,
     kept,
+    keys,
     kill,
     memory,
     messages,
@@ -158,6 +159,12 @@ def at_rest(_: Options) -> Iterator[Plain]:
     yield from plain(sealing.rows())
 
 
+def threshold_keys(options: Options) -> Iterator[Plain]:
+    say("signing and unsealing with four nodes")
+    yield from plain(keys.rows())
+    yield from at_rest(options)
+
+
 def replicated(options: Options) -> Iterator[Plain]:
     say("writing to three replicas, and killing their leaders")
     yield from plain(consensus.rows(peers=options.peers, kills=100 if options.large else 10))
@@ -193,6 +200,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "guard": guarded_server,
     "governance": governance,
     "identity": identities,
+    "keys": threshold_keys,
     "memory": memories,
     "messages": accepting,
     "cluster": several_nodes,

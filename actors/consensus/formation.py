@@ -1,7 +1,6 @@
 """Founds a group, or restores a home from one: `python -m aip.actors.consensus.formation HOME MODE REPLICAS FOLDER`.
 
-It runs between the start of Ray and that of the platform, in a process of its own, since the command line never imports Ray
-(`launch/replicas.py`). Each line on stdout is JSON: `{"say": text}`, or at the end `{"error": record}`.
+It runs between the start of Ray and that of the platform (`launch/step.py`).
 
 A group begins with one member on the control node, and the orchestrator adds the others (`group.py`). For a restore, the members
 that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
@@ -11,40 +10,34 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import ray
 
+from aip.at_rest import sealing_of
 from aip.consensus import repair
 from aip.consensus.client import GroupClient, reports_of
 from aip.consensus.member_store import FOUNDER
 from aip.consensus.members import Members
 from aip.consensus.requests import MemberReport, member_name
 from aip.consensus.settings import GroupRecord, group_of, write_group
-from aip.errors import AIPError, NoMajority, NotFound, PlatformUnavailable, UsageError, to_record
-from aip.settings import Home
+from aip.errors import NoMajority, NotFound, PlatformUnavailable, UsageError
 
-from ..launch import boot, external_ray, running
+from ..launch import external_ray, step
+from ..launch.keys import needs_nodes
 from ..launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST
+from ..launch.step import NODES_WITHIN_S, ordinary_nodes, say
 from ..nodes.admission import seal_for_node
-from ..nodes.cluster import is_ordinary
 from ..nodes.paths import CONTROL, NodePaths, lasting_folders
 from ..process import spawn
 from .folders import PREFIX, MemberFolders, on_node, pinned_to
 from .member import MemberProcess, RayTransport, group_key, running_members
 from .restore import restore_home
 
-NODES_WITHIN_S = 600.0  # A cloud takes minutes to start machines.
 MEMBER_WITHIN_S = 60.0
-
-
-def say(text: str) -> None:
-    print(msgspec.json.encode({"say": text}).decode(), flush=True)
 
 
 async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
@@ -92,8 +85,7 @@ async def _nodes(site: NodePaths, count: int) -> list[str]:
     """Ray's ids of the nodes that may have members, once there are enough."""
     deadline, said = time.monotonic() + NODES_WITHIN_S, 0
     while True:
-        alive = [node for node in ray.nodes() if node["Alive"]]
-        nodes = [node["NodeID"] for node in alive if node["NodeID"] == site.control or is_ordinary(node)]
+        nodes = ordinary_nodes(site)
         if len(nodes) >= count:
             return nodes
         if time.monotonic() > deadline:
@@ -122,6 +114,12 @@ async def _restore(
         except (TimeoutError, ray.exceptions.RayError) as error:
             say(f"{member_name(id)} does not start: {getattr(error, 'cause', error)}")
 
+    async def get_key() -> None:
+        if sealing_of(site.home) is not None and needs_nodes(site.home):
+            from ..keys.unsealing import unseal
+
+            await unseal(site, folders.folder)
+
     handles: list[Any] = []
     try:
         await asyncio.gather(*(start(id, node) for id, node in places.items()))
@@ -131,7 +129,7 @@ async def _restore(
         say(f"restoring from {', '.join(map(member_name, sorted(reports)))}")
         record = msgspec.structs.replace(record, replicas=record.replicas or voters | 1)
         group = GroupClient(transport, running_members)
-        await restore_home(site.home, record, group, say, needs_keys=mode == RESTORE_IF_LOST)
+        await restore_home(site.home, record, group, say, get_key, needs_keys=mode == RESTORE_IF_LOST)
     finally:
         external_ray.end_all_actors()
 
@@ -149,20 +147,5 @@ def require_majority(reports: Mapping[int, MemberReport]) -> int:
     )
 
 
-def main() -> None:
-    home, mode, replicas, folder = Home(Path(sys.argv[1])), sys.argv[2], int(sys.argv[3]), sys.argv[4]
-    try:
-        platform = running.find(home)
-        if platform is None:
-            raise PlatformUnavailable("Ray has ended")
-        asyncio.run(form(boot.join_ray(home, platform), mode, replicas, folder))
-    except (AIPError, OSError) as error:
-        if isinstance(error, OSError):
-            error = PlatformUnavailable(
-                f"{home.root} cannot be written: {error}", hint="mend that, and try again"
-            )
-        print(msgspec.json.encode({"error": to_record(error)}).decode(), flush=True)
-
-
 if __name__ == "__main__":
-    main()
+    step.main(lambda site, mode, replicas, folder: form(site, mode, int(replicas), folder))

@@ -11,7 +11,7 @@ import asyncio
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -44,9 +44,18 @@ Say = Callable[[str], None]
 
 
 async def restore_home(
-    home: Home, record: GroupRecord, group: GroupClient, say: Say, *, needs_keys: bool = False
+    home: Home,
+    record: GroupRecord,
+    group: GroupClient,
+    say: Say,
+    get_key: Callable[[], Awaitable[None]],
+    *,
+    needs_keys: bool = False,
 ) -> None:
-    """Raises `NoMajority`, `NotFetched`, `NotFound` and `HomeKeyNeeded`."""
+    """`get_key` provides the home's key once its records are written.
+
+    Raises `NoMajority`, `NotFetched`, `NotFound` and `HomeKeyNeeded`.
+    """
     _, table = await _read(group)
     if not table.files:
         raise NotFound("the replicas never had a complete copy of a home", hint="remove their folders")
@@ -64,6 +73,7 @@ async def restore_home(
         make_readable(bundle)
     with closing(SessionLabels(home.state / "sessions")) as labels:
         labels.recount()
+    await get_key()
     missing = _missing_keys(home, table)
     detail = {"files": len(files), "term": table.term, "set_aside": aside, "keys_missing": len(missing)}
     with closing(LogWriter(home.audit, _audit_signer(home))) as log:

@@ -45,12 +45,11 @@ from ..process import Process
 from . import files
 from .client import SpreadKey, secret_of
 from .files import ISSUING, Json
-from .holders import too_few_nodes
+from .holders import STEP_WITHIN_S, too_few_nodes
 
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
 AGENTS_WITHIN_S = 30.0  # For node agents to start.
 ANSWER_WITHIN_S = 5.0
-STEP_WITHIN_S = 60.0  # Of a dealing: with BLS and many holders one takes seconds.
 SIGNATURES_MAX = (
     1_000  # Remembered, so that a public card is signed and logged once, however often it is read.
 )

@@ -16,6 +16,7 @@ from aip.settings import RECOVERY_RECORD, Home
 from aip.threshold import recovery
 from aip.threshold.records import Recovery
 from aip.threshold.recovery import BadShare, PersonShare
+from aip.threshold.requests import UNSEALING
 
 from ..platform_keys import RECOVERED_FILE
 from . import files
@@ -60,7 +61,7 @@ def keep_owner_key(home: Home) -> None:
 
 def _with_owner_key(home: Home, kept: RecoveryRecord) -> RecoveryRecord:
     sealing = at_rest.sealing_of(home)
-    if sealing is None or sealing.key_id in kept.owner_keys:
+    if sealing is None or sealing.key == at_rest.NODES or sealing.key_id in kept.owner_keys:
         return kept
     at_rest.seal_of(home, sealing)  # Raises for another key.
     key = at_rest.key_named(home, sealing.key).encode()
@@ -114,7 +115,12 @@ class Recovered:
 
 
 def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
-    sealing, kept = at_rest.sealing_of(home), files.recovery_record(home)
+    sealing = at_rest.sealing_of(home)
+    if (sealing is None or sealing.key == at_rest.NODES) and (record := files.record_of(home, HOME)):
+        from aip.threshold import bls
+
+        return bls.sign(recovery.recover(record, shares), UNSEALING).hex()
+    kept = files.recovery_record(home)
     if sealing is None or kept is None or sealing.key_id not in kept.owner_keys:
         return ""
     key = sealed_box.unseal(recovery.private_key(kept.recovery, shares), kept.owner_keys[sealing.key_id])

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from aip.errors import PlatformUnavailable
-from aip.settings import Home
+from aip.settings import RECOVERY_RECORD, Home
 
 from ..nodes.paths import NodePaths
 from . import launcher, ray_head, record, worker
@@ -38,6 +38,10 @@ def boot(home: Home, platform: record.PlatformRecord, idle_stop_s: float | None 
             from .replicas import refuse_unfinished
 
             refuse_unfinished(home)
+        if (home.root / RECOVERY_RECORD).exists():  # Every home with `at_rest: {key: nodes}` has it.
+            from . import keys
+
+            keys.refuse_unfinished(home)
     environment = record.driver_environment(home, platform)
     arguments = [str(home.root), str(idle_stop_s)]
     with tempfile.TemporaryFile() as output:

@@ -1,25 +1,68 @@
-"""Keys at the start of a platform: the nodes that hold them, and the sealing of the home."""
+"""Keys at the start and the end of a platform: the nodes that hold them, and the sealing of the home."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from aip.at_rest import NODES, another_key, memory, sealing_of
 from aip.at_rest.conversion import seal_home
+from aip.at_rest.settings import key_name
 from aip.consensus.settings import folder_of
+from aip.errors import UsageError
 from aip.settings import RECOVERY_RECORD, Home
 
 from ..nodes.paths import SHARES, last_node_with
-from .ray_head import LaunchOptions
+from . import step
+from .ray_head import LaunchOptions, Progress
+from .record import PlatformRecord
+
+
+def needs_nodes(home: Home) -> bool:
+    """Whether the home is sealed, or is to be, under a key that its nodes have not given yet."""
+    sealing = sealing_of(home)
+    return (key_name(home) if sealing is None else sealing.key) == NODES and not memory.read(home)
 
 
 def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> LaunchOptions:
-    """The options of an embedded platform, with the nodes that have shares, unless the caller `asked` for a number."""
+    """The options of an embedded platform, with the nodes that hold keys, unless the caller `asked` for a number."""
     if asked.address or asked.nodes or asked.nodes_max:
         return options
-    if not (home.shared_keys or asked.restore or asked.restore_if_lost):
-        return options
-    last = last_node_with(home, folder_of(home), f"{SHARES}/*/share.json")
-    return replace(options, nodes=max(options.nodes, last))
+    nodes = options.nodes
+    if home.shared_keys or asked.restore or asked.restore_if_lost:
+        nodes = max(nodes, last_node_with(home, folder_of(home), f"{SHARES}/*/share.json"))
+    if needs_nodes(home) and "home" not in home.shared_keys:
+        from aip.threshold.records import HOLDERS_MIN
+
+        nodes = max(nodes, HOLDERS_MIN)
+    return replace(options, nodes=nodes)
+
+
+def before_ray(home: Home, *, may_restore: bool) -> None:
+    """Seal the home under its owner's key, or check what the nodes' key requires. Raises `HomeKeyNeeded` and `UsageError`."""
+    sealing, name = sealing_of(home), key_name(home)
+    if sealing is not None and name and (name == NODES) != (sealing.key == NODES):
+        raise another_key(sealing, name)
+    if not needs_nodes(home):
+        seal(home)
+    elif sealing is None and not may_restore:
+        from ..keys.files import require_recovery
+
+        require_recovery(home)
+
+
+def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> None:
+    """Get the key of the home from its nodes, if they hold it."""
+    if needs_nodes(home):
+        step.run(home, platform, "aip.actors.keys.unsealing", [folder_of(home)], on_progress)
+        seal(home)
+
+
+def refuse_unfinished(home: Home) -> None:
+    """Raise `UsageError` if the start was killed before the nodes' key was in use."""
+    if needs_nodes(home) or (sealing_of(home) is None and key_name(home) == NODES):
+        raise UsageError(
+            "the last start has not got the key of this home", hint="run `aip down`, and repeat it"
+        )
 
 
 def seal(home: Home) -> int:

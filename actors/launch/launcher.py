@@ -96,10 +96,11 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             on_progress("cleaning up after a platform that did not end well")
             end(home, stale, grace_s=1.0)
             _forget_processes(home)
+        _forget_key(home)
         limits = _limits(home)
         formation = replicas.formation_of(home, options)
         options = keys.with_holders(home, options, replicas.with_nodes(home, options, formation))
-        keys.seal(home)
+        keys.before_ray(home, may_restore=options.restore or options.restore_if_lost)
         if options.address:
             on_progress("joining Ray")
             starting = external_ray.attach(home, options.address, limits)
@@ -108,12 +109,14 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
         try:
             running = starting if options.address else _bring_up(home, starting, options, on_progress)
             replicas.form(home, running, formation, on_progress)
+            keys.after_ray(home, running, on_progress)
             if formation.mode:  # A restore brings aip.yaml.
                 keys.seal(home)
                 write_record(home, running := replace(running, limits=_limits(home)))
             return running
         except BaseException:  # After Ctrl-C too: an interrupted start leaves nothing.
             end(home, read_record(home) or starting, grace_s=1.0)
+            _forget_key(home)
             raise
 
 
@@ -127,6 +130,7 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> S
     with locked(home):
         record = read_record(home)
         if record is None:
+            _forget_key(home)
             return Stopped(None)
         if home.is_replicated and find(home) is not None:
             from .replicas import send_rest
@@ -140,7 +144,9 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> S
             stopped = end(home, record, grace_s)
             head_log_path(home).unlink(missing_ok=True)  # After a failed start it stays, and says why.
         _forget_processes(home)
-        return replace(stopped, unsigned=_sign_audit_log(home))
+        stopped = replace(stopped, unsigned=_sign_audit_log(home))
+        _forget_key(home)
+        return stopped
 
 
 def _limits(home: Home) -> dict[str, float]:
@@ -167,6 +173,13 @@ def _sign_audit_log(home: Home) -> str:
     except (AIPError, OSError) as error:
         return str(error)
     return ""
+
+
+def _forget_key(home: Home) -> None:
+    """Remove the key that the nodes gave from memory."""
+    from aip.at_rest import memory  # Imported late: every command imports this module.
+
+    memory.forget(home)
 
 
 def _forget_processes(home: Home) -> None:

@@ -6,9 +6,6 @@ The number is that of `aip up --replicas`, else that of aip.yaml, else the one t
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -17,14 +14,15 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from aip.consensus.settings import SIZES, folder_of, group_of, settings_of, write_group
-from aip.errors import AIPError, ErrorRecord, NoMajority, PlatformUnavailable, UsageError, from_record
+from aip.errors import AIPError, ErrorRecord, NoMajority, UsageError, from_record
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import GROUP_RECORD, Home
 
 from ..nodes.paths import last_node_with, lasting_folders
 from ..peers import REPLICATOR, Peers
-from .ray_head import LOG_TAIL_LINES, LaunchOptions, Progress
-from .record import PlatformRecord, driver_environment
+from . import step
+from .ray_head import LaunchOptions, Progress
+from .record import PlatformRecord
 from .running import find, sockets_of
 
 FOUND, RESTORE, RESTORE_IF_LOST = "found", "restore", "restore-if-lost"
@@ -103,7 +101,9 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
     """Bring the home's record to what is wanted; found its group, or restore the home."""
     known = group_of(home)
     if formation.mode:
-        _run_formation(home, platform, formation, on_progress)
+        on_progress("looking for replicas on the nodes")
+        arguments = [formation.mode, formation.replicas, formation.folder]
+        step.run(home, platform, "aip.actors.consensus.formation", arguments, on_progress)
     elif known is not None and formation.replicas == 1:
         (home.root / GROUP_RECORD).unlink()
         where = lasting_folders(str(home.root), formation.folder)
@@ -112,39 +112,6 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
         write_group(
             home, msgspec.structs.replace(known, replicas=formation.replicas, folder=formation.folder)
         )
-
-
-class _Line(msgspec.Struct):
-    say: str = ""
-    error: ErrorRecord | None = None
-
-
-def _run_formation(home: Home, platform: PlatformRecord, formation: Formation, on_progress: Progress) -> None:
-    on_progress("looking for replicas on the nodes")
-    arguments = [str(home.root), formation.mode, str(formation.replicas), formation.folder]
-    with (
-        tempfile.TemporaryFile() as log,
-        subprocess.Popen(  # noqa: S603 - our own interpreter and module
-            [sys.executable, "-P", "-m", "aip.actors.consensus.formation", *arguments],
-            env=driver_environment(home, platform),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=log,
-        ) as process,
-    ):
-        try:
-            for text in process.stdout or ():
-                with suppress(msgspec.DecodeError):  # A line of Ray's.
-                    line = msgspec.json.decode(text, type=_Line)
-                    if line.error is not None:
-                        raise from_record(line.error)
-                    on_progress(line.say)
-            if process.wait():
-                log.seek(0)
-                tail = "\n".join(log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:])
-                raise PlatformUnavailable(f"the replicas did not start:\n{tail}", hint="see `aip doctor`")
-        finally:
-            process.kill()
 
 
 def await_majority(

@@ -7,13 +7,14 @@
     sealing.py       seals and opens bytes
     conversion.py    seals and opens a home
     lines.py         logs, whose lines are sealed one by one
+    memory.py        keeps the key that nodes hold, while a platform runs
     here             reads and writes the files of a home, sealed or not
 
 `keys/at_rest.json` names the key. It exists before the first sealed file and until after the last one. Each file is replaced
 whole, and its first byte shows whether it is sealed, so that a process may be killed at any step: every file stays readable, and
 the next call continues. A home without that record is read and written as if this package did not exist.
 
-The owner's key is in the environment or the keyring, never in the home.
+The owner's key is in the environment or the keyring, never in the home. With `key: nodes` it comes from the nodes at each start.
 
 Limits: sealing protects against readers of the disk. Whoever can write to the home can put an open file in place of a sealed one.
 """
@@ -35,6 +36,7 @@ from ..settings import Home
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
 RECORD = "keys/at_rest.json"
+NODES = "the key of the nodes"  # The name for `key: nodes`, which no secret can have.
 KEYS_MAX = 4  # Keys that a process remembers: a home has one.
 
 _recovered: dict[Path, str] = {}  # By home.
@@ -44,7 +46,7 @@ _recovered: dict[Path, str] = {}  # By home.
 class Sealing:
     """How a home is sealed: the content of `keys/at_rest.json`."""
 
-    key: str  # The name of the secret.
+    key: str  # The name of the secret, or `NODES`.
     key_id: str
     seals_new: bool = True  # False while the home is being opened.
 
@@ -194,6 +196,12 @@ def check_successor(home: Home, name: str, value: str | None) -> None:
 
 
 def another_key(sealing: Sealing, name: str) -> HomeKeyNeeded:
+    if NODES in (sealing.key, name):
+        command = "recover --key home" if sealing.key == NODES else "open"
+        return HomeKeyNeeded(
+            f"this home is sealed under {sealing.key}, and the key that aip.yaml leads to is another one",
+            hint=f"to change keys, open the home first: `aip keys {command}`",
+        )
     return HomeKeyNeeded(
         f"this home is sealed under another key than the present value of {name}",
         hint=f"provide the former value as {sealing.key}; to change keys, open the home with it first: `aip keys open`",
@@ -205,8 +213,19 @@ def seal_under(home: Home, name: str) -> Seal:
 
 
 def key_named(home: Home, name: str) -> str:
-    """The key of this name, from the environment or the keyring. Raises `HomeKeyNeeded`."""
-    return _recovered.get(home.root) or os.environ.get(name) or _in_keyring(name)
+    """The key of this name, from the environment, the keyring or the nodes. Raises `HomeKeyNeeded`."""
+    if key := _recovered.get(home.root):
+        return key
+    if name != NODES:
+        return os.environ.get(name) or _in_keyring(name)
+    from . import memory
+
+    if key := memory.read(home):
+        return key
+    raise HomeKeyNeeded(
+        "the key of this home is with its nodes, which give it when a platform starts",
+        hint="aip up; to open the home without them: aip keys recover",
+    )
 
 
 @contextmanager

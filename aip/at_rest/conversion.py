@@ -21,7 +21,7 @@ from ..errors import Denied, UsageError
 from ..private_file import is_draft, is_exposed, name_of_draft, shred, sync_folder, write_private
 from ..secret import file_of
 from ..settings import Home
-from . import Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
+from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
 from .places import REST, SECRETS, STAMP_KEY, Patterns
 from .sealing import OVERHEAD_BYTES, Seal, is_sealed
@@ -41,7 +41,7 @@ def seal_home(home: Home) -> int:
         if sealing is not None:
             seal_of(home, sealing)
         return 0
-    if os.path.lexists(file_of(name, home)):
+    if name != NODES and os.path.lexists(file_of(name, home)):
         raise Denied(
             f"the key {name} is a file in the home that it is to seal: a stolen disk would have both",
             hint=f"keep its value in the environment or the keyring, then remove {file_of(name, home)}",

@@ -9,13 +9,16 @@ from pydantic import AfterValidator, Field
 from ..secret import PREFIX, is_reference
 from ..settings import Home
 from ..settings.file import Section, section
+from . import NODES
 
 NAME = "at_rest"
 
 
 def _reference(text: str) -> str:
-    if text and not is_reference(text):
-        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME --keyring`")
+    if text not in ("", "nodes") and not is_reference(text):
+        raise ValueError(
+            "write secret:NAME, and keep the value with `aip secret set NAME --keyring`; or nodes"
+        )
     return text
 
 
@@ -26,11 +29,12 @@ class AtRestSettings(Section):
         str,
         AfterValidator(_reference),
         Field(
-            description="secret:NAME of a random key in the environment or the keyring; empty seals nothing."
+            description="secret:NAME of a random key in the environment or the keyring, or nodes; empty seals nothing."
         ),
     ] = ""
 
 
 def key_name(home: Home) -> str:
-    """The name of the key, or "". Raises `SettingsInvalid`."""
-    return section(home, NAME, AtRestSettings).key.removeprefix(PREFIX)
+    """The name of the key, `NODES`, or "". Raises `SettingsInvalid`."""
+    key = section(home, NAME, AtRestSettings).key
+    return NODES if key == "nodes" else key.removeprefix(PREFIX)

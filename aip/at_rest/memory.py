@@ -1,0 +1,54 @@
+"""The key of a home whose nodes hold it, while its platform runs: a private file in shared memory, which is on no disk."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from pathlib import Path
+
+from ..errors import Unavailable
+from ..private_file import write_private
+from ..settings import Home
+
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - `_is_own` checks the folder
+
+
+def keep(home: Home, key: str) -> None:
+    """Raises `Unavailable`."""
+    folder = _folder(home)
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if not _is_own(folder):
+            raise Unavailable(f"{folder} is not this user's alone", hint="remove it")
+        write_private(folder / "key", key, replace=True, sync=False)
+    except OSError as error:
+        raise Unavailable(
+            f"the key of this home cannot be kept in memory: {error}",
+            hint=f"mount a tmpfs at {SHARED_MEMORY}",
+        ) from None
+
+
+def read(home: Home) -> str:
+    """Empty without a key."""
+    folder = _folder(home)
+    try:
+        return (folder / "key").read_text() if _is_own(folder) else ""
+    except FileNotFoundError:
+        return ""
+
+
+def forget(home: Home) -> None:
+    if (folder := _folder(home)).exists() and _is_own(folder):
+        shutil.rmtree(folder)
+
+
+def _folder(home: Home) -> Path:
+    path = os.fsencode(os.path.realpath(home.root))
+    return SHARED_MEMORY / f"aip-{os.geteuid()}-{hashlib.sha256(path).hexdigest()[:32]}"
+
+
+def _is_own(folder: Path) -> bool:
+    """Any account can create names in shared memory. A symbolic link has all permissions."""
+    found = folder.lstat()
+    return found.st_uid == os.geteuid() and not found.st_mode & 0o077
