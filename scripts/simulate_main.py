@@ -10,14 +10,19 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from aip.simulation import consensus, simulate
+from aip.simulation import consensus, council, simulate
 
-SIMULATIONS = {"platform": simulate.simulate, "road": simulate.simulate, "consensus": consensus.simulate}
+SIMULATIONS = {
+    "platform": simulate.simulate,
+    "road": simulate.simulate,
+    "consensus": consensus.simulate,
+    "council": council.simulate,
+}
 """`road` is the former name of `platform`."""
 
 
 @click.command(
-    help="The runtime, or a group that agrees by Raft, on a virtual clock, with faults drawn from seeds."
+    help="The runtime, a group that agrees by Raft, or a council with liars, on a virtual clock, with faults drawn from seeds."
 )
 @click.argument("name", type=click.Choice(SIMULATIONS))
 @click.option("--seeds", default=300, show_default=True, type=click.IntRange(1), help="How many seeds.")

@@ -17,6 +17,8 @@ import pytest
 
 from aip.actors import declarations, deployed_types
 from aip.actors.declarations import Declarations
+from aip.council import log as council_log
+from aip.council.messages import digest_of
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
 from aip.errors import FromLater
@@ -38,6 +40,7 @@ from aip.runtime.journal_format import Form, Lift
 from aip.runtime.ports import Activated
 from aip.runtime.state_journal import replay
 from aip.runtime.succession import Upgrade
+from aip.simulation.council import signers_of
 
 HERE = Path(__file__).parent
 FORMS = {
@@ -50,6 +53,7 @@ FORMS = {
     "broker": messages.FORM,
     "outside": outside_agents.FORM,
     "bank": bank.FORM,
+    "council": council_log.FORM,
 }
 
 
@@ -88,6 +92,17 @@ def test_a_run(folder: Path) -> None:
         "more": "succeeded",
         "sweep": "failed",
     }
+
+
+@pytest.mark.parametrize("folder", of("council"))
+def test_the_replica_of_a_council(folder: Path) -> None:
+    log, journal = council_log.Log(signers_of(4)["acme"].council), open_copy(folder, council_log.FORM)
+    replay(journal, log)
+    assert {record.kind for record in journal.replay()} == set(council_log.Entry)
+    assert (log.view, log.stable.sequence, log.reported) == (1, 8, ["acme commit"])
+    assert [item.state for item in log.agenda.items.values()] == ["approved", "approved"]
+    assert log.stable.matching[0].digest == digest_of(log.agenda.snapshot())
+    log.equivocations["acme commit"].verify(log.council)
 
 
 @pytest.mark.parametrize("folder", of("service"))

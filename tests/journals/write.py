@@ -19,6 +19,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from aip.actors import declarations, deployed_types
 from aip.actors.declarations import Declarations, Kind, RunRecord
 from aip.actors.pool import PoolSpec
+from aip.council import log as council_log
+from aip.council.agenda import Vote
+from aip.council.members import CLERK
+from aip.council.messages import Kind as CouncilKind
+from aip.council.pbft import TIMEOUT_TICKS, Replica
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
 from aip.errors import ErrorRecord, InputNeeded, MailboxFull
@@ -45,6 +50,7 @@ from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal
 from aip.runtime.journal_format import Form, Record
 from aip.runtime.state_journal import JournaledState, replay
+from aip.simulation.council import question, signers_of
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent / "orchestration"))
@@ -276,6 +282,40 @@ def payments(journal: Journal) -> None:
     keep(held.allow("project:beta", 50))
 
 
+def council(journal: Journal) -> None:
+    """The replica of initech: a snapshot after one question, and records of each kind behind it."""
+    signers = signers_of(4)
+    clerk = signers.pop(CLERK)
+    replicas = {
+        name: Replica(signer, council_log.Log(clerk.council), lambda record: None)
+        for name, signer in signers.items()
+    }
+    own = replicas["initech"] = Replica(
+        signers["initech"], council_log.Log(clerk.council), lambda record: journal.append(*record)
+    )
+
+    def settle() -> None:
+        for _ in range(2 * TIMEOUT_TICKS):
+            for replica in replicas.values():
+                replica.tick()
+            while sent := [one for replica in replicas.values() for one in replica.take_outbox()]:
+                for name, message in sent:
+                    if name in replicas:
+                        replicas[name].step(message)
+
+    for number in (1, 2):
+        own.step(clerk.message(CouncilKind.ASK, 0, number, msgspec.msgpack.encode(question(number))))
+        settle()
+        for name in ("globex", "initech", "umbrella"):
+            replicas[name].vote(number, Vote(True, "user:ada", ""))
+        settle()
+        if replicas.pop("acme", None):
+            journal.snapshot(own.log.snapshot())
+    for digit in "01":
+        own.step(signers["acme"].message(CouncilKind.COMMIT, 1, 9, digest=digit * 64))
+    own.mark_reported(*own.unreported())
+
+
 def service(journal: Journal) -> None:
     """The run of a service: the sum of what a day's calls spent in place of its records, and one behind it."""
     source = """
@@ -308,6 +348,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "broker": (messages.FORM, letters),
     "outside": (outside_agents.FORM, strangers),
     "bank": (bank.FORM, payments),
+    "council": (council_log.FORM, council),
 }
 
 
