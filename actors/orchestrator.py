@@ -7,6 +7,7 @@ It is a detached, named actor, which Ray restarts however often it ends.
     ├─ nodes     node-0, and one on each other  one_for_one
     ├─ state     checkpoint-0                   one_for_one
     ├─ pool-…    its cells                      one_for_one, one supervisor a pool
+    ├─ councils  a replica for each member      one supervisor a replica
     └─ runs      one run-… per active run       one_for_one, transient
 
 Its state is a journal of declarations (`declarations.py`). After a restart it adopts the running children as they are, and
@@ -58,6 +59,7 @@ from .broker import NAME as BROKER
 from .broker import Broker
 from .cell import CellProcess
 from .checkpoint_shard import CheckpointShard
+from .councils.clerk import Clerk
 from .declarations import FORM, Declarations, Kind, RunRecord
 from .effect_gateway import EffectGateway
 from .health import read_all
@@ -208,6 +210,7 @@ class Orchestrator(Process):
             is_unpaid=BANK in self.control.names,
         )
         self.run_queue = RunQueue(self.site.home, self.slot_markets.begin)
+        self.clerk = Clerk(self, self._new_supervisor)
         self.task(self._resume_runs())
         self.task(
             autoscaler_hints.AutoscalerRequests(self._slots_needed, self.cluster.room, self.feed.note).keep()
@@ -335,6 +338,8 @@ class Orchestrator(Process):
             given_up = self._pool_supervisors[pool.spec.pool]
             self._pool_supervisors[pool.spec.pool] = self._new_pool_supervisor(pool.spec, after=given_up)
             self._reconcile(pool)
+        elif name in self.clerk.supervisors:
+            self.clerk.supervise(name)
         elif name == "runs":
             self.runs = self._new_supervisor("runs", restarts_max=50, after=self.runs)
             self.runs.begin()
@@ -834,7 +839,7 @@ class Orchestrator(Process):
         return {
             "platform_id": self.site.platform_id,
             "since_s": time.time() - self.started_at,
-            "tree": {**own, "children": children},
+            "tree": {**own, "children": children + self.clerk.tree()},
             "agents": self._count_agents(),
             "nodes": sorted(self.cluster.living),
             "clocks_off": NodeReports(self.site.fence).clocks_off(),

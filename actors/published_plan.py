@@ -44,7 +44,7 @@ from aip.errors import (
     UsageError,
     UserError,
 )
-from aip.ids import new_id
+from aip.ids import council_of, new_id
 from aip.json_schema import violations
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.run_lifecycle import ENDED
@@ -228,7 +228,9 @@ def progress(view: Mapping[str, Any]) -> tuple[float, str]:
     if view["gates"]:
         gate = view["gates"][0]
         answer = " --answer …" if "schema" in gate else ""
-        text += f"; {gate['question']} (aip approve {view['run']}/{gate['task']}{answer})"
+        council = council_of(tuple(gate.get("approvers", ())))
+        command = f"council show {council}" if council else f"approve {view['run']}/{gate['task']}{answer}"
+        text += f"; {gate['question']} (aip {command})"
     elif running:
         more = ", …" if len(running) > RUNNING_SHOWN_MAX else ""
         text += f"; {', '.join(list(running)[:RUNNING_SHOWN_MAX])}{more}"

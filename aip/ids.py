@@ -23,6 +23,7 @@ from functools import lru_cache
 
 from .errors import NotFound, UsageError
 
+COUNCIL = "council:"  # Before its name, as the approver of a gate.
 PROJECT = re.compile(r"[a-z][a-z0-9-]{0,23}\Z")  # Part of the names of sockets, whose paths must be short.
 TYPE = re.compile(r"[a-z][a-z0-9_.-]{0,62}(@([a-z][a-z0-9-]{0,23}\.)?[0-9a-f]{12})?\Z")
 KEY = re.compile(r"[A-Za-z0-9=][A-Za-z0-9_.:+=-]{0,127}\Z")
@@ -256,3 +257,8 @@ def capability_name(tool: str) -> str:
     """The name of an outside server's tool as a capability; the tool's own where it cannot be translated."""
     words = re.sub(r"[^a-z0-9_.]+", "_", _HUMP.sub("_", tool).lower()).strip("_.")
     return words if CAPABILITY.match(words) else tool
+
+
+def council_of(approvers: tuple[str, ...]) -> str:
+    """The name of the council that decides a gate with these approvers; "" if persons do."""
+    return next((one.removeprefix(COUNCIL) for one in approvers if one.startswith(COUNCIL)), "")

@@ -77,6 +77,7 @@ from ..principal import PrincipalCheck
 from ..process import Process, rpc
 from ..reputation_records import CHANGE_EVERY_S
 from .budget import RunLedger
+from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .history import measured_weights
 from .log import begin_new_log, log_path
@@ -131,6 +132,7 @@ class RunProcess(Process):
             perform=self._perform,
             on_step=self._after_step,
         )
+        self._council_gates = CouncilGates(self, self._driver, self._spec.project)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = self.generation << 32
         self._changed = asyncio.Event()
@@ -278,6 +280,7 @@ class RunProcess(Process):
             case msg.OpenGate():
                 detail = {"task": command.task, "question": command.question[:500]}
                 self.feed.note("gate.opened", self.run, detail)
+                self._council_gates.open(command)
             case msg.CollectArtifacts():
                 self._store.drop(self.run, command.refs)
             case msg.Finish():
@@ -367,7 +370,7 @@ class RunProcess(Process):
             await asyncio.sleep(FENCE_EVERY_S)
             soon = self._driver.due_s - time.time() < self.site.limits.idle_run_s
             at_work = self._driver.attempts or self._driver.inbox or self.cell.host.turns
-            if self.machine.run.state not in RESTING or at_work or soon:
+            if self.machine.run.state not in RESTING or at_work or soon or self._council_gates.asking:
                 self._busy_at_s = time.monotonic()
             elif time.monotonic() - self._busy_at_s > self.site.limits.idle_run_s:
                 self._driver.over = True

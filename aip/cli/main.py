@@ -149,6 +149,10 @@ SECTIONS = {
             "bank:bank",
             "Keep accounts between projects: deposit, withdraw, transfer, credit, statement, doubts, check.",
         ),
+        "council": Listed(
+            "council:council",
+            "Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.",
+        ),
         "mcp": Listed("mcp:mcp", "Connect MCP clients, such as chat applications and editors."),
     },
     "Governance": {

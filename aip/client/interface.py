@@ -260,6 +260,24 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """The subscribers of one topic, or of all."""
         ...
 
+    def councils(self) -> list[Json]:
+        """Councils with their members and public keys (docs/councils.md)."""
+        ...
+
+    def council(self, name: str) -> Json:
+        """The replicas, questions and votes of a council."""
+        ...
+
+    def council_vote(
+        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
+    ) -> Json:
+        """Give a member's vote, and return the question once it is counted. At a gateway the member is the key's project."""
+        ...
+
+    def council_decision(self, name: str, number: int) -> Json:
+        """The decision of a question, with the signatures of f + 1 replicas or more."""
+        ...
+
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Json:
         """The balance of a project, and what it has paid and received, by day (docs/economy.md)."""
         ...

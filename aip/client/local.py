@@ -827,6 +827,28 @@ class Platform(PlatformAPI):
 
         return BankClient(self._peers)
 
+    def councils(self) -> list[dict[str, Any]]:
+        from ..council.store import CouncilStore
+
+        return [msgspec.to_builtins(one) for one in CouncilStore(self.home).all()]
+
+    def council(self, name: str) -> dict[str, Any]:
+        found: dict[str, Any] = self.ask("orchestrator", "council_show", council=name)
+        return found
+
+    def council_vote(
+        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
+    ) -> dict[str, Any]:
+        vote = {"approve": approve, "by": by or whoami(), "comment": comment}
+        found: dict[str, Any] = self.ask(
+            "orchestrator", "council_vote", council=name, number=number, member=member or "default", vote=vote
+        )
+        return found
+
+    def council_decision(self, name: str, number: int) -> dict[str, Any]:
+        found: dict[str, Any] = self.ask("orchestrator", "council_decision", council=name, number=number)
+        return found
+
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> dict[str, Any]:
         self.ask("orchestrator", "want_bank")
         found: dict[str, Any] = self.ask(

@@ -140,6 +140,26 @@ class RemotePlatform(PlatformAPI):
         found: list[Json] = self._get("/types")
         return found
 
+    def councils(self) -> list[Json]:
+        found: list[Json] = self._get("/councils")
+        return found
+
+    def council(self, name: str) -> Json:
+        found: Json = self._get(f"/councils/{quote(name, safe='')}")
+        return found
+
+    def council_vote(
+        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
+    ) -> Json:
+        vote = msgspec.json.encode({"approve": approve, "comment": comment, "member": member})
+        path = f"/councils/{quote(name, safe='')}/questions/{number}/vote"
+        found: Json = self._request("POST", path, again=True, content=vote)
+        return found
+
+    def council_decision(self, name: str, number: int) -> Json:
+        found: Json = self._get(f"/councils/{quote(name, safe='')}/questions/{number}/decision")
+        return found
+
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Json:
         found: Json = self._get("/bank/statement", project=project, since=since, until=until)
         return found

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
+from ..errors import UsageError
 from .members import Council
 from .messages import Kind, Message, decode, encode
 
@@ -44,6 +45,13 @@ class Item(msgspec.Struct):
         if self.decision:
             return "approved" if self.decision == "approve" else "denied"
         return "withdrawn" if self.is_closed else "open"
+
+    def check_open(self) -> None:
+        if self.state != "open":
+            raise UsageError(
+                f"question {self.number} takes no more votes: it is {self.state}",
+                hint="its project can ask anew with `aip retry RUN/TASK`",
+            )
 
 
 class Agenda(msgspec.Struct):

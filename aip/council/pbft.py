@@ -130,8 +130,7 @@ class Replica:
                     f"{self.name} has voted otherwise on question {number}, and a vote is final", hint=hint
                 )
             return False
-        if item.state != "open":
-            raise UsageError(f"question {number} takes no more votes: it is {item.state}", hint=hint)
+        item.check_open()
         body = encode(vote)
         if (excess := len(body) - BODY_BYTES_MAX[Kind.VOTE]) > 0:
             raise UsageError(f"the vote is {excess} bytes too long", hint="shorten the comment")

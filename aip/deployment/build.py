@@ -41,8 +41,8 @@ from aip.actors.well_known import well_known_pool
 from ..amounts import dollars
 from ..compute.bundle import digest_of, files_of, pack
 from ..compute.inspection import inspect_code, remembered
-from ..errors import PlanInvalid, UsageError
-from ..ids import OWN_CODE, WELL_KNOWN, new_id
+from ..errors import NotFound, PlanInvalid, UsageError
+from ..ids import OWN_CODE, WELL_KNOWN, council_of, new_id
 from ..orchestration.egress import is_egress
 from ..orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ..orchestration.parse.check import unknown_connectors
@@ -216,6 +216,7 @@ def _spec(
     manifests = manifests_of(home, plan, bundle)
     problems = [*check(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
     problems += _not_well_known(plan)
+    problems += _unknown_councils(home, plan, owner.project)
     plans: dict[str, RunSpec] = {}
     for task in (*plan.tasks.values(), *plan.closing.values()):
         if task.plan is None:
@@ -251,6 +252,21 @@ def _spec(
         serves=plan.serves,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
     )
+
+
+def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
+    """Gates of councils that do not exist, or of which the plan's project is no member."""
+    problems = []
+    for task in plan.tasks.values():
+        if task.gate is not None and (name := council_of(task.gate.approvers)):
+            from ..council.store import CouncilStore
+
+            try:
+                CouncilStore(home).council(name, tenant)
+            except NotFound as error:
+                at = task.position
+                problems.append(Problem("plan.value", at.file, at.line, at.column, error.message, error.hint))
+    return problems
 
 
 def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:

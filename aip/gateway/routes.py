@@ -28,6 +28,7 @@ from ..settings import Home
 from . import paid_calls
 from .auth import DISCOVERY, KEY_SET, Refusal
 from .body import read_bytes
+from .council_routes import COUNCIL_ROUTES
 from .disconnect import while_connected
 from .message_routes import MESSAGE_ROUTES
 from .openapi import ANY_OBJECT, Operation, Parameter
@@ -364,4 +365,5 @@ ROUTES = [
     Operation("/credentials/status", revoked, "Credentials that this platform has revoked", needs_key=False),
     *RUN_ROUTES,
     *MESSAGE_ROUTES,
+    *COUNCIL_ROUTES,
 ]

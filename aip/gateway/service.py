@@ -418,6 +418,11 @@ class Service:
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
 
+    async def ask_clerk(self, caller: Caller, method: str, **arguments: Any) -> Any:
+        """Call a method of the clerk about a council of the caller's project."""
+        answer = await self._cell.ask("orchestrator", method, tenant=caller.project.tenant, **arguments)
+        return msgspec.msgpack.decode(answer)
+
     async def prepared(
         self, caller: Caller, plan: bytes, file: str, inputs: Json | None, bundle: bytes
     ) -> RunSpec:

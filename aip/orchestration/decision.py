@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..errors import Denied, ErrorRecord, InvalidPayload, Refused, UsageError
+from ..ids import council_of
 from ..json_schema import UntrustedSchema
 from ..runtime import codec
 from ..runtime.approval import Asked, asked
@@ -72,6 +73,15 @@ def check_decision(task: TaskRun, act: msg.Decide) -> tuple[str, bytes | None]:
 def _role(task: TaskRun, act: msg.Decide) -> str:
     assert task.spec.gate is not None
     approvers = task.spec.gate.approvers
+    if council := council_of(approvers):
+        if act.council != council:
+            raise Denied(
+                f"only the council {council} decides {act.task}",
+                hint=f"find the question with `aip council show {council}`, then `aip council vote {council} NUMBER`",
+                task=act.task,
+                approvers=list(approvers),
+            )
+        return ""
     if not approvers or act.by in approvers:
         return ""
     held = {f"role:{name}" for name in act.roles}

@@ -77,6 +77,7 @@ class Decide(msgspec.Struct, frozen=True):
     note: str = ""
     roles: frozenset[str] = frozenset()
     answer: Any = None
+    council: str = ""  # The council of the gate. Only the run's own process sets it, never a person.
 
 
 class Cancel(msgspec.Struct, frozen=True):

@@ -67,7 +67,19 @@ class Measure(NamedTuple):
 
 Series = tuple[str, str]  # A name, and the value of its label.
 _C, _G, _H = Kind.COUNTER, Kind.GAUGE, Kind.HISTOGRAM
-_CHILDREN = ("audit", "bank", "broker", "cell", "checkpoint", "effects", "kill", "node", "registry", "run")
+_CHILDREN = (
+    "audit",
+    "bank",
+    "broker",
+    "cell",
+    "checkpoint",
+    "council",
+    "effects",
+    "kill",
+    "node",
+    "registry",
+    "run",
+)
 _OUTCOMES = ("done", "failed", "refused", "unknown")
 METRICS: Mapping[str, Metric] = {
     metric.name: metric

@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
-from ray_kit import AGENTS, until
+from ray_kit import AGENTS, CommandLine, kill9, pids, until
 
 from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
@@ -29,7 +29,7 @@ from aip.client.interface import Place
 from aip.client.remote import GatewayUnreachable, RemotePlatform
 from aip.compute.sandbox import Demand as SandboxDemand
 from aip.deployment.idempotency import KeyReused
-from aip.errors import AIPError, InputNeeded, NotFound, PlanInvalid, UsageError
+from aip.errors import AIPError, Denied, InputNeeded, NotFound, PlanInvalid, UsageError
 from aip.governance.audit import log_path, read
 from aip.projects import DEFAULT, KeyRefused, ProjectStore, Quota, QuotaExceeded, Role
 from aip.projects.project import mint
@@ -130,6 +130,84 @@ def test_what_is_deployed_is_called_over_http(
             theirs.call(name, "hear", {"number": 1})
     with pytest.raises(AIPError, match="takes"):
         ours.call(f"{kind}/http", "hear", {"numbers": 1})
+
+
+COUNCIL_PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: purchase}
+limits: {deadline: 10m}
+tasks:
+  buy: {gate: {question: "Buy?", approvers: ["council:trade"]}}
+  sell: {needs: [buy], gate: {question: "Sell?", approvers: ["council:trade"]}}
+"""
+
+
+def test_projects_decide_a_gate_in_a_council(
+    at: Callable[[str], RemotePlatform], url: str, platform: Platform, home: Home, tmp_path: Path
+) -> None:
+    """C1, C2."""
+    aip, names = CommandLine(home), ("hooli", "globex", "initech", "umbrella")
+    for name in names:
+        aip("project", "create", name)
+    aip("council", "make", "trade", "--members", ",".join(names))
+    assert not [name for name in pids(platform) if name.startswith("council")]
+    hooli, globex, initech, umbrella, stranger = map(at, (*names, "north"))
+    plan = tmp_path / "plan.yaml"
+    plan.write_text(COUNCIL_PLAN)
+
+    def states() -> list[str]:
+        return [one["state"] for one in globex.council("trade")["questions"]]
+
+    with pytest.raises(PlanInvalid) as raised:
+        stranger.submit(plan, {})
+    assert "with the member north" in str(raised.value.details)
+    run = hooli.submit(plan, {})
+    until(lambda: states() == ["open"])
+
+    assert stranger.councils() == []
+    for refused in (
+        lambda: stranger.council("trade"),
+        lambda: stranger.council_vote("trade", 1, True),
+        lambda: globex.run(run),
+        lambda: globex.council_vote("trade", 9, True),
+    ):
+        with pytest.raises(NotFound):
+            refused()
+    with pytest.raises(Denied, match="only the council"):
+        platform.decide(run, "buy", True, by="council:trade")
+    with pytest.raises(Denied, match="cannot vote for globex"):
+        hooli.council_vote("trade", 1, True, member="globex")
+    with pytest.raises(Denied, match="no member"):
+        at(DEFAULT).council_vote("trade", 1, True)
+    viewer = {"Authorization": f"Bearer {new_key(home, 'globex', 'user:vic', Role.VIEWER)[1]}"}
+    assert (
+        httpx2.post(
+            f"{url}/v1/councils/trade/questions/1/vote", json={"approve": True}, headers=viewer
+        ).status_code
+        == 403
+    )
+
+    assert [one.council_vote("trade", 1, True)["state"] for one in (hooli, hooli, globex)] == ["open"] * 3
+    kill9(pids(platform)["council-trade.hooli"])
+    with pytest.raises(UsageError, match="final"):
+        hooli.council_vote("trade", 1, False)
+    assert initech.council_vote("trade", 1, True)["state"] == "approved"
+    until(lambda: states() == ["approved", "open"])
+
+    umbrella.council_vote("trade", 2, False, comment="too cheap")
+    assert "too cheap" in aip("council", "vote", "trade", 2, "--deny", "--member", "globex")
+    until(lambda: hooli.run(run)["state"] == "failed")
+    assert hooli.run(run)["tasks"]["sell"]["error"]["code"] == "gate.denied"
+    hooli.retry(run, "sell")
+    until(lambda: states() == ["approved", "denied", "open"])
+    hooli.cancel(run)
+    until(lambda: states()[2] == "withdrawn")
+
+    logged = aip.entries(run, "council.decided")[0]["detail"]
+    for decision in (logged, umbrella.council_decision("trade", 1)):
+        (tmp_path / "decision.json").write_text(json.dumps(decision))
+        assert "approved question 1" in aip("council", "verify", tmp_path / "decision.json")
 
 
 def test_an_agent_asks_who_calls_it_over_http(

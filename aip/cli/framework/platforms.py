@@ -51,6 +51,7 @@ THROUGH_GATEWAY = frozenset(
         *(f"messages {verb}" for verb in MESSAGES),
         "identity card",
         "bank statement",
+        *(f"council {verb}" for verb in ("list", "show", "vote", "export")),
         "reputation list",
         "reputation show",
         "run list",
@@ -78,6 +79,7 @@ WITHOUT_PLATFORM = frozenset(
         "plan graph",
         "plan schema",
         "identity verify",
+        "council verify",
         "kill reset sign",
         "kill reset show",
     }

@@ -94,7 +94,7 @@ def changes(old: RunView | None, new: RunView) -> list[str]:
             )
     asked = {gate.task for gate in old.gates} if old else set()
     lines += [
-        f"{gate.task} asks: {text.line(gate.question)} (aip approve {new.run_id}/{gate.task})"
+        f"{gate.task} asks: {text.line(gate.question)} ({gate.command(new.run_id)})"
         for gate in new.gates
         if gate.task not in asked
     ]
@@ -201,6 +201,9 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
     elif view.state == "held":
         for gate in view.gates:
             session.say(f"held: {text.line(gate.question)}")
+            if gate.council:
+                session.say(f"  next  {gate.command(run_id)}")
+                continue
             more = " --answer …" if gate.takes_answer else ""
             session.say(
                 f"  next  aip approve {run_id}/{gate.task}{more}   or   aip approve --deny {run_id}/{gate.task}"

@@ -178,9 +178,7 @@ def other_tasks(tasks: tuple[TaskView, ...], shown: list[TaskView]) -> Text:
 def gate_line(run_id: str, gate: GateView, ascii_only: bool) -> Text:
     line = Text()
     line.append(text.line(gate.question), "yellow")
-    return line.append(
-        f"  {'->' if ascii_only else '→'} aip approve {text.line(run_id)}/{text.line(gate.task)}", "bold"
-    )
+    return line.append(f"  {'->' if ascii_only else '→'} {text.line(gate.command(run_id))}", "bold")
 
 
 def budget_line(budget: BudgetView, ascii_only: bool) -> Text:

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...amounts import dollars
 from ...errors import UsageError
+from ...ids import council_of
 from ...orchestration.run_lifecycle import ENDED
 from ..framework import text
 
@@ -57,6 +58,14 @@ class GateView:
     approvers: tuple[str, ...] = ()
     expires_at_s: float | None = None
     takes_answer: bool = False  # It is the question of an agent.
+
+    @property
+    def council(self) -> str:
+        return council_of(self.approvers)
+
+    def command(self, run_id: str) -> str:
+        """The command with which a person goes on."""
+        return f"aip council show {self.council}" if self.council else f"aip approve {run_id}/{self.task}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ...backoff import Backoff
+from ...ids import COUNCIL
 from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ...text_file import nearest
 from ..expression import Template
@@ -360,13 +361,16 @@ def _gate(found: Section, references: list[LocatedReference]) -> Gate | None:
 
 
 def _approvers(gate: Section) -> tuple[str, ...]:
-    """Persons, by name or by role. An empty list is refused, since it could be read as "anybody"."""
+    """Persons by name or by role, or one council. An empty list is refused, since it could be read as "anybody"."""
     what = gate.path("approvers")
     names = gate.texts("approvers")
     for name, item in names:
         if not re.match(APPROVER_FORM, name):
             message = f"{what} cannot be {quoted(name)}"
-            gate.reader.problem("plan.value", item, message, "write user:NAME or role:NAME")
+            gate.reader.problem("plan.value", item, message, "write user:NAME or role:NAME, or council:NAME")
+        elif name.startswith(COUNCIL) and len(names) > 1:
+            hint = "give the other approvers a gate of their own"
+            gate.reader.problem("plan.value", item, f"{name} must be the only one of {what}", hint)
     if "approvers" in gate and gate["approvers"].value == []:
         hint = "remove it to let everybody decide who may approve runs"
         gate.reader.problem("plan.value", gate["approvers"], f"{what} is empty", hint)

@@ -150,7 +150,7 @@ KNOWN: dict[str, dict[str, str]] = {
     },
     "gate": {
         "question": "The question to the person.",
-        "approvers": "The persons who may answer, as user:NAME or role:NAME; if left out, everybody who may approve runs.",
+        "approvers": "Persons as user:NAME or role:NAME, or one council:NAME; if left out, everybody who may approve runs.",
         "expires": "How long it waits for an answer, such as 24h.",
         "default": "The decision when it expires: approve or deny.",
     },
@@ -255,7 +255,7 @@ IMAGE_FORM = (
     r"(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?@sha256:[0-9a-f]{64}$"
 )
 CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
-APPROVER_FORM = r"^(user|role):[^\s:]{1,128}$"  # The form of `by` in decisions.
+APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 # Models and tools. Without dots, so that `tools.git.log` is unambiguous.
 PART_FORM = r"^[a-z][a-z0-9_-]{0,54}$"

@@ -1,0 +1,5 @@
+"""The processes of councils (docs/councils.md).
+
+run ──question──► clerk ──signed request──► replicas, which agree by PBFT ◄──vote── clerk ◄── gateway, command line
+run ◄─decision with f + 1 signatures─ clerk
+"""

@@ -1,0 +1,177 @@
+"""The clerk, an object in the orchestrator: starts a council's replicas at its first use, and links them to runs and people.
+
+It keeps no state. A question stays on the agenda until its run has the decision on disk or waits no more, so a restarted
+clerk finds there what is left to do. Each replica has a supervisor of its own: one that keeps failing must not end the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from aip.council.agenda import Item, Question, Vote
+from aip.council.members import CLERK
+from aip.council.messages import encode
+from aip.council.store import CouncilStore
+from aip.errors import AIPError, Denied, NotFound
+from aip.orchestration.run_lifecycle import ENDED
+from aip.projects import DEFAULT
+from aip.runtime.peer_identity import VISITOR
+from aip.runtime.supervision import ChildSpec
+from aip.stored_runs import last_view
+
+from ..process import Process, rpc
+from ..runs.resting import ask_run
+from ..supervisor import Branch, Child
+from .client import CouncilClient
+from .replica import NO_ANSWER, CouncilReplica, check_sender, replica_name
+
+LOOK_EVERY_S = 5.0  # For gates that wait no more. A decision is delivered at once.
+RESTARTS_MAX = 10  # Of one replica in a minute.
+
+
+class Clerk:
+    def __init__(self, root: Process, new_supervisor: Callable[..., Branch]) -> None:
+        self._root = root
+        self._new_supervisor = new_supervisor
+        self._store = CouncilStore(root.site.home)
+        self._clients: dict[str, CouncilClient] = {}
+        self._settling: set[tuple[str, int]] = set()
+        self._children: dict[str, Child] = {}
+        self.supervisors: dict[str, Branch] = {}  # By the name of their replica.
+        root.methods.update(
+            council_ask=rpc(self._ask),
+            council_show=rpc(self._show),
+            council_vote=rpc(self._vote),
+            council_decision=rpc(self._decision),
+        )
+        for name in filter(self._store.was_used, self._store.names()):
+            try:
+                self._client(name, "")
+            except AIPError as error:
+                root.feed.note("council.not_started", f"council:{name}", {"error": error.message})
+
+    def supervise(self, replica: str) -> None:
+        """Give a replica its supervisor, or a new one in place of one that gave up."""
+        supervisor = self._new_supervisor(replica, RESTARTS_MAX, after=self.supervisors.get(replica))
+        self.supervisors[replica] = supervisor
+        supervisor.add(self._children[replica])
+        supervisor.begin()
+
+    def tree(self) -> list[dict[str, Any]]:
+        """The branch of all replicas in the platform's status, if there are any."""
+        children = [child for supervisor in self.supervisors.values() for child in supervisor.tree()]
+        branch = {"name": "councils", "state": "running", "pid": None, "restarts": 0, "children": children}
+        return [branch] if children else []
+
+    def _client(self, name: str, tenant: str) -> CouncilClient:
+        council = self._store.council(name, tenant)
+        if name not in self._clients:
+            self._clients[name] = CouncilClient(self._store.signer(council, CLERK), self._root.peers)
+            for member in council.projects:
+                replica = replica_name(name, member)
+                self._children[replica] = Child(ChildSpec(replica), CouncilReplica, (name, member))
+                self.supervise(replica)
+            self._root.task(self._keep(self._clients[name]))
+        return self._clients[name]
+
+    # Runs
+
+    async def _ask(self, council: str, question: dict[str, Any]) -> None:
+        asked = msgspec.convert(question, Question)
+        check_sender(f"run-{asked.run}")
+        await self._client(council, "" if asked.project == DEFAULT else asked.project).ask(asked)
+
+    async def _keep(self, client: CouncilClient) -> None:
+        while True:
+            with contextlib.suppress(AIPError):  # Supervisors report replicas that fail.
+                await client.read()
+                for item in client.agenda.unclosed():
+                    self._root.task(self._settle(client, item))
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _settle(self, client: CouncilClient, item: Item) -> None:
+        """Deliver the decision of a question if it has one, and close it if its gate waits no more."""
+        key = (client.council.name, item.number)
+        if key in self._settling:
+            return
+        self._settling.add(key)
+        try:
+            if await self._is_awaited(client, item.question):
+                if not item.decision:
+                    return
+                decision = await client.decision(item.number)
+                await ask_run(self._root.peers, item.question.run, "council_decided", encode(decision))
+            await client.close(item.number)
+        except NO_ANSWER:
+            return  # The run is restarting, queued or under a kill order. The next look tries again.
+        finally:
+            self._settling.discard(key)
+
+    async def _is_awaited(self, client: CouncilClient, question: Question) -> bool:
+        gate = (question.run, question.task)
+        others = (item.question for item in client.agenda.items.values())
+        if any((one.run, one.task) == gate and one.generation > question.generation for one in others):
+            return False
+        try:
+            view = await asyncio.to_thread(last_view, self._root.site.home, question.run)
+        except NotFound:
+            return False
+        if view is None:
+            view = msgspec.msgpack.decode(await self._root.peers.request(f"run-{question.run}", "short"))
+        return view["state"] not in ENDED and any(one["task"] == question.task for one in view["gates"])
+
+    # People, at the command line or the gateway
+
+    async def _show(self, council: str, tenant: str = "") -> dict[str, Any]:
+        check_sender(VISITOR.name)
+        client = self._client(council, tenant)
+        await client.read()
+        return {
+            "name": council,
+            "id": client.council.id,
+            "needed": client.council.needed,
+            "replicas": [_replica_row(client, member) for member in client.council.projects],
+            "questions": [_question_row(item) for item in client.agenda.items.values()],
+        }
+
+    async def _vote(
+        self, council: str, number: int, member: str, vote: dict[str, Any], tenant: str = ""
+    ) -> dict[str, Any]:
+        check_sender(VISITOR.name)
+        client = self._client(council, tenant)
+        if member not in client.council.projects:
+            hint = f"these projects vote: {', '.join(client.council.projects)}"
+            raise Denied(f"{member[:80]} is no member of the council {council}", hint=hint)
+        await client.read()
+        if (item := client.item(number)).state == "open":
+            await self._settle(client, item)  # Its gate may have ended since the last look.
+        await client.vote(number, member, msgspec.convert(vote, Vote))
+        if (item := client.item(number)).decision and not item.is_closed:
+            self._root.task(self._settle(client, item))
+        return _question_row(item)
+
+    async def _decision(self, council: str, number: int, tenant: str = "") -> Any:
+        check_sender(VISITOR.name)
+        return msgspec.to_builtins(await self._client(council, tenant).decision(number))
+
+
+def _replica_row(client: CouncilClient, member: str) -> dict[str, Any]:
+    at = client.positions.get(member)
+    if at is None:
+        return {"member": member, "role": "silent", "view": None, "executed": None}
+    role = "primary" if client.council.primary(at.view) == member else "backup"
+    return {"member": member, "role": role, "view": at.view, "executed": at.executed}
+
+
+def _question_row(item: Item) -> dict[str, Any]:
+    return {
+        "number": item.number,
+        "state": item.state,
+        **msgspec.structs.asdict(item.question),
+        "votes": item.votes,
+    }

@@ -1,0 +1,152 @@
+"""The client of one council's replicas. It believes what f + 1 of them say, and never a single one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any, TypeVar
+
+from aip.backoff import Backoff
+from aip.council.agenda import OPEN_MAX, Agenda, Item, Question, Vote
+from aip.council.messages import Kind, Signer, decode, digest_of, encode
+from aip.council.proofs import Decision, Outcome
+from aip.errors import Denied, NotFound, PlatformUnavailable, UsageError
+
+from ..peers import Peers
+from .replica import NO_ANSWER, Position, replica_name
+
+ANSWER_S = 1.0  # A replica that takes longer is left out of this round.
+AGREED_WITHIN_S = 25.0  # The start of the replicas, and two view changes.
+BACKOFF = Backoff(initial_s=0.02, max_s=0.5)
+
+T = TypeVar("T")
+
+
+class CouncilClient:
+    """Its requests may be repeated. They raise `PlatformUnavailable` if too few replicas answer, and may take effect later."""
+
+    def __init__(self, clerk: Signer, peers: Peers) -> None:
+        self.council = clerk.council
+        self.agenda = Agenda()  # The newest that f + 1 replicas have confirmed.
+        self.positions: dict[str, Position] = {}  # Of the replicas that answered last, in their own words.
+        self._executed = 0
+        self._clerk = clerk
+        self._peers = peers
+        self._asking = asyncio.Lock()  # Questions take their numbers one after the other.
+
+    async def read(self) -> None:
+        await anext(self._rounds())
+
+    def item(self, number: int) -> Item:
+        if number not in self.agenda.items:
+            name = self.council.name
+            is_old = 0 < number <= self.agenda.asked
+            hint = "aip audit query --kind council.decided" if is_old else f"aip council show {name}"
+            raise NotFound(
+                f"{name} has no question {number}{' any more' if is_old else ''}", hint=f"see `{hint}`"
+            )
+        return self.agenda.items[number]
+
+    async def ask(self, question: Question) -> None:
+        async with self._asking:
+            async for _ in self._rounds():
+                if (item := self.agenda.find(question)) is not None:
+                    if item.is_closed:  # The run's journal is older than the council's.
+                        raise Denied(f"question {item.number} is closed already", hint="retry the task")
+                    return
+                if not self.agenda.has_room(question.project):
+                    raise Denied(
+                        f"{question.project} has {OPEN_MAX} open questions in {self.council.name} already",
+                        hint="retry the task when the council has decided one",
+                    )
+                await self._submit(Kind.ASK, self.agenda.asked + 1, encode(question))
+
+    async def close(self, number: int) -> None:
+        async for _ in self._rounds():
+            if all(item.number != number for item in self.agenda.unclosed()):
+                return
+            await self._submit(Kind.CLOSE, number)
+
+    async def vote(self, number: int, member: str, vote: Vote) -> None:
+        """Have a member's replica sign its vote, and wait until it is counted. Raises `NotFound`, `UsageError`."""
+        async for _ in self._rounds():
+            item = self.item(number)
+            if member in item.votes and item.votes[member].approve == vote.approve:
+                return
+            item.check_open()
+            try:
+                await self._request(member, "vote", type(None), number=number, vote=vote)
+            except UsageError:
+                raise
+            except NO_ANSWER:
+                continue  # The replica is being restarted, or has not executed the question yet.
+
+    async def decision(self, number: int) -> Decision:
+        """Raises `NotFound`, and `UsageError` for a question that is not decided."""
+        signatures: dict[str, bytes] = {}
+        async for _ in self._rounds():
+            item = self.item(number)
+            if not item.decision:
+                hint = f"see `aip council show {self.council.name} {number}`"
+                raise UsageError(f"question {number} has no decision: it is {item.state}", hint=hint)
+            outcome = Outcome.of(item)
+            for member, signature in (await self._request_all("sign", bytes, number=number)).items():
+                if outcome.is_signed(self.council, member, signature):
+                    signatures[member] = signature
+            if len(signatures) > self.council.faulty_max:
+                break
+        return Decision(self.council.name, outcome, signatures)
+
+    async def _rounds(self) -> AsyncIterator[None]:
+        """Yield after each confirmed reading of the agenda, until the time is up."""
+        deadline, rounds = time.monotonic() + AGREED_WITHIN_S, 0
+        while time.monotonic() < deadline:
+            if await self._refresh():
+                yield
+            rounds += 1
+            await asyncio.sleep(BACKOFF.plain_s(rounds))
+        silent = ", ".join(one for one in self.council.projects if one not in self.positions)
+        raise PlatformUnavailable(
+            f"the council {self.council.name} has not agreed in time"
+            + (f": no answer from {silent}" if silent else ""),
+            hint="repeat this; `aip status` shows the replicas",
+        )
+
+    async def _refresh(self) -> bool:
+        positions = self.positions = await self._request_all("position", Position)
+        counts = Counter((one.executed, one.digest) for one in positions.values())
+        confirmed = [one for one, count in counts.items() if count > self.council.faulty_max]
+        if not confirmed:
+            return False
+        executed, digest = max(confirmed)
+        for member, position in positions.items():
+            if executed > self._executed and position.digest == digest:
+                with contextlib.suppress(*NO_ANSWER):  # The next replica has it too.
+                    state = await self._request(member, "agenda", bytes)
+                    if digest_of(state) == digest and executed > self._executed:
+                        self.agenda, self._executed = decode(state, Agenda), executed
+        return executed <= self._executed
+
+    async def _submit(self, kind: Kind, number: int, body: bytes = b"") -> None:
+        await self._request_all("step", type(None), messages=[self._clerk.message(kind, 0, number, body)])
+
+    async def _request(self, member: str, method: str, answer: type[T], **arguments: Any) -> T:
+        async with asyncio.timeout(ANSWER_S):
+            data = await self._peers.request(
+                replica_name(self.council.name, member), method, encode(arguments)
+            )
+        return decode(data, answer)
+
+    async def _request_all(self, method: str, answer: type[T], **arguments: Any) -> dict[str, T]:
+        """The answers of the replicas that give one."""
+        answers: dict[str, T] = {}
+
+        async def request(member: str) -> None:
+            with contextlib.suppress(*NO_ANSWER):
+                answers[member] = await self._request(member, method, answer, **arguments)
+
+        await asyncio.gather(*map(request, self.council.projects))
+        return answers

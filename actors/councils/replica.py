@@ -1,0 +1,187 @@
+"""The process of one member's replica: `aip.council.pbft` with its key, a journal, a clock and the other replicas.
+
+No message and no answer leaves before the records behind it are on disk (fsync).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from typing import Annotated, Any
+
+import msgspec
+
+from aip.council.agenda import Vote
+from aip.council.log import FORM, Log
+from aip.council.messages import Kind, Message, NotProven, Number, decode, digest_of, encode
+from aip.council.pbft import Replica
+from aip.council.store import CouncilStore
+from aip.errors import AIPError, PlatformUnavailable
+from aip.runtime.disk import DiskStorage
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.journal import DiskFull
+from aip.runtime.peer_identity import PEER
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.state_journal import StateJournal
+
+from ..nodes.paths import NodePaths
+from ..process import Process, rpc
+
+ROOT = "orchestrator"
+TICK_S = 0.5
+QUEUED_MAX = 128  # Messages that wait for one replica. It asks for dropped ones by its status.
+SNAPSHOT_RECORDS = 1_000
+NO_ANSWER = (AIPError, NotSent, CellLost, TimeoutError)
+
+
+class Frame(msgspec.Struct, frozen=True):
+    messages: Annotated[list[Message], msgspec.Meta(max_length=QUEUED_MAX)]
+
+
+class Position(msgspec.Struct, frozen=True):
+    view: Number
+    executed: Number
+    digest: str  # Of the agenda.
+
+
+def replica_name(council: str, member: str) -> str:
+    return f"council-{council}.{member}"
+
+
+def check_sender(*allowed: str) -> None:
+    """Raise `SenderNotAllowed` for a request of any other process."""
+    peer = PEER.get()
+    if peer is not None and peer.name not in allowed:
+        raise SenderNotAllowed(f"{peer.name} may not ask this of a council")
+
+
+class CouncilReplica(Process):
+    role = "council"
+
+    def __init__(self, site: NodePaths, name: str, generation: int, council: str, member: str) -> None:
+        super().__init__(site, name, generation)
+        self._council_name, self._member = council, member
+
+    async def opened(self) -> None:
+        store = CouncilStore(self.site.home)
+        council = store.council(self._council_name)
+        signer, log = store.signer(council, self._member), Log(council)
+        self._journal = StateJournal(
+            DiskStorage(
+                store.journal_folder(council.name, self._member), holder=f"{self.name}#{self.generation}"
+            ),
+            log,
+            form=FORM,
+            snapshot_records=SNAPSHOT_RECORDS,
+            start_task=self.task,
+        )
+        self.replica = Replica(signer, log, self._journal.append)
+        self._subject = f"council:{council.name}"
+        self._others = {
+            one: replica_name(council.name, one) for one in council.projects if one != self._member
+        }
+        self._queued = {one: deque[Message](maxlen=QUEUED_MAX) for one in self._others}
+        self._sending: set[str] = set()
+        self._noted_view = log.view if log.is_active else -1
+        self.methods.update(
+            step=self._step,
+            vote=rpc(self._vote),
+            position=rpc(self._position),
+            agenda=rpc(self._agenda),
+            sign=rpc(self._sign),
+        )
+
+    def begin(self) -> None:
+        self._upkeep = [self.task(self._tick()), self.task(self._report())]
+
+    async def closing(self) -> None:
+        for task in self._upkeep:
+            task.cancel()
+        await self._journal.close()
+
+    async def _tick(self) -> None:
+        while True:
+            with contextlib.suppress(DiskFull):  # The replica is silent until the disk has room.
+                self.replica.tick()
+            self._flush()
+            await asyncio.sleep(TICK_S)
+
+    async def _report(self) -> None:
+        """Enter new views and equivocations in the audit log. A proof stays in the journal until the log has it."""
+        log = self.replica.log
+        while True:
+            if (
+                log.new_view is not None
+                and log.new_view.sender == self._member
+                and log.view > self._noted_view
+            ):
+                self._noted_view = log.view
+                self.feed.note(
+                    "council.view_changed", self._subject, {"view": log.view, "primary": self._member}
+                )
+            for proof in self.replica.unreported():
+                with contextlib.suppress(PlatformUnavailable, DiskFull):
+                    await self.feed.record("council.equivocation", self._subject, msgspec.to_builtins(proof))
+                    self.replica.mark_reported(proof)
+            await asyncio.sleep(TICK_S)
+
+    def _flush(self) -> None:
+        for member, message in self.replica.take_outbox():
+            queued = self._queued[member]
+            if message.kind in (Kind.STABLE, Kind.NEW_VIEW) and message in queued:
+                continue  # It may have megabytes, and is repeated at every tick for a replica that does not read.
+            queued.append(message)
+            if member not in self._sending:
+                self._sending.add(member)
+                self.task(self._send(member))
+
+    async def _send(self, member: str) -> None:
+        """Send what waits for a replica, one frame at a time."""
+        queued = self._queued[member]
+        try:
+            while queued:
+                frame = Frame(list(queued))
+                queued.clear()
+                await self._journal.durable()
+                with contextlib.suppress(*NO_ANSWER):  # The protocol repeats lost messages.
+                    await self.peers.request(self._others[member], "step", encode(frame))
+        finally:
+            self._sending.discard(member)
+
+    async def _step(self, payload: bytes) -> bytes:
+        check_sender(ROOT, *self._others.values())
+        try:
+            for message in decode(payload, Frame).messages:
+                self.replica.step(message)
+        except NotProven as refusal:
+            self._refuse(NotProven(f"{PEER.get()} sent {refusal.message}"))
+            raise
+        finally:
+            self._flush()
+        return encode(None)
+
+    # Requests of the clerk
+
+    async def _vote(self, number: int, vote: dict[str, Any]) -> None:
+        check_sender(ROOT)
+        if self.replica.vote(number, msgspec.convert(vote, Vote)):
+            self.feed.note("council.voted", self._subject, {"number": number, "member": self._member, **vote})
+        self._flush()
+        await self._journal.durable()
+
+    async def _position(self) -> Position:
+        log = self.replica.log
+        return Position(log.view, log.executed, digest_of(await self._agenda()))
+
+    async def _agenda(self) -> bytes:
+        check_sender(ROOT)
+        state = self.replica.log.agenda.snapshot()
+        await self._journal.durable()
+        return state
+
+    async def _sign(self, number: int) -> bytes:
+        check_sender(ROOT)
+        signature = self.replica.sign_decision(number)
+        await self._journal.durable()
+        return signature

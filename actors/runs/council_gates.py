@@ -1,0 +1,94 @@
+"""The gates of a run that a council decides: the run asks the clerk, and takes a decision only with f + 1 signatures."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import msgspec
+
+from aip.council.agenda import Question
+from aip.council.messages import decode, encode
+from aip.council.proofs import Decision
+from aip.council.store import CouncilStore
+from aip.errors import AIPError, PlatformUnavailable
+from aip.ids import COUNCIL, council_of
+from aip.orchestration import run_messages as msg
+from aip.orchestration.run_driver import RunDriver
+from aip.orchestration.run_lifecycle import TaskState
+from aip.projects import DEFAULT
+
+from ..process import Process
+from .resting import ROOT
+
+ASK_AGAIN_S = 1.0
+
+
+class CouncilGates:
+    def __init__(self, process: Process, driver: RunDriver, tenant: str) -> None:
+        self._process = process
+        self._driver = driver
+        self._project = tenant or DEFAULT
+        self.asking: set[asyncio.Task[None]] = (
+            set()
+        )  # The run must not rest before the council has these questions.
+        process.methods["council_decided"] = self._decided
+
+    def open(self, gate: msg.OpenGate) -> None:
+        """Put the question of a gate to its council, if it has one. After a restart the council knows it already."""
+        if (council := council_of(gate.approvers)) and (question := self._question(council, gate.task)):
+            task = self._process.task(self._ask(council, question))
+            self.asking.add(task)
+            task.add_done_callback(self.asking.discard)
+
+    def _question(self, council: str, name: str) -> Question | None:
+        """The question with which a task waits for this council now."""
+        run = self._driver.machine.run
+        task = run.tasks.get(name)
+        if task is None or task.state is not TaskState.WAITING or task.gate is None or task.spec.gate is None:
+            return None
+        if council_of(task.spec.gate.approvers) != council:
+            return None
+        return Question(self._project, run.id, name, task.generation, task.gate.question)
+
+    async def _ask(self, council: str, question: Question) -> None:
+        await self._driver.journal.durable()  # A power cut must not leave a question without its gate.
+        request = encode({"council": council, "question": question})
+        while self._question(council, question.task) == question:
+            try:
+                await self._process.peers.request_with_retry(ROOT, "council_ask", request)
+            except AIPError as error:
+                if error.retryable:
+                    await asyncio.sleep(ASK_AGAIN_S)
+                    continue
+                self._decide(council, question, "deny", "aip", f"{error.message}; {error.hint}")
+            return
+
+    async def _decided(self, payload: bytes) -> bytes:
+        """Take a decision durably. One for which no gate waits changes nothing. Raises `NotProven`."""
+        decision = decode(payload, Decision)
+        decision.verify(CouncilStore(self._process.site.home).council(decision.council))
+        council, outcome, by = decision.council, decision.outcome, f"{COUNCIL}{decision.council}"
+        question = outcome.question
+        if self._question(council, question.task) == question:
+            await self._process.feed.record(
+                "council.decided", f"run/{question.run}", msgspec.to_builtins(decision)
+            )
+            if self._driver.over or self._driver.closed:
+                raise PlatformUnavailable(f"the process of {question.run} is ending")
+            votes = (
+                f"{member} {'approves' if vote.approve else 'denies'}"
+                for member, vote in outcome.votes.items()
+            )
+            self._decide(
+                council, question, outcome.decision, by, f"question {outcome.number}: {', '.join(votes)}"
+            )
+        await self._driver.journal.durable()
+        return b""
+
+    def _decide(self, council: str, question: Question, decision: str, by: str, note: str) -> None:
+        if self._question(council, question.task) == question:
+            act = msg.Decide(question.task, decision, by, note, council=council)
+            self._driver.apply(self._driver.machine.handle(act, time.time()))
+            detail = {"by": by, "task": question.task, "approve": decision == "approve", "comment": note}
+            self._process.feed.note("run.decide", question.run, detail)

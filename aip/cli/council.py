@@ -1,0 +1,230 @@
+"""`aip council`: projects that decide gates together (docs/councils.md)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, BinaryIO
+
+import click
+import msgspec
+
+from ..errors import NotFound, UsageError
+from .framework import text
+from .framework.command import CommandGroup
+from .framework.output import Column, Row, show_rows, show_value
+from .framework.platforms import GatewayClient
+from .framework.session import Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ..council.members import Council
+
+NUMBER = click.IntRange(1, 10**15 - 1)
+
+
+def _voters(question: Row, *, approve: bool) -> str:
+    return ", ".join(member for member, vote in question["votes"].items() if vote["approve"] == approve)
+
+
+COUNCILS = (
+    Column("COUNCIL", lambda row: row["name"]),
+    Column("MEMBERS", lambda row: ", ".join(one["project"] for one in row["members"])),
+    Column("NEEDED", lambda row: row["needed"], right=True),
+)
+REPLICAS = (
+    Column("MEMBER", lambda row: row["member"]),
+    Column("REPLICA", lambda row: row["role"]),
+    Column("VIEW", lambda row: "-" if row["view"] is None else row["view"], right=True),
+    Column("EXECUTED", lambda row: "-" if row["executed"] is None else row["executed"], right=True),
+)
+QUESTIONS = (
+    Column("NUMBER", lambda row: row["number"], right=True),
+    Column("STATE", lambda row: row["state"]),
+    Column("FROM", lambda row: row["project"]),
+    Column("FOR", lambda row: _voters(row, approve=True)),
+    Column("AGAINST", lambda row: _voters(row, approve=False)),
+    Column("QUESTION", lambda row: text.line(row["text"])),
+)
+
+
+@click.group(
+    "council",
+    cls=CommandGroup,
+    examples="""
+    aip council make trade --members acme,globex,initech,umbrella
+    aip council show trade
+    aip council vote trade 1 --member globex
+    """,
+)
+def council() -> None:
+    """Let projects that do not trust each other decide gates: make, list, show, vote, export, verify.
+
+    A plan asks a council with `approvers: ["council:NAME"]`. Each member has a replica with its own key; they agree by PBFT.
+    """
+
+
+@council.command("make", examples="aip council make trade --members acme,globex,initech,umbrella")
+@click.argument("name")
+@click.option("--members", required=True, metavar="PROJECTS", help="4 or 7 projects, separated by commas.")
+@click.option("--needed", type=int, help="Votes that approve a question (default: 3 of 4, 5 of 7).")
+def make(name: str, members: str, needed: int | None) -> None:
+    """Make a council, with a new key for each member. It cannot be changed afterwards."""
+    from ..council.store import CouncilStore
+    from ..projects import ProjectStore
+    from .audit.log import recorder
+
+    session = current_session()
+    page = ProjectStore(session.home).page()
+    projects = [page.project(one.strip()).name for one in members.split(",") if one.strip()]
+
+    def record(new: Council) -> None:
+        recorder(session)([("council.made", f"council:{name}", msgspec.to_builtins(new))])
+
+    made = CouncilStore(session.home).make(name, projects, needed, record)
+    said = f'made {name}: {made.needed} of {len(projects)} votes approve a gate with approvers: ["council:{name}"]'
+    show_value(session, msgspec.to_builtins(made), lambda: session.say(said))
+
+
+@council.command("list", examples="aip council list -o json")
+def list_councils() -> None:
+    """List councils with their members."""
+    session = current_session()
+    show_rows(session, _councils(session), COUNCILS, nothing="no councils")
+
+
+@council.command(
+    "show",
+    examples="""
+    aip council show trade
+    aip council show trade 1 -o json
+    """,
+)
+@click.argument("name")
+@click.argument("number", type=NUMBER, required=False)
+def show(name: str, number: int | None) -> None:
+    """Show the replicas and questions of a council, or one question in full with its votes."""
+    session = current_session()
+    _council(session, name)  # An unknown name starts no platform.
+    with session.started_platform() as platform:
+        found = platform.council(name)
+
+    def render() -> None:
+        show_rows(session, found["replicas"], REPLICAS, nothing="")
+        session.write("")
+        show_rows(session, found["questions"], QUESTIONS, nothing="no questions")
+
+    if number is None:
+        show_value(session, found, render)
+    elif question := next((one for one in found["questions"] if one["number"] == number), None):
+        _show_question(session, question)
+    else:
+        raise NotFound(f"{name} has no question {number}", hint=f"see `aip council show {name}`")
+
+
+@council.command(
+    "vote",
+    examples="""
+    aip council vote trade 1 --member globex
+    aip council vote trade 1 --deny --comment "too expensive"
+    """,
+)
+@click.argument("name")
+@click.argument("number", type=NUMBER)
+@click.option("--deny", is_flag=True, help="Vote against it instead.")
+@click.option("--comment", default="", metavar="TEXT", help="A comment, which all members can read.")
+@click.option(
+    "--member",
+    default="",
+    metavar="PROJECT",
+    help="The project that votes. At a gateway it is that of your key.",
+)
+def vote(name: str, number: int, deny: bool, comment: str, member: str) -> None:
+    """Approve or deny a question for one member. A vote is final."""
+    session = current_session()
+    if any("\ud800" <= letter <= "\udfff" for letter in name + member + comment):
+        raise UsageError("the vote has bytes that are not UTF-8", hint="check the encoding of your terminal")
+    if not member and not isinstance(session.client, GatewayClient):
+        raise UsageError("a vote on this machine needs its project", hint="name it with --member")
+    with session.started_platform(lambda: _council(session, name)) as platform:
+        question = platform.council_vote(name, number, not deny, comment=comment, member=member)
+    _show_question(session, question)
+
+
+@council.command(
+    "export",
+    examples="""
+    aip council export trade > trade.json
+    aip council export trade 1 > decision.json
+    """,
+)
+@click.argument("name")
+@click.argument("number", type=NUMBER, required=False)
+def export(name: str, number: int | None) -> None:
+    """Print the public keys of a council, or the signed decision of one question, for `aip council verify`."""
+    session = current_session()
+    found = _council(session, name)
+    if number is not None:
+        with session.started_platform() as platform:
+            found = platform.council_decision(name, number)
+    show_value(session, found, lambda: session.write(text.pretty_json(found)))
+
+
+@council.command("verify", examples="aip council verify decision.json --council trade.json")
+@click.argument("file", type=click.File("rb"))
+@click.option(
+    "--council",
+    "keys",
+    type=click.File("rb"),
+    help="The council's public keys (default: those that the platform has).",
+)
+def verify(file: BinaryIO, keys: BinaryIO | None) -> None:
+    """Verify the signatures of a decision or an equivocation. With --council this needs no platform."""
+    from ..council.proofs import DOCUMENT_BYTES_MAX, Decision, read_council, read_proof
+
+    session = current_session()
+    proof = read_proof(file.read(DOCUMENT_BYTES_MAX + 1))
+    known = read_council(
+        keys.read(DOCUMENT_BYTES_MAX + 1) if keys else msgspec.json.encode(_council(session, proof.council))
+    )
+    proof.verify(known)
+    if isinstance(proof, Decision):
+        outcome = proof.outcome
+        verb = "approved" if outcome.decision == "approve" else "denied"
+        said = (
+            f"{known.name} {verb} question {outcome.number}, signed by {', '.join(sorted(proof.signatures))}"
+        )
+        said += f"\n{_indented(outcome.question.text)}"
+    else:
+        said = f"{proof.member} signed two {proof.messages[0].kind} messages that contradict each other"
+    shown = {"verified": True, "council_id": known.id, **msgspec.to_builtins(proof)}
+    show_value(session, shown, lambda: session.write(f"verified: {said}"))
+
+
+def _councils(session: Session) -> list[Json]:
+    if isinstance(session.client, GatewayClient):
+        with session.platform() as platform:
+            return platform.councils()
+    from ..council.store import CouncilStore
+
+    return [msgspec.to_builtins(one) for one in CouncilStore(session.home).all()]
+
+
+def _council(session: Session, name: str) -> Json:
+    for one in _councils(session):
+        if one["name"] == name:
+            return one
+    raise NotFound(f"there is no council {name[:80]!r}", hint="see `aip council list`")
+
+
+def _indented(question: str) -> str:
+    """The whole text of another project, set off so that none of its lines can pass for a vote."""
+    return "\n".join(f"  > {line}" for line in text.block(question, len(question) + 1).splitlines())
+
+
+def _show_question(session: Session, question: Json) -> None:
+    def render() -> None:
+        session.write(text.line("question {number} of {project} ({run}/{task}): {state}".format(**question)))
+        session.write(_indented(question["text"]))
+        for member, one in question["votes"].items():
+            said = f"{member} {'approves' if one['approve'] else 'denies'} ({one['by']}) {one['comment']}"
+            session.write(text.line(said.strip(), len(said)))
+
+    show_value(session, question, render)

@@ -1,0 +1,76 @@
+"""Councils over HTTP: a member project reads questions and votes, with the scope and the roles that gates need."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Annotated
+
+import msgspec
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+
+from ..council.store import CouncilStore
+from ..errors import Denied, NotFound
+from ..projects import Role
+from .openapi import Operation
+from .requests import RequestBody, caller_of, json_response, read_body, service_of
+
+_NUMBER = re.compile(r"[0-9]{1,15}\Z")
+
+
+class VoteBody(RequestBody):
+    approve: bool  # No default: a vote is final.
+    comment: Annotated[str, Field(max_length=1_000)] = ""
+    member: Annotated[str, Field(max_length=24)] = ""  # If given, the key must be of this project.
+
+
+async def councils(request: Request) -> Response:
+    caller = caller_of(request, "runs", Role.VIEWER)
+    found = await asyncio.to_thread(CouncilStore(service_of(request).home).all, caller.project.tenant)
+    return json_response(msgspec.to_builtins(found))
+
+
+async def council(request: Request) -> Response:
+    caller, name = caller_of(request, "runs", Role.VIEWER), request.path_params["council"]
+    return json_response(await service_of(request).ask_clerk(caller, "council_show", council=name))
+
+
+async def vote(request: Request) -> Response:
+    service, caller = service_of(request), caller_of(request, "runs", Role.OPERATOR)
+    body, member = await read_body(request, VoteBody, service.limits.request_bytes), caller.project.name
+    if body.member not in ("", member):
+        raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
+    given = {"approve": body.approve, "by": caller.person, "comment": body.comment}
+    return json_response(
+        await service.ask_clerk(caller, "council_vote", member=member, vote=given, **_question(request))
+    )
+
+
+async def decision(request: Request) -> Response:
+    caller = caller_of(request, "runs", Role.VIEWER)
+    return json_response(
+        await service_of(request).ask_clerk(caller, "council_decision", **_question(request))
+    )
+
+
+def _question(request: Request) -> dict[str, str | int]:
+    number = request.path_params["number"]
+    if not _NUMBER.match(number):
+        raise NotFound(f"there is no question {number[:40]!r}", hint="questions have numbers, from 1 on")
+    return {"council": request.path_params["council"], "number": int(number)}
+
+
+COUNCIL_ROUTES = [
+    Operation("/councils", councils, "Councils of which the project is a member, with their public keys"),
+    Operation("/councils/{council}", council, "The replicas, questions and votes of a council"),
+    Operation(
+        "/councils/{council}/questions/{number}/vote",
+        vote,
+        "Give the project's vote on a question",
+        methods=["POST"],
+        body=VoteBody,
+    ),
+    Operation("/councils/{council}/questions/{number}/decision", decision, "A decision with its signatures"),
+]
