@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -168,22 +168,20 @@ def export(name: str, number: int | None) -> None:
 
 
 @council.command("verify", examples="aip council verify decision.json --council trade.json")
-@click.argument("file", type=click.File("rb"))
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
 @click.option(
     "--council",
     "keys",
-    type=click.File("rb"),
+    type=click.Path(dir_okay=False, allow_dash=True),
     help="The council's public keys (default: those that the platform has).",
 )
-def verify(file: BinaryIO, keys: BinaryIO | None) -> None:
+def verify(file: str, keys: str | None) -> None:
     """Verify the signatures of a decision or an equivocation. With --council this needs no platform."""
-    from ..council.proofs import DOCUMENT_BYTES_MAX, Decision, read_council, read_proof
+    from ..council.proofs import Decision, read_council, read_proof
 
     session = current_session()
-    proof = read_proof(file.read(DOCUMENT_BYTES_MAX + 1))
-    known = read_council(
-        keys.read(DOCUMENT_BYTES_MAX + 1) if keys else msgspec.json.encode(_council(session, proof.council))
-    )
+    proof = read_proof(_read(file))
+    known = read_council(_read(keys) if keys else msgspec.json.encode(_council(session, proof.council)))
     proof.verify(known)
     if isinstance(proof, Decision):
         outcome = proof.outcome
@@ -196,6 +194,18 @@ def verify(file: BinaryIO, keys: BinaryIO | None) -> None:
         said = f"{proof.member} signed two {proof.messages[0].kind} messages that contradict each other"
     shown = {"verified": True, "council_id": known.id, **msgspec.to_builtins(proof)}
     show_value(session, shown, lambda: session.write(f"verified: {said}"))
+
+
+def _read(path: str) -> bytes:
+    from ..council.proofs import DOCUMENT_BYTES_MAX
+
+    try:
+        with click.open_file(path, "rb") as file:
+            return bytes(file.read(DOCUMENT_BYTES_MAX + 1))
+    except OSError as error:
+        raise UsageError(
+            f"cannot read {path}: {error.strerror}", hint="see `aip council export --help`"
+        ) from None
 
 
 def _councils(session: Session) -> list[Json]:

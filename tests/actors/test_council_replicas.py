@@ -15,7 +15,7 @@ import pytest
 from aip.actors.councils import client as client_module
 from aip.actors.councils import replica
 from aip.actors.councils.client import CouncilClient
-from aip.actors.councils.replica import Frame, CouncilReplica, replica_name
+from aip.actors.councils.replica import CouncilReplica, Frame, replica_name
 from aip.actors.nodes.paths import NodePaths
 from aip.actors.process import Process
 from aip.council.agenda import Item, Vote

@@ -75,6 +75,7 @@ def test_a_council_is_made_once(home: Home) -> None:
         (f"make trade --members {MEMBERS} --needed 1", "2 to 4"),
         (f"make ../trade --members {MEMBERS}", "not a council's name"),
         ("show trade", "no council"),
+        ("verify missing.json", "cannot read"),
         ("vote trade 1", "--member"),
         ("vote trade 1 --member acme --comment \udcff", "UTF-8"),
     ],
