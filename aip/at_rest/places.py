@@ -16,6 +16,7 @@ SECRETS: Patterns = {
     "secrets": re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z"),  # Names of secrets (`aip/secret.py`).
     "keys": re.compile(r"(audit|witness-.+)\.key\Z"),
     "keys/persons": re.compile(r"[0-9a-f]{64}\.key\Z"),
+    "keys/councils": re.compile(r"[a-z][a-z0-9.-]*\.key\Z"),
     "platform": re.compile(r"(effects\.key|identity\.pem|issuer\.pem)\Z"),
 }
 REST: Patterns = {

@@ -1,4 +1,4 @@
-"""The processes of a council over their sockets and on a real disk, with a replica that lies (C1, C3)."""
+"""The processes of a council over their sockets and on a real disk, with a replica that lies (V1, V3)."""
 
 from __future__ import annotations
 

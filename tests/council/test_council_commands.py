@@ -1,4 +1,4 @@
-"""Councils without a platform: making one, naming it in a plan, and verifying what it has signed (C2)."""
+"""Councils without a platform: making one, naming it in a plan, and verifying what it has signed (V2)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from aip.at_rest.conversion import seal_home
+from aip.at_rest.sealing import is_sealed
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.council.members import CLERK, Council
@@ -84,6 +86,18 @@ def test_wrong_usage_leaves_nothing(home: Home, words: str, why: str) -> None:
     done = council(home, *words.split())
     assert (done.exit_code, why in done.output) == (2, True), done.output
     assert not list(home.root.rglob("*trade*"))
+
+
+def test_private_keys_are_sealed_with_their_home(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = CouncilStore(home)
+    store.make("before", COUNCIL.projects, None, lambda made: None)
+    monkeypatch.setenv("HOME_KEY", bytes(range(32)).hex())
+    (home.root / "aip.yaml").write_text('at_rest: {key: "secret:HOME_KEY"}')
+    seal_home(home)
+    store.make("after", COUNCIL.projects, None, lambda made: None)
+    assert [is_sealed(path.read_bytes()) for path in (home.root / "keys/councils").iterdir()] == [True] * 10
+    for made in store.all():
+        assert store.signer(made, "acme").message(Kind.COMMIT, 0, 1).is_signed(made)
 
 
 def test_no_council_is_made_without_its_audit_entry(home: Home) -> None:

@@ -1,4 +1,4 @@
-"""Councils with liars under faults drawn from seeds (C1, C3). The simulation notices each mutant, and one liar too many."""
+"""Councils with liars under faults drawn from seeds (V1, V3). The simulation notices each mutant, and one liar too many."""
 
 from __future__ import annotations
 

@@ -146,7 +146,7 @@ tasks:
 def test_projects_decide_a_gate_in_a_council(
     at: Callable[[str], RemotePlatform], url: str, platform: Platform, home: Home, tmp_path: Path
 ) -> None:
-    """C1, C2."""
+    """V1, V2."""
     aip, names = CommandLine(home), ("hooli", "globex", "initech", "umbrella")
     for name in names:
         aip("project", "create", name)
