@@ -12,7 +12,7 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from aip.simulation import consensus, replication, simulate
+from aip.simulation import consensus, council, replication, simulate
 
 
 def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
@@ -25,12 +25,17 @@ def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
     return result
 
 
-SIMULATIONS = {"platform": simulate.simulate, "road": simulate.simulate, "consensus": raft}
+SIMULATIONS = {
+    "platform": simulate.simulate,
+    "road": simulate.simulate,
+    "consensus": raft,
+    "council": council.simulate,
+}
 """`road` is the former name of `platform`."""
 
 
 @click.command(
-    help="The runtime, or a group that agrees by Raft, on a virtual clock, with faults drawn from seeds."
+    help="The runtime, a group that agrees by Raft, or a council with liars, on a virtual clock, with faults drawn from seeds."
 )
 @click.argument("name", type=click.Choice(SIMULATIONS))
 @click.option("--seeds", default=300, show_default=True, type=click.IntRange(1), help="How many seeds.")
