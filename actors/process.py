@@ -18,7 +18,7 @@ import random
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from aip.governance.kill import Fence, KillCheck
 from aip.governance.session_labels import SessionLabels
 from aip.runtime.peer_identity import (
     PEER,
+    VISITOR,
     PeerIdentity,
     PeerNotAuthenticated,
     PeerProver,
@@ -125,7 +126,7 @@ class Process:
             await self.opened()
             if self.replicas is not None and self.waits_for_replicas:
                 self.methods.update(
-                    {name: partial(within_patience, one) for name, one in self.methods.items()}
+                    {name: partial(_limit_waiting, one) for name, one in self.methods.items()}
                 )
             self.endpoint = Endpoint(self.methods, self.verifier, self._refuse)
             await self.endpoint.open(self.peers.socket(self.name))
@@ -254,6 +255,11 @@ class Process:
 
     async def _send_audit(self, batch: Batch) -> None:
         await self.peers.request_with_retry(AUDIT_LOG, "append", msgspec.msgpack.encode(batch), timeout_s=5.0)
+
+
+def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
+    """Without a majority of the replicas a client gets an error. The platform's own processes wait, as for a slow disk."""
+    return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
 
 
 def spawn(

@@ -23,7 +23,7 @@ from aip.consensus.client import reports_of, request_to
 from aip.consensus.members import Step
 from aip.consensus.requests import UNANSWERED, Change, Ended, MemberReport, Transfer, member_id, member_name
 from aip.consensus.settings import ConsensusSettings, group_of, settings_of
-from aip.errors import AIPError, ErrorRecord, NoMajority, NotFound, PlatformUnavailable, UsageError
+from aip.errors import AIPError, ErrorRecord, NoMajority, NotFound, PlatformUnavailable, UsageError, to_record
 from aip.runtime.supervision import ChildSpec, ChildState, Restart
 from aip.settings.file import SettingsInvalid
 from aip.telemetry.metrics import Measure
@@ -68,7 +68,7 @@ class ConsensusGroup:
         self._places: dict[int, str] = {}  # By member, the node of its process.
         self._reports: dict[int, MemberReport] = {}
         self._newest: MemberReport | None = None
-        self._lost_at: dict[int, float] = {}
+        self._absences = repair.Absences()
         self._to_replace: set[int] = set()
         self._not_before: dict[str, float] = {}  # By process or node, when it is tried again.
         self._problem = ""
@@ -80,16 +80,16 @@ class ConsensusGroup:
         await self._cluster.now()
         while True:
             self._has_news.clear()
-            self._find_folders()
-            self._start_processes()
-            await self._hear_members()
             try:
+                self._find_folders()
+                self._start_processes()
+                await self._hear_members()
                 await self._repair()
                 await self._delete_removed()
             except (*UNANSWERED, UsageError):
                 pass  # The group has changed meanwhile: the next look decides anew.
-            except AIPError as error:
-                self._note_problem(error)
+            except Exception as error:  # noqa: BLE001 - whatever it is, members must still be restarted
+                self._note_problem(to_record(error))
             is_repairing = self._newest is not None and self._newest.members.learners
             with suppress(TimeoutError):
                 await asyncio.wait_for(
@@ -110,8 +110,8 @@ class ConsensusGroup:
         with suppress(*UNANSWERED):  # Timers do the same, later.
             await request_to(self._transport, member, request)
 
-    def _note_problem(self, error: AIPError) -> None:
-        problem = f"{error.message}; {error.hint}"
+    def _note_problem(self, error: ErrorRecord) -> None:
+        problem = _text(error)
         if problem != self._problem:
             self._problem = problem
             self._root.feed.note("consensus.not_repaired", "consensus", {"error": error.message[:1_000]})
@@ -182,7 +182,8 @@ class ConsensusGroup:
         self._reports = await reports_of(self._transport, self._running())
         self._newest = repair.newest_of(self._reports) or self._newest
         lost = [id for id in self._members() if id not in self._reports]
-        self._lost_at = {id: self._lost_at.get(id, asked_at) for id in lost}
+        if self._newest is not None:
+            self._absences.update(self._reports, self._newest, asked_at)
         held = self.holds
         if held != self._was_held:
             missing = {"missing": [member_name(id) for id in lost]}
@@ -203,7 +204,7 @@ class ConsensusGroup:
         return {id: self._places.get(id, node) for id, node in known.items()}
 
     def _lost_s(self) -> dict[int, float]:
-        return {id: time.monotonic() - at for id, at in self._lost_at.items()}
+        return self._absences.lost_s(time.monotonic())
 
     def _unwanted(self) -> set[int]:
         overdue = {id for id, lost_s in self._lost_s().items() if lost_s >= self._replace_after_s}
@@ -226,10 +227,10 @@ class ConsensusGroup:
         request = repair.next_repair(self._reports, self._record.replicas, self._lost_s(), unwanted, spare)
         if leader is None or request is None:
             return
-        living = self._cluster.living
+        living, members = self._cluster.living, self._members()  # Both may change while this waits.
         await request_to(self._transport, leader.id, request)
         for step, id in request.change.steps if isinstance(request, Change) else ():
-            node = self._members().get(id) or spare[0]
+            node = members.get(id) or spare[0]
             self._root.feed.note(f"consensus.member_{_EVENTS[step]}", member_name(id), {"node": node})
             if step is Step.ADD_LEARNER:  # Only now, and never again for this id.
                 self._not_before[node] = time.monotonic() + SHUN_S
@@ -248,7 +249,7 @@ class ConsensusGroup:
             sent = msgspec.msgpack.decode(answer)
         error = msgspec.convert(sent.pop("error", None), ErrorRecord | None)
         if error is not None:
-            problem = "; ".join(filter(None, (error.message, error.hint)))
+            problem = _text(error)
         return {**self.summary(), **sent, "holds": self.holds and error is None, "problem": problem}
 
     def summary(self) -> dict[str, Any]:
@@ -270,7 +271,7 @@ class ConsensusGroup:
             "member": member_name(id),
             "node": node,
             "role": "lost" if report is None else "learner" if is_learner else report.role,
-            "lost_s": self._lost_s().get(id),
+            "lost_s": self._lost_s().get(id) if report is None else None,
             "behind": None if leader is None else max(0, leader.committed - leader.matched.get(id, 0)),
             "disk_s": None if report is None else report.sync_s,
         }
@@ -334,3 +335,7 @@ class ConsensusGroup:
         missing = self._record.replicas - sum(id in self._reports for id in voters)
         yield Measure("aip_consensus_members_missing", max(0, missing))
         yield Measure("aip_consensus_majority_lost", float(not self.holds))
+
+
+def _text(error: ErrorRecord) -> str:
+    return "; ".join(filter(None, (error.message, error.hint)))

@@ -14,6 +14,7 @@ import asyncio
 import hmac
 import logging
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -82,7 +83,9 @@ class MemberProcess(Process):
             if member_name(store.id) != self.name:
                 raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
             # Two threads: an fsync of the log does not wait for those of a snapshot.
-            self._member = Member(store, RayTransport(self._key), self.rng, ThreadPoolExecutor(2))
+            self._member = Member(
+                store, RayTransport(self._key), self.rng, ThreadPoolExecutor(2), stopwatch=time.perf_counter
+            )
             self.task(self._run())
             self._opened = True
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}

@@ -79,7 +79,9 @@ class Member:
         rng: random.Random,
         executor: Executor,
         compaction: Compaction | None = None,
+        stopwatch: Callable[[], float] | None = None,
     ) -> None:
+        """`stopwatch` times fsyncs, where the clock of the event loop is too coarse for that."""
         self.id = store.id
         self.store = store
         self.raft = Raft(store.id, store, rng, OPTIONS, applied=store.applied)
@@ -88,6 +90,7 @@ class Member:
         self._compaction = compaction or Compaction()
         self._commit = GroupCommit(store.journal, executor)
         self._loop = asyncio.get_running_loop()
+        self._stopwatch = stopwatch or self._loop.time
         self._failed: asyncio.Future[None] = self._loop.create_future()
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
@@ -287,9 +290,9 @@ class Member:
         while self._promises:
             record, answers = self._promises.popleft()
             if record > self.store.journal.durable_index:
-                began_s = self._loop.time()
+                began_s = self._stopwatch()
                 await self._commit.durable(record)
-                self._sync_s = self._loop.time() - began_s
+                self._sync_s = self._stopwatch() - began_s
             with self._core():
                 self._step(answers)
         self._promises_sent.set()

@@ -34,6 +34,27 @@ def is_majority(members: Members, present: Collection[int]) -> bool:
     return bool(members.voters) and members.outcome(dict.fromkeys(present, True)) is Outcome.WON
 
 
+class Absences:
+    """The time for which members have been of no use.
+
+    A voter is back when its log grows again. An answer is not enough: a member whose disk is full answers after each restart.
+    """
+
+    def __init__(self) -> None:
+        self._since: dict[int, tuple[float, int]] = {}  # With the index that was committed then.
+
+    def update(self, reports: Mapping[int, MemberReport], newest: MemberReport, now_s: float) -> None:
+        def is_back(id: int, committed: int) -> bool:
+            has_grown = id in reports and reports[id].applied >= min(committed + 1, newest.committed)
+            return id in reports and (has_grown or id not in self._since or id in newest.members.learners)
+
+        since = {id: self._since.get(id, (now_s, newest.committed)) for id in newest.nodes}
+        self._since = {id: one for id, one in since.items() if not is_back(id, one[1])}
+
+    def lost_s(self, now_s: float) -> dict[int, float]:
+        return {id: now_s - at_s for id, (at_s, _) in self._since.items()}
+
+
 def next_repair(
     reports: Mapping[int, MemberReport],
     replicas: int,
@@ -41,7 +62,7 @@ def next_repair(
     unwanted: Collection[int],
     spare_nodes: Sequence[str],
 ) -> Change | Transfer | None:
-    """The next request for the leader. `lost_s`: how long members have not answered; `unwanted` voters are replaced."""
+    """The next request for the leader. `lost_s` is that of `Absences`; `unwanted` voters are replaced."""
     leader = leader_of(reports)
     if leader is None or leader.members.outgoing:
         return None

@@ -2,7 +2,7 @@
 
 The replicator reads the appended bytes from the files, so a writer only waits for it. Without a majority `durable` waits as it
 does for a slow disk, and its caller goes on when the majority is back. An error at that place would leave work half done, since
-the record is written already. The *request* that waits ends instead (`within_patience`), with an outcome that is unknown.
+the record is written already. A client's *request* ends instead (`within_patience`), with an outcome that is unknown.
 """
 
 from __future__ import annotations

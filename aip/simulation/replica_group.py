@@ -173,14 +173,14 @@ class SimulatedGroup:
 
     async def _keep(self) -> None:
         loop, transport = asyncio.get_running_loop(), partial(self.send, CONTROL)
-        lost_at: dict[int, float] = {}
+        absences = repair.Absences()
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             reports = await reports_of(transport, list(self.members))
             if (leader := repair.leader_of(reports)) is None:
                 continue
-            lost_at = {id: lost_at.get(id, loop.time()) for id in leader.nodes if id not in reports}
-            lost_s = {id: loop.time() - at for id, at in lost_at.items()}
+            absences.update(reports, leader, loop.time())
+            lost_s = absences.lost_s(loop.time())
             unwanted = self.unwanted | {id for id in lost_s if lost_s[id] > REPLACE_AFTER_S}
             for id in [id for id in self.folders if repair.is_removed(id, reports)]:
                 self.destroy(id)

@@ -154,3 +154,14 @@ def test_a_member_is_replaced_by_a_learner_that_has_caught_up(
     }
     found = repair.next_repair(reports, 3, {}, unwanted, spare)
     assert (found.change.steps if isinstance(found, Change) else found) == expected
+
+
+def test_a_member_that_answers_and_cannot_write_stays_lost() -> None:
+    def report(id: int, index: int) -> MemberReport:
+        return MemberReport(id, "", 2, index, index, MemberIds((1, 2)), {1: "a", 2: "b"}, 2, {}, 0.0)
+
+    absences = repair.Absences()
+    for now_s, applied, expected in ((0, 90, {}), (1, None, {2: 0}), (5, 100, {2: 4}), (9, 105, {})):
+        leader = report(1, 100 + now_s)
+        absences.update({1: leader} | ({2: report(2, applied)} if applied else {}), leader, now_s)
+        assert absences.lost_s(now_s) == expected
