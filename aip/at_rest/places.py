@@ -17,6 +17,7 @@ SECRETS: Patterns = {
     "keys": re.compile(r"(audit|witness-.+)\.key\Z"),
     "keys/persons": re.compile(r"[0-9a-f]{64}\.key\Z"),
     "platform": re.compile(r"(effects\.key|identity\.pem|issuer\.(pem|key))\Z"),
+    "keys/councils": re.compile(r"[a-z][a-z0-9.-]*\.key\Z"),
 }
 REST: Patterns = {
     "runs/*": re.compile(r"(spec\.msgpack|view\.json|log(\.old)?\.jsonl)\Z"),
