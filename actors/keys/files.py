@@ -28,7 +28,16 @@ USES = {
     "audit": "checkpoints of the audit log",
     "platform": "processes, effects, agents' keys",
     "tokens": "tokens for outside systems",
+    "witness": "cosigns the audit log",
+    "council": "votes in a council",
     "recovery": "brings back other keys",
+}
+_FILES = {
+    "audit": "keys/audit.key",
+    "witness": "keys/witness-*.key",
+    "platform": f"platform/{KEY_FILE}",
+    "tokens": f"platform/{IDENTITY_FILE}",
+    "council": "keys/councils/*.key",
 }
 _DAMAGED = "restore that file from a backup of this home"
 
@@ -94,10 +103,9 @@ def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[Json]:
     for name, record in records.items():
         yield shared_row(name, record, nodes.get(name, {}))
     paths = [(ISSUING, path) for path in whole_issuer_files(home)[:1] if ISSUING not in records]
-    paths += [("audit", home.root / "keys" / "audit.key"), ("platform", home.platform / KEY_FILE)]
-    for name, path in (*paths, ("tokens", home.platform / IDENTITY_FILE)):
-        if path.exists():
-            yield _row(name, str(path.relative_to(home.root)), path.stat().st_mtime)
+    paths += [(name, path) for name, pattern in _FILES.items() for path in sorted(home.root.glob(pattern))]
+    for name, path in paths:
+        yield _row(name, str(path.relative_to(home.root)), path.stat().st_mtime)
     if sealing is not None and HOME not in records:
         recovery = kept.recovery if kept and sealing.key_id in kept.owner_keys else None
         yield _row(HOME, f"secret:{sealing.key}", at_rest.record_path(home).stat().st_mtime, recovery)

@@ -202,7 +202,9 @@ class Keeper:
         for path in whole_issuer_files(self._home):
             if did_of(whole_issuing_key(path).public_key()) in known:
                 # Renamed first: a kill must leave no file of zeros under the name of a key.
-                shred(path.rename(path.with_name(f".{path.name}.{os.urandom(8).hex()}.part")))
+                path.rename(path.with_name(f".{path.name}.erased"))
+        for path in list(self._home.platform.glob(".issuer.*.erased")):
+            shred(path)
 
     async def _repair(self, name: str) -> None:
         """Replace holders that are gone, have lost their share, or are about to leave."""

@@ -7,6 +7,7 @@ fork_server    Ray's head with a fork server, from which `worker` gets the proce
 processes      which processes are the platform's, and how they are ended
 external_ray   a platform on a Ray that another program started
 local_nodes    further Ray nodes as processes of this machine, started here or by Ray's autoscaler (`node_provider`)
+step           work between the start of Ray and that of the actors, for `replicas` and `keys`
 ray_job        a command that runs on another cluster's head, as a job of Ray
 
 Every command of `aip` imports some of these modules, and `import ray` takes half a second. So only `node_provider` imports Ray at

@@ -71,6 +71,7 @@ class Coordinator:
         self._own: Callable[[Request], Signed] | None = None
         self._identity = Identity(entropy(signed_note.KEY_BYTES))  # As the dealer of a whole key.
         self._faults: Faults = {}  # Of the present act.
+        self._stalling: set[bytes] = set()  # Holders that owe the second round of a signature.
         self.nodes: dict[bytes, str] = {}  # By holder that answered the last `find`.
         self.absent: dict[str, str] = {}  # By node that did not, why.
         self._presences: dict[bytes, Presence] = {}
@@ -239,10 +240,11 @@ class Coordinator:
                 index = committee.index(holder)
                 if not signing.is_part(index, public_share(ED25519, key.commitments, index), part):
                     self._blame(holder, WRONG_PART)
+                    self._stalling.add(holder)
         raise self._too_few(f"a signature takes {committee.need} of {len(committee.holders)} holders")
 
     async def _commitments(self, committee: Committee, request: requests.Commit) -> dict[bytes, frost.Pair]:
-        """Round one with the holders that answer first, so that a silent one delays nothing."""
+        """Round one with the holders that answer first, so that a silent one delays nothing. Stalling ones come last."""
 
         async def ask(holder: bytes) -> tuple[bytes, frost.Pair | None]:
             return holder, await self._ask(holder, request, tuple[bytes, bytes])
@@ -256,12 +258,12 @@ class Coordinator:
                     found[holder] = pair
                 elif pair is not None:
                     self._blame(holder, Fault("committed to a point outside the group"))
-                if len(found) == committee.need:
+                if len(found.keys() - self._stalling) == committee.need:
                     break
         finally:
             for task in tasks:
                 task.cancel()
-        return found
+        return dict(sorted(found.items(), key=lambda one: one[0] in self._stalling)[: committee.need])
 
     async def unseal(self, key: SharedKey) -> bytes:
         """The secret that a BLS key stands for: the same in every epoch. Raises `TooFewHolders`."""
@@ -298,6 +300,8 @@ class Coordinator:
 
     async def _ask(self, holder: bytes, request: Request, kind: type[T]) -> T | None:
         """The answer of a holder, or None after noting its fault."""
+        if isinstance(request, requests.Sign):
+            self._stalling.add(holder)  # Beforehand: the caller may give up first.
         try:
             answer = decoded(await self._send(holder, request), kind)
         except AIPError as error:
@@ -306,6 +310,8 @@ class Coordinator:
             return None
         if answer is None:
             self._blame(holder, Fault("sent a malformed answer"))
+        elif isinstance(request, requests.Sign):
+            self._stalling.discard(holder)
         return answer
 
     async def _send(self, holder: bytes, request: Request) -> bytes:

@@ -1,4 +1,7 @@
-"""The public record of a shared key, and messages that holders sign. A holder is known by an Ed25519 key of its own."""
+"""The public record of a shared key, and messages that holders sign. A holder is known by an Ed25519 key of its own.
+
+Ids and signatures are over the MessagePack of `Recovery`, `Committee` and `SharedKey`: a change of their fields is a new format.
+"""
 
 from __future__ import annotations
 

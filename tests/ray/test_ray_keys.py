@@ -18,6 +18,7 @@ from ray_kit import CommandLine, kill9, pids, until
 
 from aip import secret
 from aip.actors import gateway
+from aip.actors.issuer import Issuer
 from aip.actors.keys import files
 from aip.actors.keys.client import ask_keeper
 from aip.actors.launch import launcher, local_nodes, processes
@@ -74,7 +75,7 @@ def issues(aip: CommandLine, did: str) -> None:
     for name in ("good.json", "revoked.json"):
         aip("identity", "issue", "greeter/ada", "--out", name)
     aip("identity", "revoke", "revoked.json", "--out", "status.json")
-    Path("card.json").write_text(aip("identity", "card", "greeter/ada", "-o", "json"))
+    Path("card.json").write_text(json.dumps(Issuer(aip.home).card("greeter/ada")))
     for name, code in (("card.json", 0), ("good.json", 0), ("revoked.json", 8)):
         stranger(name, "--trust", did, "--status", "status.json", code=code)
 
@@ -104,7 +105,7 @@ def test_credentials_are_issued_without_one_node_and_a_stolen_home_opens_only_wi
     until(lambda: is_cosigned(aip.home))
     kill_holders(aip, 1)
     issues(aip, did)
-    signed = [one["subject"] for one in entries(log_path(aip.home.audit)) if one["kind"] == "keys.signing"]
+    signed = [one["subject"] for one in entries(aip.home.audit) if one["kind"] == "keys.signing"]
     assert json.loads(Path("good.json").read_text())["id"] in signed
 
     home_key = memory.read(aip.home)
@@ -193,6 +194,4 @@ def test_kill_9_during_dealings_loses_no_key(aip: CommandLine) -> None:
             dealing.result()
             issues(aip, did)
     assert key(aip)["epoch"] > 1
-    assert not {"keys.holder_lied", "audit.disputed"} & {
-        one["kind"] for one in entries(log_path(aip.home.audit))
-    }
+    assert not {"keys.holder_lied", "audit.disputed"} & {one["kind"] for one in entries(aip.home.audit)}

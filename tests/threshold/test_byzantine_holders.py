@@ -211,6 +211,16 @@ async def test_without_a_spare_a_silent_holder_leaves_the_old_epoch(step: type) 
     assert await world.signs()
 
 
+async def test_a_holder_that_stalls_a_signature_is_used_again_only_if_it_is_needed() -> None:
+    world = World()
+    await world.deal()
+    Liar(world, "node-0").plan = "silence", Sign
+    assert [await world.signs() for _ in range(3)] == [True] * 3
+    assert len(world.faults) == 1
+    world.behaviours = {"node-1": silent}
+    assert await world.signs()
+
+
 async def test_a_liar_that_spoils_its_recovery_share_does_not_prevent_a_recovery() -> None:
     world = World()
     record = await world.deal()
@@ -249,11 +259,11 @@ class PowerCut(Exception):
 
 
 @pytest.mark.parametrize("victim", ["all", "holder"])
-async def test_a_kill_after_any_request_leaves_one_valid_epoch(victim: str) -> None:
+async def test_a_kill_after_any_request_leaves_one_valid_epoch(victim: str, thorough: bool) -> None:
     """A holder writes its file at most once for each request, atomically: so these are all states that a kill can leave."""
     world, epochs = World(spares=1), set()
     public = (await world.deal()).key.public
-    for count in itertools.count(1):
+    for count in itertools.count(1, 1 if thorough else 3):
         left, before = [count], world.record.committee.epoch
 
         def mortal(holder: Holder, request: Request, left: list[int] = left) -> bytes:
