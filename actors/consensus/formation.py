@@ -35,7 +35,7 @@ from ..nodes.admission import seal_for_node
 from ..nodes.paths import CONTROL, NodePaths, lasting_folders
 from ..process import spawn
 from .folders import PREFIX, MemberFolders, on_node, pinned_to, takes_members
-from .member import MemberProcess, RayTransport, group_key, running_members
+from .member import MemberProcess, MemberTransport, group_key, running_members
 from .restore import restore_home
 
 NODES_WITHIN_S = 600.0  # A cloud takes minutes to start machines.
@@ -124,7 +124,7 @@ async def _restore(
     handles: list[Any] = []
     try:
         await asyncio.gather(*(start(id, node) for id, node in places.items()))
-        transport = RayTransport(group_key(key, record.group))
+        transport = MemberTransport(group_key(key, record.group))
         reports = await reports_of(transport, places)
         voters = require_majority(reports)
         say(f"restoring from {', '.join(map(member_name, sorted(reports)))}")

@@ -35,13 +35,15 @@ from ..platform_keys import platform_key
 from ..process import Process
 from ..supervisor import Branch, Child
 from .folders import MemberFolders, on_node, pinned_to, takes_members
-from .member import MemberProcess, RayTransport, group_key
+from .member import MemberProcess, MemberTransport, group_key
 from .replicator import ReplicatorProcess
 
 LOOK_EVERY_S = 1.0
 REPAIR_EVERY_S = 0.2  # While a learner is catching up.
+ELECTION_S = 0.5  # A member that has ended starts after it, so that nobody waits for its start.
 START_AGAIN_S = 10.0  # After a start that failed.
 SHUN_S = 60.0  # A node on which no folder could be made gets no member for this long.
+LEAD, LEAD_AGAIN_S = "lead", 60.0  # Writes pause for each attempt to move it.
 TRANSFER_WITHIN_S = 10.0
 _EVENTS = {Step.ADD_LEARNER: "added", Step.ADD_VOTER: "promoted", Step.REMOVE: "removed"}
 
@@ -61,7 +63,7 @@ class ConsensusGroup:
         except SettingsInvalid:  # Edited since the platform started. The kill switch reports that.
             self._replace_after_s = ConsensusSettings().replace_after_s
         self._folders = MemberFolders(root.site.root, record.folder)
-        self._transport = RayTransport(group_key(platform_key(home), record.group))
+        self._transport = MemberTransport(group_key(platform_key(home), record.group), root.peers)
         self._found: dict[
             str, set[int] | None
         ] = {}  # By node, the members with a folder there. None: being listed.
@@ -71,6 +73,7 @@ class ConsensusGroup:
         self._absences = repair.Absences()
         self._to_replace: set[int] = set()
         self._not_before: dict[str, float] = {}  # By process or node, when it is tried again.
+        self._is_lead_chosen = False  # By a person.
         self._problem = ""
         self._was_held = False
         self._has_news = asyncio.Event()
@@ -86,6 +89,7 @@ class ConsensusGroup:
                 await self._hear_members()
                 await self._repair()
                 await self._delete_removed()
+                await self._lead_from_here()
             except (*UNANSWERED, UsageError):
                 pass  # The group has changed meanwhile: the next look decides anew.
             except Exception as error:  # noqa: BLE001 - whatever it is, members must still be restarted
@@ -103,6 +107,8 @@ class ConsensusGroup:
         if is_alive or name == REPLICATOR:
             self._has_news.set()
             return
+        self._not_before[name] = time.monotonic() + ELECTION_S
+        self._not_before[LEAD] = time.monotonic() + LEAD_AGAIN_S
         for other in self._running():
             self._root.task(self._tell(other, Ended(member_id(name))))
 
@@ -239,6 +245,16 @@ class ConsensusGroup:
                 del self._not_before[node]
             self._has_news.set()
 
+    async def _lead_from_here(self) -> None:
+        """Move the lead to the control node, where writes need one trip through the network less."""
+        leader = repair.leader_of(self._reports)
+        if leader is None or self._is_lead_chosen or not self._may_try(LEAD):
+            return
+        for id in set(leader.members.voters) - self._lost_s().keys() - self._unwanted() - {leader.id}:
+            if self._places.get(id) == CONTROL and repair.has_caught_up(id, leader):
+                self._not_before[LEAD] = time.monotonic() + LEAD_AGAIN_S
+                await self._tell(leader.id, Transfer(id))
+
     # Requests of people
 
     async def status(self) -> dict[str, Any]:
@@ -318,6 +334,7 @@ class ConsensusGroup:
             raise UsageError(
                 f"{member} does not answer", hint="choose another one of `aip consensus members`"
             )
+        self._is_lead_chosen = True
         deadline = time.monotonic() + TRANSFER_WITHIN_S
         while leader.id != id:
             if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
 """A member of the Raft group as a Ray actor, and the transport that reaches it.
 
 A member depends on no other process, not even on the agent of its node: it has to work while the control node is lost, and before
-a restored platform starts. So it has no socket, fence or audit feed. It is admitted like a node agent (`nodes/admission.py`), and
+a restored platform starts. So it has no fence and no audit feed. It is admitted like a node agent (`nodes/admission.py`), and
 keeps only a key for its group, in memory. Each request carries a MAC under that key. A replayed request is a duplicate, which
 Raft and the file table tolerate.
 
@@ -16,6 +16,8 @@ import logging
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -29,9 +31,10 @@ from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, 
 from aip.runtime.disk import DiskStorage
 from aip.runtime.ports import CellLost, NotSent
 
+from ..link import Endpoint
 from ..nodes.admission import JoiningNode, signed_data
 from ..nodes.paths import NodePaths
-from ..peers import NAMESPACE
+from ..peers import NAMESPACE, Peers
 from ..process import Process, log_as_json
 from .folders import MemberFolders
 
@@ -40,6 +43,7 @@ ANSWER, ERROR = (
     b"\1",
 )  # The first byte of an answer. Ray passes bytes as they are, and pickles all else.
 MAC_BYTES = 32
+EXCHANGE = "exchange"
 
 
 def group_key(platform_key: bytes, group: str) -> bytes:
@@ -84,10 +88,17 @@ class MemberProcess(Process):
                 raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
             # Two threads: an fsync of the log does not wait for those of a snapshot.
             self._member = Member(
-                store, RayTransport(self._key), self.rng, ThreadPoolExecutor(2), stopwatch=time.perf_counter
+                store,
+                MemberTransport(self._key),
+                self.rng,
+                ThreadPoolExecutor(2),
+                stopwatch=time.perf_counter,
             )
             self.task(self._run())
             self._opened = True
+            if self.site.is_control:
+                self.endpoint = Endpoint({EXCHANGE: self.exchange})
+                await self.endpoint.open(Peers(Path(self.site.sockets)).socket(self.name))
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
 
     async def _run(self) -> None:
@@ -111,28 +122,46 @@ class MemberProcess(Process):
         ray.actor.exit_actor()
 
 
-class RayTransport:
-    """The `Transport` to members. It keeps their handles, so that a group goes on while Ray's head is away."""
+class MemberTransport:
+    """The `Transport` to members: through Ray, or with `peers` over the socket of the one on the control node.
 
-    def __init__(self, key: bytes) -> None:
+    It keeps Ray's handles, so that a group goes on while Ray's head is away.
+    """
+
+    def __init__(self, key: bytes, peers: Peers | None = None) -> None:
         self._key = key
+        self._peers = peers
         self._handles: dict[str, Any] = {}
 
     async def __call__(self, member: int, payload: bytes) -> bytes:
         name = member_name(member)
-        if (handle := self._handles.get(name)) is None:
+        request = _mac(self._key, name, payload) + payload
+        if (peers := self._peers) is not None and (peers.is_connected(name) or peers.socket(name).exists()):
             try:
-                handle = self._handles[name] = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
-            except (ValueError, ray.exceptions.RayError) as error:
-                raise NotSent(name) from error
+                return _opened(await peers.request(name, EXCHANGE, request))
+            except (NotSent, CellLost):
+                pass  # It has ended or moved, or its table is too large for a packet.
+        if name in self._handles:
+            with suppress(CellLost):  # The handle may be that of an earlier incarnation.
+                return await self._through_ray(name, self._handles[name], request)
         try:
-            answer: bytes = await handle.exchange.remote(_mac(self._key, name, payload) + payload)
+            handle = self._handles[name] = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
+        except (ValueError, ray.exceptions.RayError) as error:
+            raise NotSent(name) from error
+        return await self._through_ray(name, handle, request)
+
+    async def _through_ray(self, name: str, handle: Any, request: bytes) -> bytes:
+        try:
+            return _opened(await handle.exchange.remote(request))
         except ray.exceptions.RayError as error:
             self._handles.pop(name, None)
             raise CellLost(name) from error
-        if answer.startswith(ERROR):
-            raise from_record(msgspec.msgpack.decode(answer[1:], type=ErrorRecord))
-        return answer[1:]
+
+
+def _opened(answer: bytes) -> bytes:
+    if answer.startswith(ERROR):
+        raise from_record(msgspec.msgpack.decode(answer[1:], type=ErrorRecord))
+    return answer[1:]
 
 
 async def running_members() -> list[int]:

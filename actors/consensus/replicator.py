@@ -20,7 +20,7 @@ from aip.telemetry.metrics import Measure
 
 from ..platform_keys import platform_key
 from ..process import Process, rpc
-from .member import RayTransport, group_key, running_members
+from .member import MemberTransport, group_key, running_members
 
 AGAIN_S = 2.0
 
@@ -34,7 +34,9 @@ class ReplicatorProcess(Process):
         record = group_of(home)
         if record is None:
             raise PlatformUnavailable(f"{home.root} has no replicas any more")
-        group = GroupClient(RayTransport(group_key(platform_key(home), record.group)), running_members)
+        group = GroupClient(
+            MemberTransport(group_key(platform_key(home), record.group), self.peers), running_members
+        )
         self._replicator = Replicator(HomeWatcher(home.root), HomeTokens(home, record), group)
         self._error: ErrorRecord | None = None
         self.methods.update(flush=self._flush, progress=rpc(self._progress))

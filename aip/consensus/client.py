@@ -31,6 +31,7 @@ BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 ROUNDS_PER_STEP = (
     8  # Rounds through all members before a pause doubles: an election takes tens of milliseconds.
 )
+LEFT_OUT_S = 0.5  # A call to a member that is being restarted would take longer than the election.
 LEARN_COMMIT_S = 0.5  # Two heartbeats: then followers can stand in for a leader whose copy is damaged.
 READ_WITHIN_S = 30.0  # The table of a large home has tens of megabytes.
 
@@ -77,7 +78,10 @@ class GroupClient:
         """The leader's answer to an idempotent request. Waits for as long as there is no majority."""
         rounds = 0
         untried = [self._leader] if self._leader else []
-        silent: list[int] = []  # They are asked last.
+        now, silent = (
+            asyncio.get_running_loop().time,
+            dict[int, float](),
+        )  # By member, until when it is left out.
         while True:
             while untried:
                 member = untried.pop(0)
@@ -87,13 +91,14 @@ class GroupClient:
                     if (leader := refusal.details.get("leader")) in untried and leader not in silent:
                         untried.insert(0, untried.pop(untried.index(leader)))
                 except UNANSWERED:
-                    silent = [*(one for one in silent if one != member), member]
+                    silent[member] = now() + LEFT_OUT_S
                 else:
                     self._leader = member
                     return answer
             await asyncio.sleep(BACKOFF.plain_s(1 + rounds // ROUNDS_PER_STEP))
             rounds += 1
-            untried = sorted(await self._members(), key=silent.__contains__)
+            untried = [one for one in await self._members() if silent.get(one, 0.0) <= now()]
+            untried.sort(key=silent.__contains__)
 
     async def read(self) -> tuple[int, FileTable]:
         """The table with all that was committed before the call, and its index in the log."""

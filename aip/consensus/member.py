@@ -54,8 +54,10 @@ from .requests import (
 TICK_S = 0.25
 # Elections begin after 1.5 to 3 s. That is for nodes that fall silent: the end of a process is told at once (`Ended`).
 OPTIONS = Options(election_ticks=6, writes_later=True, forwards_proposals=False, sent_bytes_max=4 * 2**20)
-TURN_S = 0.06  # After `Ended` the members campaign in turn, so that their votes do not split.
-TURNS = 3
+TURN_S = 0.04  # After `Ended` the members campaign in turn, so that their votes do not split.
+TURNS = 5
+# A follower that the majority does not need gets its entries together, this much later: calls cost more than entries.
+SPARE_AFTER_S = 0.02
 INSTALL_WITHIN_S = 60.0  # The next attempt continues behind the files that have arrived.
 FETCHED_AGO_S = 5.0  # Blobs and log stay this long after a `Fetch`, for the member that is catching up.
 LOG_SNAPSHOTS_MAX = 8  # Or until the log, which is in memory, has this many times its usual size.
@@ -81,7 +83,7 @@ class Member:
         compaction: Compaction | None = None,
         stopwatch: Callable[[], float] | None = None,
     ) -> None:
-        """`stopwatch` times fsyncs, where the clock of the event loop is too coarse for that."""
+        """`stopwatch` times fsyncs and calls, where the clock of the event loop is too coarse for that."""
         self.id = store.id
         self.store = store
         self.raft = Raft(store.id, store, rng, OPTIONS, applied=store.applied)
@@ -95,6 +97,7 @@ class Member:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._outboxes: defaultdict[int, list[Message]] = defaultdict(list)
         self._sending: set[int] = set()  # Members to which a `Deliver` is under way.
+        self._round_trip_s: dict[int, float] = {}  # Of the last `Deliver` to each.
         self._answering: list[int] = []  # Members whose `Deliver` takes their messages along.
         self._promises: deque[tuple[int, Sequence[Message]]] = deque()  # With the record that they wait for.
         self._promises_sent = asyncio.Event()
@@ -213,19 +216,19 @@ class Member:
     async def _succeed(self, ended: int) -> None:
         """Elect a leader in place of one that has ended, without waiting for the election timer."""
         others = sorted(self.raft.members.voters - {ended})
-        if self.raft.leader != ended or self.id not in others:
-            return
-        term = self.raft.term
-        with self._core() as raft:
-            raft.forget_leader()
-        await asyncio.sleep(TURN_S * others.index(self.id))
-        for turn in range(TURNS):
-            if self.raft.leader != NOBODY:
-                return
-            if turn or self.raft.term == term:  # Else another member has just got this one's vote.
-                with self._core() as raft:
+        first_term = term = self.raft.term
+        for turn, candidate in enumerate(others * TURNS):
+            with self._core() as raft:
+                if (
+                    raft.leader == ended and raft.term == first_term
+                ):  # Also again: its last message may come late.
+                    raft.forget_leader()
+                if raft.leader == NOBODY and candidate == self.id and raft.term == term:
                     raft.campaign()
-            await asyncio.sleep(TURN_S * len(others))
+            if raft.leader != NOBODY:
+                return
+            term = raft.term  # If it rises during the turn, an election is under way.
+            await asyncio.sleep(TURN_S * (1 + turn / 4))
 
     # The work that follows from a step of the core -------------------------------------------------------------------
 
@@ -350,15 +353,30 @@ class Member:
             one.entries or one.kind is not Kind.APPEND or not is_following for one in self._outboxes[to]
         )
 
+    def _is_spare(self, to: int) -> bool:
+        """Whether a leader has a majority of followers that are further or faster than this one."""
+        raft = self.raft
+        if raft.role is not Role.LEADER:
+            return False
+        followers = sorted(
+            raft.members.voters - {self.id},
+            key=lambda one: (-raft.progress[one].match, self._round_trip_s.get(one, 0.0)),
+        )
+        return to in followers[len(raft.members.voters) // 2 :] and raft.progress[to].flow is Flow.REPLICATE
+
     async def _send(self, to: int) -> None:
         while self._is_due(to):
+            if self._is_spare(to):
+                await asyncio.sleep(SPARE_AFTER_S)
+            began_s = self._stopwatch()
             try:
-                answer = await request_to(self._transport, to, Deliver(self.id, self._outboxes.pop(to)))
+                answer = await request_to(self._transport, to, Deliver(self.id, self._outboxes.pop(to, [])))
             except UNANSWERED:
                 self._outboxes.pop(to, None)
                 with self._core() as raft:
                     raft.unreachable(to)
             else:
+                self._round_trip_s[to] = self._stopwatch() - began_s
                 with self._core():
                     self._step(_messages.decode(answer))
         self._sending.discard(to)

@@ -34,6 +34,10 @@ def is_majority(members: Members, present: Collection[int]) -> bool:
     return bool(members.voters) and members.outcome(dict.fromkeys(present, True)) is Outcome.WON
 
 
+def has_caught_up(id: int, leader: MemberReport) -> bool:
+    return leader.matched[id] >= max(1, leader.committed - CAUGHT_UP_ENTRIES)
+
+
 class Absences:
     """The time for which members have been of no use.
 
@@ -77,7 +81,7 @@ def next_repair(
     if needs_one and not learner and spare_nodes:
         new = (Step.ADD_LEARNER, leader.last_member + 1)
         return Change(MembersChange((new,), context=spare_nodes[0].encode()))
-    if learner in reports and leader.matched[learner] >= max(1, leader.committed - CAUGHT_UP_ENTRIES):
+    if learner in reports and has_caught_up(learner, leader):
         steps = [(Step.ADD_VOTER, learner), *([] if is_short else [(Step.REMOVE, voters[0])])]
     elif len(voters) > replicas:
         steps = [(Step.REMOVE, voters[0])]

@@ -78,8 +78,11 @@ async def _measure(platform: Stage, with_etcd: bool, kills: int) -> tuple[list[R
             await journal.durable()
 
         found = await _single_rows(write, with_etcd, platform)
-        single = found[WRITERS.index(BATCHES)].value or 0.0
-        rates = [BATCH * await _rate(lambda: write(BATCH), BATCHES) for _ in range(ROUNDS)]
+        singles, rates = [], []
+        for _ in range(ROUNDS):
+            singles.append(await _rate(write, BATCHES))
+            rates.append(BATCH * await _rate(lambda: write(BATCH), BATCHES))
+        single = spread(singles).median
         beside: dict[str, Any] = {
             "reference": f"{BATCHES} single writes",
             "reference_value": single,

@@ -65,12 +65,12 @@ def in_a_group(test):
 
 
 @in_a_group
-async def test_a_write_costs_one_call_and_one_fsync_on_each_member(group) -> None:
+async def test_a_write_costs_one_call_and_one_fsync_on_each_member_of_a_majority(group) -> None:
     requests, syncs = group.requests, sum(disk.syncs for disk, _ in group.folders.values())
     for _ in range(100):
         await group.write("a", b"")
-    assert group.requests - requests <= 330
-    assert sum(disk.syncs for disk, _ in group.folders.values()) - syncs <= 330
+    assert group.requests - requests <= 260
+    assert sum(disk.syncs for disk, _ in group.folders.values()) - syncs <= 260
 
 
 @in_a_group
