@@ -160,7 +160,7 @@ def at_rest(_: Options) -> Iterator[Plain]:
 
 def replicated(options: Options) -> Iterator[Plain]:
     say("writing to three replicas, and killing their leaders")
-    yield from plain(consensus.rows(peers=options.peers, kills=100 if options.large else 10))
+    yield from plain(list(consensus.rows(peers=options.peers, kills=100 if options.large else 10)))
 
 
 def services(_: Options) -> Iterator[Plain]:
