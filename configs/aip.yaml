@@ -92,7 +92,7 @@
 
 # Sealing of secrets, keys, runs and journals on disk. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:
-#  key: ""                                # secret:NAME of a random key in the environment or the keyring; empty seals nothing.
+#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty seals nothing.
 
 # Nodes that get the platform's keys only with evidence. A change holds for each node that joins.
 #nodes:
@@ -102,5 +102,5 @@
 # Replicas of the home on other nodes. A change holds from the next `aip up` on.
 #consensus:
 #  replicas: 1                            # 1, 3 or 5 nodes have the journals and files.
-#  folder: ""                             # Of the replica on each node; empty: beside the home, AIP_HOME.nodes.
-#  replace_after_s: 45                    # A member that is lost this long is replaced. [1 to 2592000]
+#  folder: ""                             # Of each node's replica and shares of keys; empty: beside the home, AIP_HOME.nodes.
+#  replace_after_s: 45                    # A member or key holder that is lost this long is replaced. [1 to 2592000]

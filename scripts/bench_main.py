@@ -159,10 +159,9 @@ def at_rest(_: Options) -> Iterator[Plain]:
     yield from plain(sealing.rows())
 
 
-def threshold_keys(options: Options) -> Iterator[Plain]:
+def threshold_keys(_: Options) -> Iterator[Plain]:
     say("signing and unsealing with four nodes")
     yield from plain(keys.rows())
-    yield from at_rest(options)
 
 
 def replicated(options: Options) -> Iterator[Plain]:

@@ -31,7 +31,7 @@ from .row import Row, measured, spread
 from .stage import temporary_home
 
 BENCH = "keys"
-SIGNATURES, ROUNDS = 200, 5
+SIGNATURES, ROUNDS = 100, 5
 SIGNING_GOAL, UNSEALING_GOAL = 20, 4  # Times the reference.
 
 
@@ -45,12 +45,10 @@ def rows() -> list[Row]:
             key, numbers = issuing_key(home), itertools.count()
             signing = _times_ms(lambda: proof.sign_jws({"id": next(numbers)}, key, "bench"), SIGNATURES)
             bare = bare_ray.rounds(platform.record, ask.RAY_COUNT, ask.RAY_ROUNDS)
-            refreshing = _times_ms(
-                lambda: ask_keeper(home, "refresh", holders=0, without=(), by="bench"), ROUNDS
-            )
+            refreshing = _times_ms(lambda: ask_keeper(home, "refresh", holders=0, without=(), by="bench"), 1)
             starting = _times_ms(
                 lambda: step.run(home, platform.record, "aip.actors.keys.unsealing", [""], lambda _: None),
-                ROUNDS,
+                1,
             )
             call_ms = spread([found["p50_us"] for found in bare]).median / 1e3
             return [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +14,8 @@ from typing import Any
 
 from click.testing import CliRunner
 
+from aip.actors.launch import local_nodes
+from aip.actors.launch.record import PlatformRecord, connect_environment
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Platform
@@ -42,6 +46,29 @@ def at_work(platform: Platform, address: str) -> None:
 
 def kill9(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
+
+
+def send_away(ray: PlatformRecord, node: str) -> None:
+    """As `ray start --block` does on SIGTERM, and as people do."""
+    words = {
+        "address": ray.address,
+        "node-id": local_nodes.find(ray, node.removeprefix("node-")).node_id,
+        "reason": "DRAIN_NODE_REASON_PREEMPTION",
+        "reason-message": "a test",
+        "deadline-remaining-seconds": 200,
+    }
+    subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "ray.scripts.scripts",
+            "drain-node",
+            *(f"--{k}={v}" for k, v in words.items()),
+        ],
+        env={**os.environ, **connect_environment(ray)},
+        check=True,
+        timeout=100,
+    )
 
 
 def until(condition: Callable[[], Any], timeout_s: float = 120.0) -> Any:

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 import pytest
-from ray_kit import CommandLine, kill9, pids, until
+from ray_kit import CommandLine, kill9, pids, send_away, until
 
 from aip import secret
 from aip.actors import gateway
@@ -22,7 +22,7 @@ from aip.actors.issuer import Issuer
 from aip.actors.keys import files
 from aip.actors.keys.client import ask_keeper
 from aip.actors.launch import launcher, local_nodes, processes
-from aip.actors.launch.ray_head import free_port
+from aip.actors.launch.ray_head import LaunchOptions, free_port
 from aip.actors.launch.record import nodes_of
 from aip.actors.nodes.paths import node_name
 from aip.at_rest import memory
@@ -172,6 +172,30 @@ def test_a_gateway_signs_with_a_key_that_is_spread_and_replaced_under_it(aip: Co
     serves(stranger("endorsement.json", "--trust", did)["subject"])
     kill_holders(aip, 2)
     aip("identity", "issue", "greeter/ada", code=7)
+
+
+@pytest.mark.nightly
+def test_on_another_ray_a_start_waits_for_holders_and_a_drained_one_is_replaced_at_once(
+    aip: CommandLine,
+) -> None:
+    (aip.home.root / "aip.yaml").write_text(SEALED + "consensus: {replace_after_s: 3600}")
+    host = Home(Path("host").absolute())
+
+    def add_nodes(progress: str) -> None:
+        if progress == "waiting for nodes: 3 of 4 holders":
+            launcher.add_nodes(host, 2)
+
+    try:
+        ray = launcher.start(host, LaunchOptions(nodes=2))
+        launcher.start(aip.home, LaunchOptions(address=ray.address), add_nodes)
+        aip("up", "--address", ray.address)
+        node = until(lambda: key(aip, "home")["holders"][0]["node"])
+        send_away(ray, node)
+        until(lambda: key(aip, "home")["epoch"] == 2)
+        assert node not in {one["node"] for one in key(aip, "home")["holders"]}
+    finally:
+        launcher.stop(aip.home)
+        launcher.stop(host)
 
 
 @pytest.mark.nightly

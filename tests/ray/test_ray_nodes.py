@@ -5,19 +5,16 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, at_work, pids, until
+from ray_kit import AGENTS, at_work, pids, send_away, until
 
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import connect_environment
 from aip.client import Platform, connect
 from aip.errors import AIPError, Killed
 from aip.governance.audit import log_path
@@ -242,29 +239,6 @@ def test_agents_live_on_the_kind_of_node_they_name_and_together(cluster: Platfor
     assert {where()} == edge.keys(), "both have moved, to the other edge node"
 
 
-def send_away(cluster: Platform, node: str) -> None:
-    """As `ray start --block` does on SIGTERM, and as people do."""
-    words = {
-        "address": cluster.record.address,
-        "node-id": local_nodes.find(cluster.record, node.removeprefix("node-")).node_id,
-        "reason": "DRAIN_NODE_REASON_PREEMPTION",
-        "reason-message": "a test",
-        "deadline-remaining-seconds": 200,
-    }
-    subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "ray.scripts.scripts",
-            "drain-node",
-            *(f"--{k}={v}" for k, v in words.items()),
-        ],
-        env={**os.environ, **connect_environment(cluster.record)},
-        check=True,
-        timeout=100,
-    )
-
-
 @pytest.mark.nightly
 def test_a_busy_node_that_is_sent_away_hands_its_agents_over(
     cluster: Platform, pair: tuple[str, str]
@@ -280,7 +254,7 @@ def test_a_busy_node_that_is_sent_away_hands_its_agents_over(
             pool.submit(cluster.call, keeper, "hear", {"number": number}, timeout_s=200.0)
             for number in range(2, 10)
         ]
-        send_away(cluster, node)
+        send_away(cluster.record, node)
         until(lambda: cluster.status()["nodes"].get(node, {"state": "lost"})["state"] == "lost", 200.0)
         assert slow.result() == [0, 1]
         assert max(len(call.result()) for call in calls) == 10
