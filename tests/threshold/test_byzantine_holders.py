@@ -171,7 +171,7 @@ async def with_liars(size: int, seed: int, *, is_new: bool) -> None:
 async def test_the_key_goes_on_and_exactly_the_faulty_are_named(
     size: int, seeds: int, is_new: bool, thorough: bool
 ) -> None:
-    for seed in range(2 * len(LIES) if thorough else seeds):
+    for seed in range(8 * seeds if thorough else seeds):
         await with_liars(size, 5 * seed + size + 1_000 * is_new, is_new=is_new)
 
 
