@@ -167,7 +167,7 @@ async def with_liars(size: int, seed: int, *, is_new: bool) -> None:
 
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["refresh", "new key"])
-@pytest.mark.parametrize(("size", "seeds"), [(4, 6), (7, 1), (10, 1)])
+@pytest.mark.parametrize(("size", "seeds"), [(4, 6), (7, 1), pytest.param(10, 1, marks=pytest.mark.nightly)])
 async def test_the_key_goes_on_and_exactly_the_faulty_are_named(
     size: int, seeds: int, is_new: bool, thorough: bool
 ) -> None:
@@ -294,9 +294,8 @@ async def test_a_kill_after_any_request_leaves_one_valid_epoch(victim: str, thor
     assert not any(fault.is_lie for _, fault in world.faults)
 
 
-@pytest.mark.parametrize(
-    "size", [4, pytest.param(7, marks=pytest.mark.nightly), pytest.param(10, marks=pytest.mark.nightly)]
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("size", [4, 7, 10])
 async def test_bls_holders_give_the_same_secret_in_every_epoch_whoever_lies(size: int) -> None:
     world = World(size, group="bls12-381")
     liars = {node: Liar(world, node) for node in list(world.stores)[: size - need_of(size)]}
