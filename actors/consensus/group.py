@@ -41,6 +41,7 @@ from .replicator import ReplicatorProcess
 LOOK_EVERY_S = 1.0
 REPAIR_EVERY_S = 0.2  # While a learner is catching up.
 ELECTION_S = 0.5  # A member that has ended starts after it, so that nobody waits for its start.
+STARTING_S = 60.0  # Until the first majority, or this long, a group is starting and has lost no quorum.
 START_AGAIN_S = 10.0  # After a start that failed.
 SHUN_S = 60.0  # A node on which no folder could be made gets no member for this long.
 LEAD, LEAD_AGAIN_S = "lead", 60.0  # Writes pause for each attempt to move it.
@@ -76,6 +77,7 @@ class ConsensusGroup:
         self._is_lead_chosen = False  # By a person.
         self._problem = ""
         self._was_held = False
+        self._starting_until = time.monotonic() + STARTING_S
         self._has_news = asyncio.Event()
 
     async def keep(self) -> None:
@@ -195,6 +197,10 @@ class ConsensusGroup:
             missing = {"missing": [member_name(id) for id in lost]}
             self._root.feed.note(f"consensus.majority_{'held' if held else 'lost'}", "consensus", missing)
         self._was_held = held
+        if held:
+            self._starting_until = 0.0
+        elif time.monotonic() < self._starting_until:
+            return
         with suppress(AIPError, *UNANSWERED):  # The kill switch is being restarted.
             event = msgspec.msgpack.encode({"kind": "quorum", "held": held})
             await asyncio.wait_for(self._root.peers.request("kill", "observe", event), LOOK_EVERY_S)

@@ -302,6 +302,20 @@ class Double:
     def subscriptions(self, topic: str = "") -> list[Json]:
         return [self.subscribe(topic or "topic/news", "queue/orders")]
 
+    def councils(self) -> list[Json]:
+        return []
+
+    def council(self, name: str) -> Json:
+        raise NotFound(f"there is no council {name}")
+
+    def council_vote(
+        self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
+    ) -> Json:
+        return self.council(name)
+
+    def council_decision(self, name: str, number: int) -> Json:
+        return self.council(name)
+
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Json:
         return {"account": f"project:{project}", "usd_micro": 0, "held": 0, "credit": 0, "lines": []}
 

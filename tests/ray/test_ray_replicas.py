@@ -133,9 +133,8 @@ def test_without_a_majority_requests_end_in_a_retryable_error_and_kill_works(aip
             assert not aip.json("consensus", "status", code=7)["holds"]
             until(lambda: len(platform.status()["kill_orders"]) == 2)
             log = log_path(aip.home.audit)
-            assert (
-                "kill" not in [entry["kind"] for entry in entries(aip.home.audit)][: own_checkpoint(log).size]
-            )
+            subjects = [entry["subject"] for entry in entries(aip.home.audit)]
+            assert subjects.index("counter/gone") >= own_checkpoint(log).size, "entered, and not signed"
         finally:
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)

@@ -16,6 +16,7 @@ from aip.at_rest.sealing import HomeKeyNeeded
 from aip.errors import Corrupt
 from aip.runtime.disk import _SEALING, DiskStorage, JournalHeld, convert_journals
 from aip.runtime.journal import Journal, journal_files, open_copy
+from aip.runtime.journal_format import RECORD_HEAD_BYTES
 from aip.runtime.sealed_journal import HEAD_BYTES
 from aip.settings import Home, Limits
 
@@ -144,7 +145,7 @@ def test_equal_records_have_different_bytes(home: Home) -> None:
         journal.append(1, b"x" * 40)
     data = content(home.state / "one")
     pieces = [data[at : at + 12] for at in range(len(data) - 12)]
-    key_id = data[data.index(b"\xf8", HEAD_BYTES) :][:9]
+    key_id = data[data.index(b"\xf8", HEAD_BYTES + RECORD_HEAD_BYTES) :][:9]
     assert data.count(key_id) >= 200
     nonces = {data[at + 9 : at + 21] for at in range(len(pieces)) if data[at : at + 9] == key_id}
     assert len(nonces) == data.count(key_id)

@@ -72,6 +72,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "undelivered.cancelled": _X.CANCELLED_OR_KILLED,
     "undelivered.deadline": _X.TIME_OR_BUDGET,
     "platform.unavailable": _X.NO_PLATFORM,
+    "platform.unavailable.no_majority": _X.NO_PLATFORM,
     "platform.unreachable": _X.NO_PLATFORM,
     "agent.failed": _X.FAILED,
     "effect.in_doubt": _X.FAILED,
