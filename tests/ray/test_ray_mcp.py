@@ -139,6 +139,8 @@ async def test_a_published_plan_is_a_tool_whose_calls_are_runs(
 
         waiting = asyncio.create_task(client.call_tool("mcp_greeting", {"name": "Ada", "ask": True}))
         await asyncio.to_thread(until, lambda: runs()[0]["state"] == "held")
+        # The gate's question ends one turn, and its refusal begins the next. A cancellation in between does not reach the run.
+        await asyncio.sleep(5.0)
         waiting.cancel()
         await asyncio.to_thread(until, lambda: runs()[0]["state"] == "cancelled")
 
