@@ -1,6 +1,6 @@
 """Writes the files of a group into a home, which becomes the group's writer.
 
-Nothing changes before a majority has answered. Replicated files that the home has already are moved to `set-aside/TIME`, never
+The home is unchanged until a majority has answered. Replicated files that it has already are moved to `set-aside/TIME`, never
 merged. Keys and secrets in the home stay. Until the last file is synced, the home's record says that it is unfinished, and no
 platform starts there without another restore.
 """
