@@ -7,15 +7,22 @@ Limits: py-ecc is not audited, and its time depends on secrets. A verification t
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping
 from functools import lru_cache, reduce
 from typing import Any
 
-from py_ecc.bls import ciphersuites, g2_primitives
-from py_ecc.optimized_bls12_381 import optimized_curve as curve
-
 from .groups import SCALAR_BYTES, Entropy
 from .sharing import lagrange
+
+# The import of py-ecc raises the process's recursion limit to 100,000. Deeply nested JSON would then overflow the stack and end
+# the process instead of raising RecursionError. Its deepest call needs 636 frames, one for each bit of G2's cofactor.
+_recursion_limit = sys.getrecursionlimit()
+try:
+    from py_ecc.bls import ciphersuites, g2_primitives
+    from py_ecc.optimized_bls12_381 import optimized_curve as curve
+finally:
+    sys.setrecursionlimit(_recursion_limit)
 
 POINT_BYTES, SIGNATURE_BYTES = 48, 96
 POINTS_MAX = 256  # Remembered as checked: those of one dealing.

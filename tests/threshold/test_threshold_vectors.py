@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -123,3 +125,15 @@ def test_bls_encodings_are_judged_as_ethereum_says_and_the_identity_is_no_key() 
         assert bls.G1.is_point(given["pubkey"]) is (output and "infinity" not in name), name
     for name, given, output in bls_cases("deserialization_G2"):
         assert bls.is_signature(given["signature"]) is output, name
+
+
+def test_deeply_nested_json_is_still_an_error_after_bls_was_used():
+    """py-ecc raises the recursion limit so far that the stack overflows first."""
+    program = (
+        "import json; from aip.threshold import bls\n"
+        "assert bls.sign(bls.G1.scalar(7), b'message')\n"
+        "try: json.loads('[' * 200_000)\n"
+        "except RecursionError: print('refused')"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stdout) == (0, "refused\n"), ended.stderr
