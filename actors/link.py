@@ -14,6 +14,10 @@ handled. If it cannot be opened, `NotSent` says that nothing was.
     2 FAIL         server      an `ErrorRecord`
     3 CHALLENGE    server      random bytes, first of all; empty where the server does not authenticate its peers
     4 PROOF        client      the peer's identity (`aip/runtime/peer_identity.py`); requests follow without waiting for a verdict
+    5 GOAWAY       server      the number of the last request that it has read, u64
+
+An endpoint that closes in good order sends GOAWAY, as in HTTP/2 (RFC 9113, 6.8). Later requests fail with `NotSent`, so that they
+can go to the next process instead of being lost while this one exits.
 
 An endpoint with a verifier fails every request of a connection that has proven no identity, or whose peer was replaced. Handlers
 find the peer in `PEER`.
@@ -47,8 +51,9 @@ Handler = Callable[[bytes], Awaitable[bytes]]
 OnRefusal = Callable[[PeerNotAuthenticated], None]
 
 _HEAD = struct.Struct("<IQBB")
-REQUEST, ANSWER, FAIL, CHALLENGE, PROOF = range(5)
+REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
 PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB; more than this is not one of ours.
+LAST_ANSWERS_S = 0.05  # Enough for the ack of a frame. Requests that wait for news would take seconds.
 
 _records = msgspec.msgpack.Encoder()
 _record = msgspec.msgpack.Decoder(ErrorRecord)
@@ -91,11 +96,11 @@ class _PacketProtocol(asyncio.Protocol):
     def write(self, request: int, verb: int, method: bytes, payload: bytes) -> None:
         if self.transport is not None and not self.transport.is_closing():
             if not self._outgoing:
-                asyncio.get_running_loop().call_soon(self._flush)
+                asyncio.get_running_loop().call_soon(self.flush)
             head = _HEAD.pack(len(method) + len(payload), request, verb, len(method))
             self._outgoing += (head, method, payload)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         outgoing, self._outgoing = self._outgoing, []
         if outgoing and self.transport is not None and not self.transport.is_closing():
             self.transport.write(b"".join(outgoing))
@@ -111,12 +116,16 @@ class _ServerConnection(_PacketProtocol):
         self,
         handlers: Mapping[str, Handler],
         tasks: set[asyncio.Task[None]],
+        connections: set[_ServerConnection],
         verifier: PeerVerifier | None,
         on_refusal: OnRefusal,
     ) -> None:
         super().__init__()
         self._handlers = handlers
         self._tasks = tasks
+        self._connections = connections
+        self._last_request = 0
+        self._has_gone_away = False
         self._verifier = verifier
         self._on_refusal = on_refusal
         self._challenge = b"" if verifier is None else os.urandom(CHALLENGE_BYTES)
@@ -125,10 +134,23 @@ class _ServerConnection(_PacketProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        self._connections.add(self)
         self.write(0, CHALLENGE, b"", self._challenge)
 
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connections.discard(self)
+
+    def go_away(self) -> None:
+        """Read no more requests, and tell the client so at once."""
+        self._has_gone_away = True
+        self.write(0, GOAWAY, b"", self._last_request.to_bytes(8, "little"))
+        self.flush()
+
     def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
+        if self._has_gone_away:
+            return
         if verb == REQUEST:
+            self._last_request = request
             verifier = self._verifier
             if verifier is not None and not (self._peer is not None and verifier.is_current(self._peer)):
                 self._fail(request)
@@ -179,6 +201,7 @@ class Endpoint:
         self._verifier = verifier
         self._on_refusal = on_refusal
         self._tasks: set[asyncio.Task[None]] = set()
+        self._connections: set[_ServerConnection] = set()
         self._server: asyncio.AbstractServer | None = None
         self.path: Path | None = None
 
@@ -192,15 +215,27 @@ class Endpoint:
         self.path = path
 
     def _connected(self) -> _ServerConnection:
-        return _ServerConnection(self._handlers, self._tasks, self._verifier, self._on_refusal)
+        return _ServerConnection(
+            self._handlers, self._tasks, self._connections, self._verifier, self._on_refusal
+        )
 
     async def close(self) -> None:
+        """Take no more requests. Those that were read have `LAST_ANSWERS_S` to end, and are cancelled then."""
         if self._server is not None:
             self._server.close()
-        for task in list(self._tasks):
-            task.cancel()
         if self.path is not None:
             self.path.unlink(missing_ok=True)
+        connections = list(self._connections)
+        for connection in connections:
+            connection.go_away()
+        try:
+            if others := self._tasks - {asyncio.current_task()}:
+                await asyncio.wait(others, timeout=LAST_ANSWERS_S)
+        finally:
+            for task in list(self._tasks):
+                task.cancel()
+            for connection in connections:
+                connection.flush()
 
 
 class Connection(_PacketProtocol):
@@ -241,12 +276,17 @@ class Connection(_PacketProtocol):
             return await future
         finally:
             self._open.pop(request, None)
+            if self.closed and not self._open:
+                self.close()
 
     def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
         if verb == CHALLENGE:
             if payload and self._prover is not None:
                 self.write(0, PROOF, b"", self._prover.prove(self._receiver, payload))
             self._begin()
+            return
+        if verb == GOAWAY:
+            self._refuse_after(int.from_bytes(payload, "little"))
             return
         future = self._open.get(request)
         if future is None or future.done():
@@ -255,6 +295,15 @@ class Connection(_PacketProtocol):
             future.set_result(payload)
         else:
             future.set_exception(_error(payload))
+
+    def _refuse_after(self, last_request: int) -> None:
+        """Send no more requests. The connection stays open for the answers to those that the server has read."""
+        self.closed = True
+        for request, future in self._open.items():
+            if request > last_request and not future.done():
+                future.set_exception(NotSent(self.path))
+        if not self._open:
+            self.close()
 
     def _begin(self) -> None:
         """Let requests go that have waited for the challenge, or for the end of the connection."""
@@ -270,7 +319,7 @@ class Connection(_PacketProtocol):
                 future.set_exception(CellLost(self.path))
 
     def close(self) -> None:
-        self._flush()
+        self.flush()
         if self.transport is not None:
             self.transport.close()
 

@@ -84,6 +84,14 @@ class MembershipPublisher:
         self.clients[name] = ClientLease(time.monotonic() + CLIENT_LEASE_S, agents)
         return await self.newest()
 
+    def adopt_clients(self) -> None:
+        """Give a lease to the clients of the last orchestrator, found by their sockets.
+
+        Until its next renewal a client would hear of no change, and refuse the answers of a cell that has restarted.
+        """
+        for name in self._peers.clients():
+            self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
+
     async def part(self, name: str) -> None:
         """End the lease of a client that leaves."""
         self.clients.pop(name, None)

@@ -400,6 +400,7 @@ class Orchestrator(Process):
         for name, back in zip(cells, await asyncio.gather(*waiting, return_exceptions=True), strict=True):
             if isinstance(back, BaseException):
                 self.feed.note("cell.not_adopted", name, {"error": f"{type(back).__name__}: {back}"[:500]})
+        self.membership.adopt_clients()
         self.membership.is_complete.set()
         await self.membership.publish()
 

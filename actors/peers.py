@@ -170,6 +170,10 @@ class Peers:
     def socket(self, name: str) -> Path:
         return self._sockets / f"{name}.s"
 
+    def clients(self) -> list[str]:
+        """The clients that have a socket on this node. Some may have been killed."""
+        return [path.stem for path in self._sockets.glob(f"{CLIENT}*.s")]
+
     # Another node ---------------------------------------------------------------------------------------------------
 
     async def _request_remote(self, name: str, method: str, payload: bytes) -> bytes:

@@ -418,8 +418,7 @@ class Cell:
         """Apply a new epoch of the locator. `gone` are cells that have left, or whose process was replaced."""
         self._epochs.changed()
         for cell in gone:
-            self.router.frames.forget(cell)
-            self.calls.fail_calls_to(cell)
+            self.router.cell_ended(cell)
             for turn in list(self.host.turns.values()):
                 if turn.envelope.origin == cell and self._is_orphaned(turn.envelope):
                     turn.stop(Cancelled("the caller's process ended"))

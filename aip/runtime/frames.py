@@ -197,7 +197,8 @@ class FrameSender:
             assert isinstance(item, Envelope)
             self._returns.route(item)
         if outbox.tries >= NON_MEMBER_TRIES_MAX and self._locator.generation(destination) is None:
-            self.forget(destination)
+            for envelope in self.take_back(destination):
+                self._returns.route(envelope)
 
     def _acknowledged(self, destination: str, outbox: Outbox, items: list[Item], ack: Ack) -> None:
         if not ack.accepted:
@@ -220,18 +221,16 @@ class FrameSender:
                 full[item.recipient].append(item)
         self._returns.accepted(items, full)
 
-    def forget(self, destination: str) -> None:
-        """The cell is no longer a member: messages go where their receivers live now, the rest has no reader."""
-        outbox = self.outboxes.get(destination)
-        if outbox is None:
-            return
-        waiting, outbox.queue = outbox.queue, deque()
-        for item in waiting:
+    def take_back(self, destination: str) -> list[Envelope]:
+        """Empty the outbox of a cell that is no longer a member. Returns its messages; the other items have no reader."""
+        outbox, unsent = self.outboxes.get(destination), list[Envelope]()
+        while outbox is not None and outbox.queue:
+            item = outbox.queue.popleft()
             if isinstance(item, Envelope):
-                self._returns.route(item)
+                unsent.append(item)
             elif isinstance(item, HandOver):
-                for envelope in item.mail:
-                    self._returns.route(envelope)
+                unsent += item.mail
+        return unsent
 
     async def flush(self) -> None:
         """Return when all outboxes are empty, or after `FLUSH_S`."""

@@ -268,6 +268,15 @@ class Router:
                 case _:
                     pass  # A part ends its stream by its absence; progress and probes may be lost.
 
+    def cell_ended(self, cell: str) -> None:
+        """End the calls that a cell may have received. Messages that never left go to where their receivers live next."""
+        unsent = self.frames.take_back(cell)
+        for envelope in unsent:
+            self.calls.placed(envelope.id, "")
+        self.calls.fail_calls_to(cell)
+        for envelope in unsent:
+            self.route(envelope)
+
     def answer_lost(self, envelope: Envelope, cell: str) -> None:
         if envelope.kind == Kind.TELL:
             detail = {"id": envelope.id, "cell": cell, "sender": envelope.sender}

@@ -83,6 +83,28 @@ async def test_nobody_there_is_not_sent_and_a_break_is_lost(endpoint, tmp_path):
         await line.exchange("echo", b"")
 
 
+async def test_an_endpoint_that_closes_answers_what_it_has_read_and_later_requests_are_not_sent(tmp_path):
+    reached, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def held(payload: bytes) -> bytes:
+        reached.set()
+        await may_answer.wait()
+        return payload
+
+    server = Endpoint({"held": held})
+    await server.open(tmp_path / "a.s")
+    line = await Connection.connect(tmp_path / "a.s")
+    read = asyncio.ensure_future(line.exchange("held", b"read"))
+    await reached.wait()
+    unread = asyncio.ensure_future(line.exchange("held", b"unread"))
+    asyncio.get_running_loop().call_soon(may_answer.set)
+    await server.close()
+    assert await read == b"read"
+    with pytest.raises(NotSent):
+        await unread
+    assert line.transport.is_closing()
+
+
 async def test_a_packet_too_large_to_be_ours_ends_the_line(endpoint, tmp_path):
     reader, writer = await asyncio.open_unix_connection(str(tmp_path / "a.s"))
     writer.write(struct.pack("<IQBB", PACKET_BYTES_MAX + 1, 1, 0, 0))

@@ -494,3 +494,20 @@ async def test_calls_to_a_cell_that_died_end_in_agent_lost():
             await call
         assert await p.call(there, "say", text="again") == "again"
         await dead.stop()
+
+
+async def test_a_call_that_never_reached_a_cell_waits_for_its_successor():
+    from aip.runtime.placement import Membership
+
+    async with aip.testing.platform(Echo, cells=2) as p:
+        there = next(f"echo/{i}" for i in range(100) if p.placement.locate(f"echo/{i}") == "cell-test-1")
+        await p.cells.pop("cell-test-1").stop()
+        caller = p.cells["cell-test-0"]
+        call = asyncio.ensure_future(p.call(there, "say", text="late"))
+        await until(lambda: any(outbox.tries for outbox in caller.router.frames.outboxes.values()))
+        p.placement.offer(Membership(epoch=2, pools={"test": ()}, types=p.membership.types))
+        caller.moved(["cell-test-1"])
+        pool = tuple(r for r in p.membership.pools["test"] if r.cell_id == "cell-test-0")
+        p.placement.offer(Membership(epoch=3, pools={"test": pool}, types=p.membership.types))
+        caller.moved([])
+        assert await call == "late"
