@@ -14,6 +14,7 @@ has a coroutine that waits for it.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, TypeVar
 
@@ -36,7 +37,7 @@ class Batcher(Generic[Request, Answer]):
     ) -> None:
         self._send = send
         self._size_bytes = size_bytes
-        self._waiting: list[tuple[Request, asyncio.Future[Answer]]] = []
+        self._waiting: deque[tuple[Request, asyncio.Future[Answer]]] = deque()
         self._sending: asyncio.Task[None] | None = None
 
     def submit(self, request: Request) -> asyncio.Future[Answer]:
@@ -50,15 +51,18 @@ class Batcher(Generic[Request, Answer]):
         return answer
 
     async def _send_all(self) -> None:
+        batch: list[tuple[Request, asyncio.Future[Answer]]] = []
         try:
-            while batch := self._next_batch():
+            while self._waiting:
+                if not (batch := self._next_batch()):
+                    continue  # All their callers were cancelled.
                 try:
                     answers = await self._send([request for request, _ in batch])
                     if not answers:
                         raise PlatformUnavailable("a message was answered with nothing")
                 except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to all of them
                     answers = [error] * len(batch)  # type: ignore[list-item]
-                self._waiting[:0] = batch[len(answers) :]
+                self._waiting.extendleft(reversed(batch[len(answers) :]))
                 for (_, future), answer in zip(batch, answers, strict=False):
                     if future.done():
                         continue  # Its caller was cancelled.
@@ -67,17 +71,24 @@ class Batcher(Generic[Request, Answer]):
                     else:
                         future.set_result(answer)
                 await asyncio.sleep(0)  # Callers that go on now have their next requests in the next message.
+        except asyncio.CancelledError:
+            for _, future in (*batch, *self._waiting):  # No other task would answer them.
+                future.cancel()
+            raise
         finally:
             self._sending = None
 
     def _next_batch(self) -> list[tuple[Request, asyncio.Future[Answer]]]:
         """Take the next message from the front."""
-        waiting = [one for one in self._waiting if not one[1].done()]
-        count = size_bytes = 0
-        for request, _ in waiting[:REQUESTS_MAX]:
-            size_bytes += self._size_bytes(request)
-            if count and size_bytes > MESSAGE_BYTES_MAX:
+        batch: list[tuple[Request, asyncio.Future[Answer]]] = []
+        waiting, size_of, size_bytes = self._waiting, self._size_bytes, 0
+        for _ in range(min(len(waiting), REQUESTS_MAX)):
+            one = waiting.popleft()
+            if one[1].done():
+                continue
+            size_bytes += size_of(one[0])
+            if batch and size_bytes > MESSAGE_BYTES_MAX:
+                waiting.appendleft(one)
                 break
-            count += 1
-        self._waiting = waiting[count:]
-        return waiting[:count]
+            batch.append(one)
+        return batch

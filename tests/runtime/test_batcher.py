@@ -100,3 +100,31 @@ async def test_a_message_is_bounded_in_bytes_and_in_requests(monkeypatch: pytest
         await gathered.submit(b"x" * 11)
     await asyncio.gather(*map(gathered.submit, (b"x" * 6, b"y" * 6, b"a", b"b", b"c", b"d")))
     assert [len(message) for message in other.messages] == [1, 3, 2]
+
+
+async def test_each_request_is_looked_at_once_however_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Counted(asyncio.Future):
+        looks = 0
+
+        def done(self) -> bool:
+            Counted.looks += 1
+            return super().done()
+
+    other = Other()
+    other.open.set()
+    gathered = Batcher(other.send)
+    monkeypatch.setattr(batcher, "REQUESTS_MAX", 10)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "create_future", Counted)
+        answers = [gathered.submit(b"a") for _ in range(1_000)]
+    await answers[-1]
+    assert Counted.looks <= 3 * len(answers)
+
+
+async def test_no_caller_waits_for_a_message_whose_sending_was_cancelled() -> None:
+    async def cancelled(requests: list[bytes]) -> list[bytes]:
+        raise asyncio.CancelledError
+
+    answer = Batcher(cancelled).submit(b"a")
+    await asyncio.wait([answer])
+    assert answer.cancelled()
