@@ -12,7 +12,8 @@ published, and its code packed.
 
 **Gates.** The questions of the run's gates, also those of its agents, go to the caller (`aip/runtime/question.py`): the call ends
 with a question and is repeated with the answer, while the run goes on. Callers decide with their own rights. If they may not, or
-do not answer, the run waits for `aip approve`, and the call for the run.
+do not answer, the run waits for `aip approve`, and the call for the run. No call is open between a question and its answer, so a
+caller who leaves then has not answered, and cancels nothing.
 
 The run counts against the quota of the home's own project, and its messages are sent on behalf of the person who called. Only
 clients can call: for an agent, the run would neither spend its caller's budget nor be bound by the limits of its credential. In a
@@ -117,7 +118,16 @@ class PublishedPlan(Agent):
             for path, text in violations(arguments, known["input"])
         ]:
             raise InvalidPayload(f"{capability}: {'; '.join(problems)}", problems=problems)
-        run = await self._submit(arguments, ctx)
+        submitted = asyncio.ensure_future(self._submit(arguments, ctx))
+        try:
+            return await self._outcome_in_time(await asyncio.shield(submitted), ctx)
+        except asyncio.CancelledError:
+            if not self._is_leaving:
+                with contextlib.suppress(AIPError):  # The run was refused, or has ended.
+                    await self._act(await submitted, "cancel", ctx, reason="its caller no longer waits")
+            raise
+
+    async def _outcome_in_time(self, run: str, ctx: Context) -> Any:
         try:
             async with asyncio.timeout(max(0.0, ctx.remaining_s - REASON_S)):
                 return await self._outcome(run, ctx)
@@ -125,10 +135,6 @@ class PublishedPlan(Agent):
             raise DeadlineExceeded(
                 f"run {run} has not ended yet, and goes on", hint=f"see `aip run show {run}`", run=run
             ) from None
-        except asyncio.CancelledError:
-            if not self._is_leaving:
-                await self._cancel(run, ctx)
-            raise
 
     async def _submit(self, arguments: Mapping[str, Any], ctx: Context) -> str:
         spec = await asyncio.to_thread(self._spec, arguments, ctx)
@@ -196,11 +202,6 @@ class PublishedPlan(Agent):
             await ctx.progress(None, error.message)
             return False
         return True
-
-    async def _cancel(self, run: str, ctx: Context) -> None:
-        """Cancel the run of a caller who has left."""
-        with contextlib.suppress(AIPError):  # It has ended.
-            await self._act(run, "cancel", ctx, reason="its caller no longer waits")
 
     async def _act(self, run: str, verb: str, ctx: Context, **details: Any) -> None:
         """Act on a run for the caller. One that rests has no process before it is revived."""

@@ -137,10 +137,11 @@ async def test_a_published_plan_is_a_tool_whose_calls_are_runs(
         [run] = await asyncio.to_thread(runs)
         assert heard[-1] == f"run {run['run']}: 3 of 3 tasks"
 
-        waiting = asyncio.create_task(client.call_tool("mcp_greeting", {"name": "Ada", "ask": True}))
-        await asyncio.to_thread(until, lambda: runs()[0]["state"] == "held")
-        # The gate's question ends one turn, and its refusal begins the next. A cancellation in between does not reach the run.
-        await asyncio.sleep(5.0)
+        heard.clear()
+        asking = {"name": "Ada", "ask": True}
+        waiting = asyncio.create_task(client.call_tool("mcp_greeting", asking, progress_callback=hear))
+        # This client answers no questions. Once the plan has learnt that, the call waits for the run.
+        await asyncio.to_thread(until, lambda: any(not str(one).startswith("run ") for one in heard))
         waiting.cancel()
         await asyncio.to_thread(until, lambda: runs()[0]["state"] == "cancelled")
 
