@@ -32,7 +32,8 @@ import psutil
 
 from aip.settings import Home
 
-from .record import MARKER, NODE_MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path
+from ..nodes.paths import NODE_NUMBER
+from .record import MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path
 from .running import head_is_alive, leader_is_alive
 
 KILL_WAIT_S = 5.0  # The kernel takes moments after SIGKILL, and longer for a process in disk sleep.
@@ -141,7 +142,7 @@ def of_node(record: PlatformRecord, node: LocalNode) -> list[psutil.Process]:
     theirs = {
         process.pid: process
         for process in every
-        if _session(process) == node.pid or carries_marker(process, str(node.number), NODE_MARKER)
+        if _session(process) == node.pid or carries_marker(process, str(node.number), NODE_NUMBER)
     }
     return list(_with_children(theirs, every).values())
 

@@ -29,8 +29,9 @@ from aip import errors
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 
+from ..nodes.paths import NODE_NUMBER
 from . import worker
-from .record import LOOPBACK, MARKER, NODE_MARKER, POLL_S, PORT_FILE, PlatformRecord, connect_environment
+from .record import LOOPBACK, MARKER, POLL_S, PORT_FILE, PlatformRecord, connect_environment
 
 SOCKET_PATH_BYTES_MAX = 107  # sockaddr_un.sun_path less its terminating zero, unix(7).
 SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"  # With the largest pid.
@@ -175,7 +176,7 @@ def node_environment(
     environment.pop("AIP_HOME", None)
     return environment | {
         "RAY_START_HOOK": "aip.actors.launch.local_nodes.keep_on_loopback",
-        NODE_MARKER: str(number),
+        NODE_NUMBER: str(number),
     }
 
 

@@ -25,7 +25,6 @@ from aip.errors import Corrupt, PlatformUnavailable
 from aip.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
-NODE_MARKER = "AIP_NODE_NUMBER"
 LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 LOCK_WAIT_S = 120.0  # Longer than any working start or stop.

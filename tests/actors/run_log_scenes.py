@@ -20,7 +20,7 @@ from typing import Any
 
 import uvloop
 
-from aip.actors.runs.log import capture
+from aip.actors.runs.log import capture, log_path
 from aip.runtime.turn import CURRENT
 
 # Made by nobody's turn and used by both, as a module of an author makes them.
@@ -106,9 +106,10 @@ async def main() -> None:
     print("of no run")
     subprocess.run(["echo", "program of no run"], check=True)
     await asyncio.gather(speak("r-a", both, shared), speak("r-b", both, shared))
-    await asyncio.sleep(
-        0.3
-    )  # For threads that read what programs wrote, and half lines of turns that are over.
+    await asyncio.sleep(0.3)  # For threads that read what programs wrote.
+    logs = [log_path(Path(sys.argv[1]), run) for run in ("r-a", "r-b")]
+    while not all("last words" in log.read_text() for log in logs):  # The test has a time limit.
+        await asyncio.sleep(0.05)
     shared[0].terminate()
     processes.shutdown()
 
