@@ -276,8 +276,7 @@ class Connection(_PacketProtocol):
             return await future
         finally:
             self._open.pop(request, None)
-            if self.closed and not self._open:
-                self.close()
+            self._close_if_drained()
 
     def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
         if verb == CHALLENGE:
@@ -302,7 +301,10 @@ class Connection(_PacketProtocol):
         for request, future in self._open.items():
             if request > last_request and not future.done():
                 future.set_exception(NotSent(self.path))
-        if not self._open:
+        self._close_if_drained()
+
+    def _close_if_drained(self) -> None:
+        if self.closed and not self._open:
             self.close()
 
     def _begin(self) -> None:

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import ray
@@ -64,7 +64,22 @@ AUDIT_LOG = "audit"
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 
+P = TypeVar("P")
 
+
+def _keep_unwrapped(cls: type[P]) -> type[P]:
+    """Keep Ray from wrapping private and synchronous methods, to trace calls through Ray, which they never get.
+
+    The wrapper takes as long as a short method. Ray leaves out what has this mark (`ray/util/tracing/tracing_helper.py`).
+    """
+    for name, method in vars(cls).items():
+        is_inner = name.startswith("_") or not inspect.iscoroutinefunction(method)
+        if is_inner and not name.endswith("__") and inspect.isfunction(method):
+            vars(method)["__ray_tracing_wrapped__"] = True
+    return cls
+
+
+@_keep_unwrapped
 class Process:
     """Subclasses add methods to `self.methods`, and override `opened` and `closing`."""
 
@@ -72,13 +87,7 @@ class Process:
     waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
 
     def __init_subclass__(cls) -> None:
-        """Keep Ray from wrapping inner methods, to trace calls through Ray, which they never get.
-
-        The wrapper takes as long as a short method. Ray leaves out what has this mark (`ray/util/tracing/tracing_helper.py`).
-        """
-        for name, method in vars(cls).items():
-            if name.startswith("_") and not name.endswith("__") and inspect.isfunction(method):
-                vars(method)["__ray_tracing_wrapped__"] = True
+        _keep_unwrapped(cls)
 
     def __init__(self, site: NodePaths, name: str, generation: int) -> None:
         self.site = site.on(ray.get_runtime_context().get_node_id() if ray.is_initialized() else "")

@@ -46,15 +46,15 @@ _ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
 ID_RANDOM_BITS = 40
 _BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
 _PAIRS = [first + second for first in _BASE32 for second in _BASE32]
+_DIGITS = _BASE32.encode() * 8  # The digit for each value of a byte.
 
 
 def new_id(prefix: str, now_s: float, rng: random.Random) -> str:
     """A new id such as `r-01jd…`: sortable by time, random enough not to collide, and easy to read aloud."""
-    number, pairs = rng.getrandbits(ID_RANDOM_BITS), _PAIRS  # Written out: each message has an id.
-    return (
-        f"{prefix}-{_time_part(int(now_s * 1000))}{pairs[number >> 30]}{pairs[number >> 20 & 1_023]}"
-        f"{pairs[number >> 10 & 1_023]}{pairs[number & 1_023]}"
-    )
+    chance = (
+        rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()
+    )  # `ID_RANDOM_BITS`, five of each byte.
+    return f"{prefix}-{_time_part(int(now_s * 1000))}{chance}"
 
 
 @lru_cache(16)

@@ -13,7 +13,6 @@ The command line and the gateway are written against these interfaces.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -50,8 +49,7 @@ class Place(msgspec.Struct, frozen=True):
         return context
 
 
-@dataclass(frozen=True, slots=True)
-class Sent:
+class Sent(msgspec.Struct, frozen=True, gc=False):
     """The arguments of `PlatformAPI.send`."""
 
     target: str

@@ -25,8 +25,9 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import StrEnum
-from itertools import chain, groupby, islice
+from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -148,6 +149,7 @@ _message = msgspec.msgpack.Decoder(Message)
 _progress = msgspec.msgpack.Decoder(tuple[str, Progress])
 _said = msgspec.msgpack.Decoder(tuple[str, tuple[bytes, ...]])
 _state = msgspec.msgpack.Decoder(Progress).decode
+_id, _key = attrgetter("id"), attrgetter("key")
 
 
 class Ahead:
@@ -157,7 +159,7 @@ class Ahead:
 
     def __init__(self) -> None:
         self.written: list[Written] = []
-        self.accepted: list[Message] = []
+        self.accepted: list[list[Message]] = []  # In series.
         self.waiting: dict[str, int] = {}  # Their number, by recipient.
         self.by_key: dict[str, Message] = {}
         self.forgotten: dict[str, None] = {}  # Ended messages that make room for them.
@@ -254,18 +256,46 @@ class Messages:
             )
         return first.id
 
+    def accept_all(self, messages: Iterable[Message], ahead: Ahead) -> list[str | AIPError]:
+        """Accept messages for one write: of each its id, or the error that refuses it. The same key is the same message."""
+        answers: list[str | AIPError] = []
+        for alike in series(messages):
+            keys = set(map(_key, alike))
+            if (
+                len(keys) == len(alike)
+                and self._by_key.keys().isdisjoint(keys)
+                and keys.isdisjoint(ahead.by_key)
+            ):
+                with suppress(QueueFull):  # Then there may be room for some of them.
+                    self._accept(alike, ahead)
+                    answers += map(_id, alike)
+                    continue
+            for message in alike:
+                try:
+                    if not (id := self.known(message, ahead)):
+                        self._accept([message], ahead)
+                    answers.append(id or message.id)
+                except AIPError as refusal:
+                    answers.append(refusal)
+        return answers
+
     def accept(self, message: Message, ahead: Ahead | None = None) -> list[Written]:
-        """Accept a message, and forget ended ones early where it needs their room. Raises `QueueFull`.
+        """Accept a new message. Raises `QueueFull`.
 
         `ahead` has the messages that are journaled in the same write, and gets this one. Returns the records of all of them.
         """
-        ahead, recipient = ahead or Ahead(), message.recipient
-        waiting = ahead.waiting.get(recipient, 0) + 1
+        self._accept([message], ahead := ahead or Ahead())
+        return ahead.written
+
+    def _accept(self, alike: list[Message], ahead: Ahead) -> None:
+        """Accept a whole series or nothing, and forget ended messages early where it needs their room."""
+        recipient = alike[0].recipient
+        waiting = ahead.waiting.get(recipient, 0) + len(alike)
         if self._waiting.get(recipient, 0) + waiting > WAITING_MAX:
             raise QueueFull(
                 f"{WAITING_MAX} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
             )
-        excess = self.size_bytes + ahead.size_bytes + _size(message) - SIZE_BYTES_MAX
+        excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - SIZE_BYTES_MAX
         if excess > 0:
             forgotten = []
             for id in islice(self._ended, len(ahead.forgotten), None):  # Those before are forgotten already.
@@ -282,18 +312,16 @@ class Messages:
             ahead.written += [(_FORGOTTEN, id.encode()) for id in forgotten]
         ahead.size_bytes = SIZE_BYTES_MAX + excess - self.size_bytes
         ahead.waiting[recipient] = waiting
-        if message.key:
-            ahead.by_key[message.key] = message
-        ahead.accepted.append(message)
-        ahead.written.append((_MESSAGE, _encode(message)))
-        return ahead.written
+        ahead.by_key.update(zip(map(_key, alike), alike, strict=True))
+        ahead.accepted.append(alike)
+        ahead.written += zip(repeat(_MESSAGE), map(_encode, alike))
 
     def take_over(self, ahead: Ahead) -> None:
         """Do what its records say, once they are journaled: the same as `apply`, without decoding them."""
         size_bytes = self.size_bytes + ahead.size_bytes
         for id in ahead.forgotten:
             self._forget(id)
-        for alike in series(ahead.accepted):
+        for alike in ahead.accepted:
             self._enter(alike)
         self.size_bytes = size_bytes
 
@@ -460,9 +488,7 @@ class Messages:
 
     def _join(self, alike: list[Message]) -> None:
         """Put a series of messages at the end of its line."""
-        waiting = self._lines.setdefault(alike[0].line, {})
-        for message in alike:
-            waiting[message.id] = None
+        self._lines.setdefault(alike[0].line, {}).update(dict.fromkeys(map(_id, alike)))
         self._waiting[alike[0].recipient] += len(alike)
 
     def _forget(self, id: str) -> None:

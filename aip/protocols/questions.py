@@ -1,6 +1,6 @@
 """Questions of agents, and their answers, in protocols that have only messages for both. Pure.
 
-`message` is a map, as `aip.actors.broker` shows a message. Questions and answers are whole messages (`aip.Message`).
+`message` is a map, as `aip.messaging.views` shows a message. Questions and answers are whole messages (`aip.Message`).
 """
 
 from __future__ import annotations

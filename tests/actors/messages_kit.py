@@ -35,7 +35,7 @@ class Sender:
         for task in list(broker._tasks):
             task.cancel()
         await broker.endpoint.close()
-        for project in broker._projects.values():
+        for project in broker.projects.values():
             project.journal.journal.close()
         await broker._cell.leave(0.0)
         self.cell._peers.forget(NAME)  # Its connections end with a process.

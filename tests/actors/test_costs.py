@@ -135,13 +135,13 @@ async def test_a_series_of_messages_is_guarded_one_by_one_and_shares_the_rest(
 ) -> None:
     async with sending(tmp_path, monkeypatch) as sender:
         broker = sender.brokers[-1]
-        monkeypatch.setattr(broker, "_check_sender", senders := Mock(wraps=broker._check_sender))
-        monkeypatch.setattr(broker, "_check", guarded := Mock(wraps=broker._check))
+        monkeypatch.setattr(broker.guard, "_check_sender", senders := Mock(wraps=broker.guard._check_sender))
+        monkeypatch.setattr(broker.guard, "_check", guarded := Mock(wraps=broker.guard._check))
         order = {"target": "queue/orders", "message": "tea", "by": "user:ada"}
         foreign = {**order, "budget": "project:acme/calls"}
         *ids, refused, last = await sender.cell.send_all([*[order] * MESSAGES, foreign, order])
         assert isinstance(refused, SenderNotAllowed)
         assert isinstance(last, str)
         assert (senders.call_count, guarded.call_count) == (3, MESSAGES + 1)
-        kept = [broker._project("").messages.get(str(one)) for one in ids]
+        kept = [broker.project("").messages.get(str(one)) for one in ids]
         assert len({(id(one.sender), id(one.recipient), id(progress)) for one, progress in kept}) == 1

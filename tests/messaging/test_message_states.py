@@ -152,7 +152,8 @@ def test_messages_that_are_journaled_together_are_accepted_as_one_by_one(
             one_by_one.append(accept(apart, one, alone))
             put(apart, *alone.written)
         ahead = Ahead()
-        assert [accept(together, one, ahead) for one in new] == one_by_one
+        answers = together.accept_all(new, ahead)
+        assert [one if isinstance(one, str) else one.code for one in answers] == one_by_one
         together.take_over(ahead)
         put(replayed, *ahead.written)
     for box in (together, replayed):

@@ -77,7 +77,7 @@ Event = Task | Message | TaskStatusUpdateEvent | TaskArtifactUpdateEvent
 
 
 class Recipient(Protocol):
-    """A type of agents for one client. Messages are maps, as `aip.actors.broker` shows them; errors are `AIPError`s."""
+    """A type of agents for one client. Messages are maps, as `aip.messaging.views` shows them; errors are `AIPError`s."""
 
     async def send(
         self, message: Json, capability: str, *, wait: bool, webhook: dict[str, Any] | None = None

@@ -1,4 +1,4 @@
-"""Messages of the broker as tasks of A2A. Pure: `message` is a map, as `aip.actors.broker` shows a message.
+"""Messages of the broker as tasks of A2A. Pure: `message` is a map, as `aip.messaging.views` shows a message.
 
     message                             task
     accepted                            SUBMITTED

@@ -1,4 +1,4 @@
-"""Messages of the broker as runs of ACP. Pure: `message` is a map, as `aip.actors.broker` shows a message.
+"""Messages of the broker as runs of ACP. Pure: `message` is a map, as `aip.messaging.views` shows a message.
 
     message                             run
     accepted                            created; in-progress after a failed attempt or an answer

@@ -45,7 +45,7 @@ Problem = Callable[[BaseException], Response]
 
 
 class Host(Protocol):
-    """The agents and messages of one client. Messages are maps, as `aip.actors.broker` shows them; errors are `AIPError`s."""
+    """The agents and messages of one client. Messages are maps, as `aip.messaging.views` shows them; errors are `AIPError`s."""
 
     base_url: str  # Of this API.
 
