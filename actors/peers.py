@@ -43,6 +43,8 @@ CLIENT = "client-"
 REPLICATOR = "replicator"
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 NONCE_BYTES = 16
+HANDLES_MAX = 10_000
+RAY_ALIVE = 2  # `ActorTableData.ActorState` of Ray's gcs.proto.
 _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # It becomes the name of a socket.
 
 NodeOf = Callable[[str], str | None]
@@ -73,6 +75,8 @@ class Carried(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
+# By name. To make a handle takes half as long as a call. Like Ray's own cache of names, each lasts until its actor's end is known.
+_handles: dict[str, Any] = {}
 
 
 class Peers:
@@ -226,13 +230,19 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:
     """The answer of an actor through Ray. Raises as `through_ray` does."""
     import ray  # Not at the top: a client speaks over sockets only and starts ten times faster without.
 
-    try:
-        handle = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
-    except ValueError as error:
-        raise NotSent(name) from error
+    handle = _handles.get(name)
+    if handle is None or handle._get_local_state() != RAY_ALIVE:
+        if len(_handles) >= HANDLES_MAX:
+            _handles.clear()
+        try:
+            handle = _handles[name] = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
+        except ValueError as error:
+            _handles.pop(name, None)
+            raise NotSent(name) from error
     try:
         return await ask(handle)
     except ray.exceptions.RayActorError as error:
+        _handles.pop(name, None)
         raise CellLost(name) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
