@@ -291,9 +291,10 @@ class Messages:
         """Accept a whole series or nothing, and forget ended messages early where it needs their room."""
         recipient = alike[0].recipient
         waiting = ahead.waiting.get(recipient, 0) + len(alike)
-        if self._waiting.get(recipient, 0) + waiting > WAITING_MAX:
+        waiting_max = KEPT_EFFECTS_MAX if alike[0].keep_s else WAITING_MAX
+        if self._waiting.get(recipient, 0) + waiting > waiting_max:
             raise QueueFull(
-                f"{WAITING_MAX} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
+                f"{waiting_max} messages wait for {recipient}, the limit", retry_after_s=RETRY_AFTER_S
             )
         excess = self.size_bytes + ahead.size_bytes + sum(map(_size, alike)) - SIZE_BYTES_MAX
         if excess > 0:

@@ -71,6 +71,14 @@ def next_of(box: Messages, sender: str = "a/1") -> str:
     return "" if head is None else head[0].id
 
 
+def test_kept_effects_have_a_limit_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "WAITING_MAX", 2)
+    monkeypatch.setattr(messages, "KEPT_EFFECTS_MAX", 5)
+    box = accepted(*(message(f"e-{n}", recipient="effects/hq", keep_s=60.0) for n in range(5)))
+    with pytest.raises(QueueFull, match="5 messages wait for effects/hq"):
+        box.accept(message("e-5", recipient="effects/hq", keep_s=60.0))
+
+
 def test_a_full_queue_refuses_and_says_when_to_come_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "WAITING_MAX", 2)
     box = accepted(message("m-1"), message("m-2", sender="c/1"))
