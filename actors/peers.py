@@ -75,7 +75,7 @@ class Carried(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
-# By name. To make a handle takes half as long as a call. Like Ray's own cache of names, each lasts until its actor's end is known.
+# By name: making one is a large part of a call. As in Ray's own cache of names, each lasts until its actor's end is known.
 _handles: dict[str, Any] = {}
 
 

@@ -23,12 +23,16 @@ from typing import Protocol
 
 import msgspec
 
+from ..errors import Unavailable
 from .client import GroupClient
 from .file_table import EMPTY, REMOVED, Batch, Claim, File, Write, checksum_of
 from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
 SEND_EVERY_S = 0.05
 CLAIM_EVERY_S = 300.0  # A copy of a running home that is older than this cannot overwrite the replicas.
+FILES_MAX = (
+    1_000_000  # Some 200,000 runs. Each member keeps a table of them in memory, and writes it every minute.
+)
 TAIL_BYTES = 4_096  # Compared before each append: a writer that cuts a torn line goes on at the same place.
 
 
@@ -135,6 +139,11 @@ class Replicator:
                     writes.append(write)
                     size_bytes += len(write.data)
             changes = self._source.changes(settling=True)
+        if len(self._sent) > FILES_MAX:
+            raise Unavailable(
+                f"the home has more than {FILES_MAX:,} files to replicate, the limit",
+                hint="move the folders of ended runs out of runs/; durable work waits until then",
+            )
         if writes:
             await self._send(writes, is_last=True)
 

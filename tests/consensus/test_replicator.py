@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.consensus import watcher
+from aip.consensus import replicator, watcher
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Batch, Claim, FileTable, Superseded
 from aip.consensus.home_files import Treatment, treatment_of
@@ -297,3 +297,18 @@ async def test_a_request_ends_without_a_majority_and_its_work_goes_on_later(monk
     assert await within_patience(lambda request: asyncio.sleep(0.03, request), b"slow") == b"slow"
     is_back.set()
     await is_done.wait()
+
+
+async def test_a_home_with_too_many_files_is_replicated_again_once_some_are_gone(copy, monkeypatch):
+    monkeypatch.setattr(replicator, "FILES_MAX", 3)
+    for number in range(3):
+        copy.append(f"runs/r-{number}/view.json", b"{}")
+    async with copy.replicating():
+        before = copy.files
+        copy.append("runs/r-3/view.json", b"{}")
+        with pytest.raises(Unavailable, match="more than 3 files"):
+            await copy.flush()
+    assert copy.files == before
+    shutil.rmtree(copy.home.root / "runs/r-0")
+    async with copy.replicating():
+        assert copy.files == copy.on_disk()

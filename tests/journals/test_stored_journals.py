@@ -13,10 +13,15 @@ import shutil
 from pathlib import Path
 from typing import Any, get_args
 
+import msgspec
 import pytest
 
 from aip.actors import declarations, deployed_types
 from aip.actors.declarations import Declarations
+from aip.consensus.member_store import BlobFolder, MemberStore
+from aip.consensus.messages import HardState
+from aip.consensus.requests import decode_request
+from aip.consensus.settings import GroupRecord
 from aip.council import log as council_log
 from aip.council.messages import digest_of
 from aip.economy import bank
@@ -103,6 +108,20 @@ def test_the_replica_of_a_council(folder: Path) -> None:
     assert [item.state for item in log.agenda.items.values()] == ["approved", "approved"]
     assert log.stable.matching[0].digest == digest_of(log.agenda.snapshot())
     log.equivocations["acme commit"].verify(log.council)
+
+
+@pytest.mark.parametrize("folder", of("member"))
+def test_the_replica_of_a_home(folder: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(folder, tmp_path / "copy")
+    store = MemberStore(DiskStorage(copy / "journal", "a newer member"), BlobFolder(copy / "blobs"))
+    assert (store.id, store.initial()[0], store.table.nodes) == (1, HardState(2, 1, 4), {1: "node-0"})
+    for entry in store.entries(store.applied + 1, store.last + 1):
+        store.table.write(decode_request(entry.data), store.write_blob)
+    store.journal.close()
+    file = store.table.files["audit/audit.jsonl"]
+    assert store.blobs.read(file.blob, 0, file.size_bytes) == b"one\ntwo\n"
+    record = msgspec.json.decode((folder / "consensus.json").read_bytes(), type=GroupRecord)
+    assert (record.replicas, record.folder, record.tokens) == (3, "/data", (store.table.token,))
 
 
 @pytest.mark.parametrize("folder", of("service"))

@@ -19,6 +19,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from aip.actors import declarations, deployed_types
 from aip.actors.declarations import Declarations, Kind, RunRecord
 from aip.actors.pool import PoolSpec
+from aip.consensus import member_store
+from aip.consensus.file_table import Batch, Claim, Write, checksum_of
+from aip.consensus.messages import Entry as RaftEntry
+from aip.consensus.messages import HardState
+from aip.consensus.settings import GroupRecord
 from aip.council import log as council_log
 from aip.council.agenda import Vote
 from aip.council.members import CLERK
@@ -337,6 +342,31 @@ agents: {clerk: {use: "office:Clerk"}}
     journal.append(ev.RECORD, ev.encode(ev.CallsCharged(140.0, {"tokens": 5})))
 
 
+def member(folder: Path) -> None:
+    """The folder of a replica, with one file in its snapshot and an append to it in its log; and its home's record."""
+    member_store.create(DiskStorage(folder / "journal", "a story"), member_store.FOUNDER, "node-0")
+    store = member_store.MemberStore(
+        DiskStorage(folder / "journal", "a story"), member_store.BlobFolder(folder / "blobs")
+    )
+    claim, path = Claim("token", ("",)), "audit/audit.jsonl"
+    first = Batch(1, 1, (Write(path, 0, b"one\n", checksum_of(b"one\n")),))
+    second = Batch(1, 2, (Write(path, 4, b"two\n", checksum_of(b"one\ntwo\n")),))
+    entries = [
+        RaftEntry(2, index, data=msgspec.msgpack.encode(one))
+        for index, one in enumerate((claim, first, second), 2)
+    ]
+    store.write(HardState(2, 1, 3), entries[:2], None)
+    store.table.claim(claim)
+    store.table.write(first, store.write_blob)
+    store.applied = 3
+    store.compact(store.snapshot())
+    store.write(HardState(2, 1, 4), entries[2:], None)
+    store.journal.sync()
+    store.journal.close()
+    (folder / "journal" / "lock").unlink()
+    (folder / "consensus.json").write_bytes(msgspec.json.encode(GroupRecord("g", 3, "/data", ("token",))))
+
+
 STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "run": (ev.FORM, run),
     "service": (ev.FORM, service),
@@ -353,6 +383,8 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
 
 
 def main() -> None:
+    if not (HERE / "member-1").exists():
+        member(HERE / "member-1")
     for name, (form, story) in STORIES.items():
         folder = HERE / f"{name}-{form.version}"
         if not folder.exists():
