@@ -5,6 +5,9 @@ agent, and an edited agent has another digest: another pool, other processes.
 
 A bundle has every file below the folder except hidden ones, caches, virtual environments and links that lead outside. Its digest
 covers paths and contents in sorted order, so the same code has the same digest wherever it lies.
+
+Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
+homes, the shares and replicas of nodes, and people's recovery shares.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+import re
 import shutil
 import tempfile
 import zipfile
@@ -19,17 +23,35 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from ..errors import InvalidPayload, UsageError
-from ..settings import DEFAULT_LIMITS, Limits
+from ..settings import DEFAULT_LIMITS, Home, Limits
 
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 FILES_MAX = 20_000
+# A folder with such a file is a virtual environment, a home, or the shares of a node.
+_MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
+# Where the plan lies in the home itself.
+_OF_HOME = (
+    "artifacts",
+    "audit",
+    "code",
+    "keys",
+    "memory",
+    "operators",
+    "platform",
+    "runs",
+    "secrets",
+    "state",
+)
+_REPLICA = re.compile(r"replica-[0-9a-f]{16}")
+_RECOVERY_SHARE = b"AIP RECOVERY SHARE"
+_HEAD_BYTES = 4_096  # A share's file has its mark behind the names of 16 people at most.
 
 
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
     """The files of a bundle, relative, sorted. Raises `UsageError` that names the largest where it is too big."""
     found: list[tuple[int, Path]] = []
     root = folder.resolve()
-    for path in _walk(root):
+    for path in _walk(root, Home.find().root.resolve()):
         found.append((path.stat().st_size, path.relative_to(root)))
         if len(found) > FILES_MAX:
             raise UsageError(
@@ -46,16 +68,25 @@ def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
     return sorted(path for _, path in found)
 
 
-def _walk(folder: Path) -> Iterator[Path]:
+def _walk(folder: Path, home: Path) -> Iterator[Path]:
     for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
         if entry.name.startswith(".") or entry.name in SKIPPED or entry.name.endswith((".pyc", ".egg-info")):
             continue
         path = Path(entry.path)
         if entry.is_dir(follow_symlinks=False):
-            if not (path / "pyvenv.cfg").exists():
-                yield from _walk(path)
-        elif entry.is_file(follow_symlinks=False):
+            is_marked = any(os.path.exists(f"{entry.path}/{mark}") for mark in _MARKS)
+            is_of_home = path == home or (folder == home and entry.name in _OF_HOME)
+            if not (is_marked or is_of_home or _REPLICA.fullmatch(entry.name)):
+                yield from _walk(path, home)
+        elif entry.is_file(follow_symlinks=False) and not _is_recovery_share(path):
             yield path
+
+
+def _is_recovery_share(path: Path) -> bool:
+    if path.suffix != ".share":
+        return False
+    with path.open("rb") as file:
+        return _RECOVERY_SHARE in file.read(_HEAD_BYTES)
 
 
 def digest_of(folder: Path, files: list[Path]) -> str:

@@ -7,10 +7,16 @@ import stat
 
 import pytest
 
+from aip import secret
+from aip.actors.consensus.folders import MemberFolders
+from aip.actors.nodes.paths import SHARES
+from aip.actors.platform_keys import platform_key
 from aip.compute.bundle import files_of, pack
 from aip.compute.inspection import inspect_code
 from aip.errors import PlanInvalid, UsageError
-from aip.settings import DEFAULT_LIMITS
+from aip.settings import DEFAULT_LIMITS, Home
+from aip.threshold import recovery
+from aip.threshold.holder import HolderFolder
 
 GREETER = """import aip
 
@@ -94,3 +100,19 @@ def test_code_that_cannot_be_imported_says_why(folder, source, says):
     (folder / "agents.py").write_text(source)
     with pytest.raises(PlanInvalid, match=says):
         inspect_code(folder, ["agents:Greeter"])
+
+
+def test_keys_of_the_platform_that_lie_beside_a_plan_stay_out_of_it(folder, monkeypatch):
+    (folder / "market.share").write_text("12 %")
+    before = files_of(folder)
+    _, texts = recovery.deal(["ada", "bob"], 2, 0, os.urandom)
+    (folder / "ada.share").write_text(texts[0])
+    HolderFolder(folder / "home.nodes" / "1" / SHARES)
+    MemberFolders(str(folder / "home"), "").create("0123456789abcdef", 1, "node-0")
+    platform_key(Home(folder / "another-home"))
+    monkeypatch.setenv("AIP_HOME", str(folder / "home"))
+    secret.keep_in_file("TOKEN", "marmalade", Home.find())
+    assert files_of(folder) == before
+    assert "market.share" in map(str, before)
+    (folder / "home" / "agents.py").write_text(GREETER)
+    assert list(map(str, files_of(folder / "home"))) == ["agents.py"]
