@@ -126,19 +126,19 @@ async def _restore(
         transport = MemberTransport(group_key(key, record.group))
         reports = await reports_of(transport, places)
         voters = require_majority(reports)
-        say(f"restoring from {', '.join(map(member_name, sorted(reports)))}")
-        record = msgspec.structs.replace(record, replicas=record.replicas or voters | 1)
+        say(f"restoring from {', '.join(member_name(id) for id in voters if id in reports)}")
+        record = msgspec.structs.replace(record, replicas=record.replicas or len(voters) | 1)
         group = GroupClient(transport, running_members)
         await restore_home(site.home, record, group, say, get_key, needs_keys=mode == RESTORE_IF_LOST)
     finally:
         external_ray.end_all_actors()
 
 
-def require_majority(reports: Mapping[int, MemberReport]) -> int:
-    """The number of voters. Raises `NoMajority`, which names those that are missing."""
+def require_majority(reports: Mapping[int, MemberReport]) -> list[int]:
+    """The voters. Raises `NoMajority`, which names those that are missing."""
     newest = repair.newest_of(reports)
     if newest is not None and repair.is_majority(Members.of(newest.members), reports):
-        return len(newest.members.voters)
+        return sorted(newest.members.voters)
     known = {} if newest is None else newest.nodes
     missing = [f"{member_name(id)} (made on {node})" for id, node in known.items() if id not in reports]
     raise NoMajority(
