@@ -217,9 +217,7 @@ class Issuer:
         with self._journal() as (journal, state):
             found = [one for one in state.by_place.values() if one.id == name]
             if not found:
-                raise NotFound(
-                    f"this platform has issued no credential {str(name)[:100]!r}", hint=f"it is {self.did}"
-                )
+                raise self._not_issued(name)
             if not found[0].revoked:
                 record([Change("credential.revoked", found[0].address, {"credential": name})])
                 journal.append(*state.revoked(found[0].place))
@@ -251,6 +249,19 @@ class Issuer:
         now = self.public_time()
         until = None if life_s is None else now + life_s
         return list_credential(url or self.list_url, self.revoked(), self.key, now, until)
+
+    def status_list_of(self, document: Mapping[str, Any]) -> Json:
+        """The list that a credential of this platform names, without an end, to be passed on as a file. Raises `NotFound`."""
+        name, status = document.get("id"), document.get("credentialStatus")
+        url = status.get("statusListCredential") if isinstance(status, dict) else None
+        if not isinstance(url, str) or all(one.id != name for one in self._issued()):
+            raise self._not_issued(name)
+        return self.status_list(url, life_s=None)
+
+    def _not_issued(self, name: object) -> NotFound:
+        return NotFound(
+            f"this platform has issued no credential {str(name)[:100]!r}", hint=f"it is {self.did}"
+        )
 
     def revoked(self) -> frozenset[int]:
         """The places of revoked credentials. They are computed again after each change of the journal and of the kill orders."""

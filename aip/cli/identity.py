@@ -1,4 +1,4 @@
-"""`aip identity card | issue | verify | revoke`: what strangers can check about the agents of this platform."""
+"""`aip identity card | issue | verify | revoke | status`: what strangers can check about the agents of this platform."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LIFE_S = 30 * 86_400.0  # Long enough to be of use, short enough to end if it is
     """,
 )
 def identity() -> None:
-    """Prove to strangers what agents are: card, issue, verify, revoke.
+    """Prove to strangers what agents are: card, issue, verify, revoke, status.
 
     Cards and credentials are W3C documents, which standard tools can check.
     """
@@ -104,7 +104,7 @@ def issue(
     made = issuer.issue(address, Kind(kind), said, life_s, recorder(session))
     _write(session, made, out)
     if not issuer.list_url.startswith("http"):
-        session.say("no gateway is open: after a revocation, receivers need its status list as a file")
+        session.say("no gateway is open, so receivers also need the status list: aip identity status FILE")
 
 
 def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str) -> Json:
@@ -202,8 +202,21 @@ def revoke(path: Path, out: Path | None) -> None:
     issuer.revoke(document, recorder(session))
     session.say(text.line(f"{document['id']} is revoked"))
     if out:
-        url = document["credentialStatus"]["statusListCredential"]
-        _write(session, issuer.status_list(url, life_s=None), out)
+        _write(session, issuer.status_list_of(document), out)
+
+
+@identity.command("status", examples="aip identity status ada.vc.json --out status.json")
+@click.argument("path", metavar="FILE", type=PATH)
+@click.option("--out", type=PATH, help="The file to write (default: stdout).")
+def status_list(path: Path, out: Path | None) -> None:
+    """Write the status list of a credential of this platform, for receivers that cannot fetch it.
+
+    They pass it to `aip identity verify --status`. It does not expire, and shows no later revocation.
+    """
+    from aip.actors.issuer import issuer_of
+
+    session = current_session()
+    _write(session, issuer_of(session.home, session.clock).status_list_of(read_file(path)), out)
 
 
 def read_file(path: Path) -> Json:

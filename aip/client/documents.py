@@ -23,7 +23,7 @@ def fetch_document(url: str) -> Json:
         raise ProofRefused(
             f"{url[:200]} cannot be fetched safely",
             reason="status",
-            hint="get the issuer's status list as a file: aip identity verify --status FILE",
+            hint="have the issuer write it with `aip identity status`, and add --status FILE",
         )
     data = b""
     try:

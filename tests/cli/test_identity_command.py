@@ -54,6 +54,16 @@ def test_a_credential_is_issued_verified_and_revoked(home: Home, typed: Type, is
     assert kinds == ["credential.issued", "credential.revoked"]
 
 
+def test_the_status_list_of_a_valid_credential_is_passed_on_as_a_file(
+    typed: Type, issued: Path, tmp_path: Path
+) -> None:
+    status, foreign = tmp_path / "status.json", tmp_path / "foreign.json"
+    assert typed(f"identity status {issued} --out {status}").exit_code == 0
+    assert typed(f"identity verify {issued} --status {status}").exit_code == 0
+    foreign.write_text(json.dumps({**json.loads(issued.read_text()), "id": "urn:uuid:1"}))
+    assert "has issued no credential" in typed(f"identity status {foreign}").stderr
+
+
 def test_a_stranger_verifies_with_the_key_and_the_list_of_the_issuer(
     home: Home, typed: Type, issued: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
