@@ -59,11 +59,11 @@ PARTS = (  # Behind the checks the longest first, so that the last ones end toge
     Part("own platforms", ("-m", "apart", *RAY)),
     Part("one platform", ("-m", "not apart", *RAY[::2])),
     CHECKS,
-    Part("protocols", (PROTOCOLS,)),
     Part("running", RUNNING),
+    Part("protocols", (PROTOCOLS,)),
+    Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED))),
     Part("deciding", DECIDING),
     Part("commands", COMMANDS),
-    Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED))),
 )
 
 

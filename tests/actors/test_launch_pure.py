@@ -25,7 +25,6 @@ from aip.actors import doctor
 from aip.actors.launch import external_ray, launcher, processes, ray_head
 from aip.actors.launch.record import (
     MARKER,
-    NODE_MARKER,
     PlatformRecord,
     check_client_version,
     check_ray_version,
@@ -37,6 +36,7 @@ from aip.actors.launch.record import (
     versions_of_ray,
     write_record,
 )
+from aip.actors.nodes.paths import NODE_NUMBER
 from aip.compute.sandbox import HostFeature, HostFeatures, Podman
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.governance.audit import Batch, Note
@@ -175,7 +175,7 @@ def test_a_further_node_gets_the_token_and_the_mark_but_not_the_home_of_the_head
     assert "RAY_ADDRESS" not in environment
     assert environment["RAY_AUTH_TOKEN_PATH"] == record.token_path
     assert environment[MARKER] == record.platform_id
-    assert environment[NODE_MARKER] == "7"
+    assert environment[NODE_NUMBER] == "7"
 
 
 @pytest.mark.parametrize(
