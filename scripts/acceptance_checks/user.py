@@ -30,6 +30,7 @@ class User:
         self.environment = {
             **os.environ,
             "AIP_HOME": str(self.home),
+            "AIP_CONTEXT": "",
             "XDG_CONFIG_HOME": str(place / "config"),  # Where `aip login` keeps its keys.
             "PYTHONPATH": str(checkout),
         }

@@ -262,6 +262,7 @@ def test_after_all_of_ray_is_killed_the_run_goes_on_where_it_was(tmp_path):
             until(lambda: len(marks(path)) >= 4)
             for use in processes.process_costs(home):
                 kill9(use.pid)
+        until(lambda: launcher.find(home) is None)
         done = finished_before(home, run)
         assert done
         assert stored_run(home, run)["state"] == "running"

@@ -129,7 +129,7 @@ def save(contexts: Contexts) -> None:
 def chosen(asked: str | None) -> tuple[str, Place | None]:
     """The name of the context in force, and the address of its gateway (None: this machine)."""
     name = asked or os.environ.get(VARIABLE)
-    if name == LOCAL or (name is None and not path().exists()):
+    if name == LOCAL or (not name and not path().exists()):
         return LOCAL, None
     contexts = load()
     name = name or contexts.current
