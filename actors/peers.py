@@ -75,6 +75,7 @@ class Carried(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _relayed = msgspec.msgpack.Decoder(Relayed)
 _carried = msgspec.msgpack.Decoder(Carried)
+_served = msgspec.msgpack.Decoder(tuple[bytes, Position])
 # By name: making one is a large part of a call. As in Ray's own cache of names, each lasts until its actor's end is known.
 _handles: dict[str, Any] = {}
 
@@ -220,10 +221,8 @@ async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position
 ) -> tuple[bytes, Position]:
     """One sealed call of an actor by name, wherever it lives. Raises `NotSent`, `CellLost`, or its own typed error."""
-    answer: tuple[bytes, Position] = await by_name(
-        name, lambda actor: actor.serve.remote(method, payload, seal, position)
-    )
-    return answer
+    request = _encode((method, payload, seal, position))
+    return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request)))
 
 
 async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:

@@ -64,6 +64,8 @@ AUDIT_LOG = "audit"
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 
+_request = msgspec.msgpack.Decoder(tuple[str, bytes, bytes, Position])
+
 P = TypeVar("P")
 
 
@@ -203,6 +205,10 @@ class Process:
                 raise NotOpen(f"{self.name} cannot learn what {position[0]} has seen") from error
         answer = await handler(payload)
         return answer, self.label_sync.position()
+
+    async def serve_encoded(self, request: bytes) -> bytes:
+        """`serve` with one value each way: Ray passes bytes as they are, and serialises all else, each argument apart."""
+        return msgspec.msgpack.encode(await self.serve(*_request.decode(request)))
 
     def _refuse(self, refusal: Refused) -> None:
         """Count a request whose sender proved no identity."""
