@@ -19,6 +19,7 @@ from aip.economy.bank import (
     FORM,
     OUTSIDE,
     USD_MICRO_MAX,
+    Ahead,
     Books,
     CheckedBooks,
     Entry,
@@ -109,30 +110,37 @@ class Bank(Process):
     async def _transfer(self, payload: bytes) -> bytes:
         """Make payments, durably: a list with the payer's balance after each, or the error that refuses it."""
         _check_client()
-        now, answers = self.clock(), list[dict[str, Any] | ErrorRecord]()
-        for one in _payments.decode(payload):
+        now, payments, ahead = self.clock(), _payments.decode(payload), Ahead()
+        decided: list[list[Written] | AIPError] = []
+        for one in payments:
             try:
-                answers.append(self._pay(one, now))
+                entry = Entry(one.id, now, one.source, one.target, one.usd_micro, one.purpose)
+                decided.append(self.books.transfer(entry, ahead))
             except AIPError as refusal:
-                answers.append(to_record(refusal))
+                decided.append(refusal)
+        self.journal.append(*[record for one in decided if isinstance(one, list) for record in one])
+        answers = list(map(self._apply, payments, decided))
         await self.journal.durable()  # Also for a repeat, which may come before the first one is on disk.
         return _encode(answers)
 
-    def _pay(self, payment: Payment, now: float) -> dict[str, Any]:
-        id, source, target, usd_micro, purpose = (
-            payment.id,
-            payment.source,
-            payment.target,
-            payment.usd_micro,
-            payment.purpose,
-        )
-        if written := self.books.transfer(Entry(id, now, source, target, usd_micro, purpose)):
-            self.write(written)
-            detail = {"to": target, "usd_micro": usd_micro, "purpose": purpose, "by": payment.by, "id": id}
+    def _apply(self, payment: Payment, decided: list[Written] | AIPError) -> dict[str, Any] | ErrorRecord:
+        """Enter a payment that is in the journal into the books and the audit log. Returns its answer."""
+        if isinstance(decided, AIPError):
+            return to_record(decided)
+        source, target = payment.source, payment.target
+        for record in decided:
+            self.books.fold(*record)
+            detail = {
+                "to": target,
+                "usd_micro": payment.usd_micro,
+                "purpose": payment.purpose,
+                "by": payment.by,
+                "id": payment.id,
+            }
             self.feed.note("bank.transfer", source, detail)
         payer = self.books.balance(target if source.startswith(OUTSIDE) else source)
         return {
-            "payment": id,
+            "payment": payment.id,
             "account": payer.account,
             "usd_micro": payer.usd_micro,
             "held": payer.held,

@@ -117,7 +117,7 @@ class Sales:
             raise
         if pays:
             end(sold.usd_micro)
-            await self._bank.journal.durable()
+            await self._bank.journal.durable(may_block=not self._running)
             self._bank.feed.note(
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
             )

@@ -145,6 +145,25 @@ class Balance(msgspec.Struct, frozen=True):
         return max(0, self.usd_micro + self.credit - self.held)
 
 
+class Ahead:
+    """Transfers that go into the journal in one write: the decision on the next one counts those before it."""
+
+    __slots__ = ("entries", "moved")
+
+    def __init__(self) -> None:
+        self.entries: dict[str, Entry] = {}  # By id.
+        self.moved: dict[str, int] = {}  # By account, what its balance gains.
+
+    def add(self, entry: Entry) -> None:
+        moved = self.moved
+        self.entries[entry.id] = entry
+        moved[entry.source] = moved.get(entry.source, 0) - entry.usd_micro
+        moved[entry.target] = moved.get(entry.target, 0) + entry.usd_micro
+
+
+_NOTHING_AHEAD = Ahead()
+
+
 class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     balances: dict[str, int]
     credit: dict[str, int]
@@ -237,9 +256,14 @@ class Books:
 
     # Decisions ------------------------------------------------------------------------------------------------------
 
-    def transfer(self, entry: Entry) -> list[Written]:
-        """Move money. Nothing for a repeat. Raises `NoFunds`, `UsageError`, `BankFull`."""
-        return self._begin(msgspec.structs.replace(entry, until=0.0), _MOVED)
+    def transfer(self, entry: Entry, ahead: Ahead | None = None) -> list[Written]:
+        """Move money. Nothing for a repeat. `ahead` gets the entry. Raises `NoFunds`, `UsageError`, `BankFull`."""
+        if entry.until:
+            entry = msgspec.structs.replace(entry, until=0.0)
+        written = self._begin(entry, _MOVED, ahead or _NOTHING_AHEAD)
+        if written and ahead:
+            ahead.add(entry)
+        return written
 
     def hold(self, entry: Entry) -> list[Written]:
         """Set money aside until `entry.until`. Nothing for a repeat. Raises as `transfer`."""
@@ -247,7 +271,7 @@ class Books:
             raise UsageError(f"the hold {entry.id!r} ends before it begins")
         if len(self._held) >= HOLDS_MAX and entry.id not in self._held:
             raise BankFull(f"{HOLDS_MAX} amounts are held, the limit", hint="try again in a moment")
-        return self._begin(entry, _HELD)
+        return self._begin(entry, _HELD, _NOTHING_AHEAD)
 
     def post(self, id: str, usd_micro: int, now: float) -> list[Written]:
         """Pay a part of what is held, or all. Nothing for a repeat. Raises `NotFound`, `UsageError`."""
@@ -303,22 +327,27 @@ class Books:
         self._check_room(account)
         return [] if self._credit.get(account, 0) == usd_micro else [(_CREDIT, _encode((account, usd_micro)))]
 
-    def _begin(self, entry: Entry, kind: int) -> list[Written]:
+    def _begin(self, entry: Entry, kind: int, ahead: Ahead) -> list[Written]:
         if not 0 < len(entry.id) <= TEXT_CHARS_MAX or len(entry.purpose) > TEXT_CHARS_MAX:
             raise UsageError(f"an id and a purpose have {TEXT_CHARS_MAX} characters at most, and an id one")
         ended = self._ended.get(entry.id)
-        if (known := ended.entry if ended else self._held.get(entry.id)) is not None:
+        known = ended.entry if ended else self._held.get(entry.id) or ahead.entries.get(entry.id)
+        if known is not None:
             if not entry.repeats(known):
                 raise UsageError(f"the id {entry.id!r} belongs to another payment", hint="use a new one")
             return []
-        _check_account(entry.source)
-        _check_account(entry.target)
+        has_new_account = entry.source not in self._balances or entry.target not in self._balances
+        if has_new_account:
+            _check_account(entry.source)
+            _check_account(entry.target)
         _check_amount(entry.usd_micro, least=1)
         if entry.source == entry.target:
             raise UsageError(f"{entry.source} would pay itself")
-        self._check_room(entry.source, entry.target)
+        if has_new_account:
+            self._check_room(*{entry.source, entry.target, *ahead.moved})
         if not entry.source.startswith(OUTSIDE):
-            free = self.balance(entry.source).free
+            now = self.balance(entry.source)
+            free = max(0, now.usd_micro + ahead.moved.get(entry.source, 0) + now.credit - now.held)
             if entry.usd_micro > free:
                 raise NoFunds(
                     f"{entry.source} has {dollars(free)} of the {dollars(entry.usd_micro)} that are needed",

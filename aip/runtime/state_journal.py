@@ -8,7 +8,8 @@ Change the state right after `append`, before anything is awaited: a snapshot is
 stands for all records up to then.
 
 What it guarantees, beside the journal's own promises (`journal.py`)
-  - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full.
+  - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full, or
+    where a caller says that it `may_block`.
   - A record that nobody waits for is durable `SYNC_EVERY_S` and one fsync later at most.
   - A start replays at most `snapshot_records` records, or half as many bytes as the snapshot has, and those of the last moment,
     where the disk has room for snapshots. So a state that grows large does not spend its time on snapshots.
@@ -25,7 +26,7 @@ from typing import Any, Protocol
 
 from .journal import DiskFull, Journal, Storage
 from .journal_format import FIRST, Form, Record
-from .replicated_journal import commit_of, open_journal
+from .replicated_journal import ReplicatedJournal, commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
 SYNC_EVERY_S = 0.05
@@ -98,8 +99,13 @@ class StateJournal:
             self._is_syncing = True
             self._start_task(self._sync_behind())
 
-    async def durable(self) -> None:
-        """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
+    async def durable(self, *, may_block: bool = False) -> None:
+        """Return when all that was appended survives a power cut. Callers that wait together share one fsync.
+
+        `may_block` is for an event loop that has nothing else to do: the way through a thread takes as long as a fast fsync.
+        """
+        if may_block and not isinstance(self.journal, ReplicatedJournal):
+            self.journal.sync()
         await self._commit.durable()
 
     async def synced(self) -> None:

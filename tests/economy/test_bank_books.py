@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from aip.economy import bank
-from aip.economy.bank import BankFull, Books, Entry, NoFunds, Settlement, Written, problems
+from aip.economy.bank import Ahead, BankFull, Books, Entry, NoFunds, Settlement, Written, problems
 from aip.errors import NotFound, UsageError
 
 BANK, ACME, BETA = "outside:wire", "project:acme", "project:beta"
@@ -37,6 +38,29 @@ def test_a_project_pays_up_to_its_credit() -> None:
     do(books, books.transfer(Entry("b", 1.0, ACME, BETA, 5)))
     assert books.balance(ACME).usd_micro == -5
     assert books.total == 0
+
+
+ACCOUNTS = st.sampled_from([BANK, ACME, BETA, "project:gamma", "project:delta", "no account"])
+
+
+@given(st.lists(st.tuples(st.sampled_from("defgh"), ACCOUNTS, ACCOUNTS, st.sampled_from([0, 400, 1_000]))))
+def test_transfers_that_are_journaled_together_are_decided_as_one_by_one(
+    asked: list[tuple[str, str, str, int]],
+) -> None:
+    def decide(books: Books, entry: Entry, ahead: Ahead | None = None) -> list[Written] | str:
+        try:
+            return books.transfer(entry, ahead)
+        except (NoFunds, BankFull, UsageError) as refusal:
+            return refusal.code
+
+    apart, together, ahead = funded(), funded(), Ahead()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(bank, "ACCOUNTS_MAX", 4)
+        for id, source, target, usd_micro in asked:
+            entry = Entry(id, 1.0, source, target, usd_micro)
+            alone = decide(apart, entry)
+            assert decide(together, entry, ahead) == alone
+            do(apart, [] if isinstance(alone, str) else alone)
 
 
 def test_what_is_held_can_be_paid_once_and_in_part() -> None:

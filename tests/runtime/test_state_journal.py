@@ -195,3 +195,11 @@ async def test_the_owner_learns_of_a_disk_that_failed(
         await journal.durable()
     with pytest.raises(JournalFailed):
         await tasks[0]
+
+
+async def test_a_loop_that_may_block_syncs_without_a_thread(tmp_path: Path) -> None:
+    journal = StateJournal(DiskStorage(tmp_path, "a test"))
+    journal.append((1, b"1"))
+    await journal.durable(may_block=True)
+    assert (journal.journal.durable_index, journal.syncs) == (1, 0)
+    await journal.close()
