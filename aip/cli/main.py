@@ -173,7 +173,7 @@ SECTIONS = {
             "audit:audit", "Read the audit log, verify it and export it: tail, query, verify, export, report."
         ),
         "identity": Listed(
-            "identity:identity", "Prove to strangers what agents are: card, issue, verify, revoke."
+            "identity:identity", "Prove to strangers what agents are: card, issue, verify, revoke, status."
         ),
         "attest": Listed(
             "attest:attest", "Check which image a confidential virtual machine runs: show, verify."
