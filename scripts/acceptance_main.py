@@ -184,7 +184,6 @@ CHECKS: tuple[Callable[[User], str], ...] = (
     people.people_act_with_their_own_rights,
     memory.an_assistant_knows_after_a_restart_what_it_was_told,
     memory.an_erased_person_is_in_no_file,
-    strangers.a_strangers_agent_comes_in_until_it_is_revoked,
 )
 
 
@@ -227,13 +226,21 @@ def main(seeds: int, first: int, kills: int, here: bool, only: str, keep: bool) 
             chaos_test = chaos.ChaosTest(user)
             for seed in range(first, first + seeds):
                 failed.append(not run_check(f"chaos seed {seed}", chaos_test.run, seed))
-        for check in (market.sales_under_kill_9, paid_calls.paid_calls_under_kill_9):
-            if kills and only in check.__name__:
-                failed.append(not run_check(check.__name__, partial(check, user), kills))
+        for name, check in _checks_apart(kills).items():
+            if only in name:
+                with user.another(name) as other:
+                    failed.append(not run_check(name, check, other))
         if only in records_answer_after_down.__name__:
             failed.append(not run_check("records_answer_after_down", records_answer_after_down, user))
     click.echo(f"{len(failed) - sum(failed)} of {len(failed)} checks passed")
     sys.exit(any(failed))
+
+
+def _checks_apart(kills: int) -> dict[str, Callable[[User], str]]:
+    """The checks that need an empty home and folder, by name."""
+    visit = strangers.a_strangers_agent_comes_in_until_it_is_revoked
+    selling = (market.sales_under_kill_9, paid_calls.paid_calls_under_kill_9) if kills else ()
+    return {visit.__name__: visit, **{one.__name__: partial(one, kills=kills) for one in selling}}
 
 
 def run_check(name: str, check: Callable[[Any], str], given: Any) -> bool:

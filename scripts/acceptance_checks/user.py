@@ -6,7 +6,8 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,17 @@ class User:
             "XDG_CONFIG_HOME": str(place / "config"),  # Where `aip login` keeps its keys.
             "PYTHONPATH": str(checkout),
         }
+
+    @contextmanager
+    def another(self, name: str) -> Iterator[User]:
+        """A user of the same checkout with a home and a folder of their own. Their platform ends with the block."""
+        place = self.home.with_name(name)
+        place.mkdir()
+        other = User(self.checkout, place)
+        try:
+            yield other
+        finally:
+            other.aip("--context", "local", "down", code=0)
 
     def command(self, *arguments: object) -> list[str]:
         return [str(self.checkout / "scripts/aip"), *map(str, arguments)]
