@@ -55,7 +55,7 @@ outputs: {{found: "${{{{ tasks.run.output }}}}"}}
 
 def between_rows(stage: Stage, *, rounds: int = 3, count: int = 1_000) -> list[Row]:
     """Calls between nodes beside bare Ray calls, and a chain of tasks."""
-    plan = stage.plan("ask", ask.PLAN.format(budget="", rounds=rounds, count=count))
+    plan = stage.plan("ask", ask.PLAN.format(budget="", may="", rounds=rounds, count=count))
     ask.spread_out(stage, plan)
     asked = ask.measure(stage, plan, here=False)
     bare = bare_ray.rounds(stage.record, ask.RAY_COUNT, ask.RAY_ROUNDS)
