@@ -51,9 +51,7 @@ _DIGITS = _BASE32.encode() * 8  # The digit for each value of a byte.
 
 def new_id(prefix: str, now_s: float, rng: random.Random) -> str:
     """A new id such as `r-01jd…`: sortable by time, random enough not to collide, and easy to read aloud."""
-    chance = (
-        rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()
-    )  # `ID_RANDOM_BITS`, five of each byte.
+    chance = rng.getrandbits(64).to_bytes(8).translate(_DIGITS).decode()  # Five bits of each byte.
     return f"{prefix}-{_time_part(int(now_s * 1000))}{chance}"
 
 

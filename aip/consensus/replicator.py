@@ -30,9 +30,7 @@ from .requests import PART_BYTES_MAX, PART_FILES_MAX
 
 SEND_EVERY_S = 0.05
 CLAIM_EVERY_S = 300.0  # A copy of a running home that is older than this cannot overwrite the replicas.
-FILES_MAX = (
-    1_000_000  # Some 200,000 runs. Each member keeps a table of them in memory, and writes it every minute.
-)
+FILES_MAX = 1_000_000  # Each member keeps a table of them in memory, and writes it every minute.
 TAIL_BYTES = 4_096  # Compared before each append: a writer that cuts a torn line goes on at the same place.
 
 

@@ -264,7 +264,7 @@ class Messages:
             if (
                 len(keys) == len(alike)
                 and self._by_key.keys().isdisjoint(keys)
-                and keys.isdisjoint(ahead.by_key)
+                and ahead.by_key.keys().isdisjoint(keys)
             ):
                 with suppress(QueueFull):  # Then there may be room for some of them.
                     self._accept(alike, ahead)
