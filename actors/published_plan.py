@@ -122,7 +122,7 @@ class PublishedPlan(Agent):
         try:
             return await self._outcome_in_time(await asyncio.shield(submitted), ctx)
         except asyncio.CancelledError:
-            if not self._is_leaving:
+            if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels the turn, and not the run.
                 with contextlib.suppress(AIPError):  # The run was refused, or has ended.
                     await self._act(await submitted, "cancel", ctx, reason="its caller no longer waits")
             raise

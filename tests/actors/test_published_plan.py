@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from aip.actors.published_plan import progress
+from aip.actors.published_plan import PublishedPlan, progress
 from aip.deployment.publish import _check_name, manifest_of
 from aip.errors import UsageError
 from aip.orchestration.parse import parse
@@ -73,3 +76,27 @@ def test_progress_says_what_a_run_does(
     tasks: dict[str, Any], gates: list[dict[str, Any]], told: tuple[float, str]
 ) -> None:
     assert progress({"run": "r-1", "tasks": tasks, "gates": gates}) == told
+
+
+@pytest.mark.parametrize(("remaining_s", "acts"), [(60.0, [("r-1", "cancel")]), (0.0, [])])
+async def test_during_its_submission_a_run_ends_with_its_caller_and_outlasts_a_deadline(
+    remaining_s: float, acts: list[tuple[str, str]]
+) -> None:
+    submitting, accepted = asyncio.Event(), asyncio.Event()
+
+    async def submit(*_: Any) -> str:
+        submitting.set()
+        await accepted.wait()
+        return "r-1"
+
+    plan = PublishedPlan()
+    plan.config = SimpleNamespace(manifest=manifest_of(parse(PLAN, "plan.yaml")))
+    plan._is_leaving, plan._submit, plan._act = False, submit, AsyncMock()
+    ctx = SimpleNamespace(sender="client/ada", remaining_s=remaining_s)
+    turn = asyncio.ensure_future(plan.handle("ship_it", {"thing": "tea"}, ctx))
+    await submitting.wait()
+    turn.cancel()
+    accepted.set()
+    with pytest.raises(asyncio.CancelledError):
+        await turn
+    assert [call.args[:2] for call in plan._act.await_args_list] == acts
