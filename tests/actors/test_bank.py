@@ -96,6 +96,14 @@ async def test_payments_that_wait_together_share_a_request_and_an_fsync(client: 
     assert (await client.ask("statement", project="default"))["usd_micro"] == 200
 
 
+async def test_payments_of_one_request_share_a_write(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    await client.pay(OWNER, ACME, 1_000)
+    journal = client.banks[-1].journal.journal
+    monkeypatch.setattr(journal, "append_many", writes := Mock(wraps=journal.append_many))
+    await asyncio.gather(*(client.pay(ACME, DEFAULT, 1) for _ in range(200)))
+    assert 0 < writes.call_count < 5
+
+
 async def test_the_code_of_agents_cannot_pay(client: Client) -> None:
     cell = client.made.cell_processes()[0]
     asked = msgspec.msgpack.encode([Payment("p", OWNER, ACME, 1, "user:eve")])

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from unittest.mock import Mock
 
 import pytest
 
 from aip.actors.link import CHALLENGE, PACKET_BYTES_MAX, PROOF, REQUEST, Connection, Endpoint
-from aip.actors.peers import Peers
+from aip.actors.membership import MembershipPublisher, decode
+from aip.actors.peers import Peers, by_name
 from aip.actors.platform_keys import write_client_key
 from aip.errors import NotFound, PlatformUnavailable
 from aip.runtime.peer_identity import (
@@ -240,3 +242,39 @@ async def test_calls_that_wait_for_the_challenge_learn_that_the_line_broke(tmp_p
     for outcome in (await asyncio.gather(*waiting, return_exceptions=True))[1:]:
         assert isinstance(outcome, NotSent)  # Nothing was sent: it may be sent elsewhere.
     server.close()
+
+
+async def test_an_actor_on_another_node_is_looked_up_once_until_its_end_is_known(monkeypatch):
+    import ray
+    from ray.core.generated.gcs_pb2 import ActorTableData
+
+    handle = Mock(spec=ray.actor.ActorHandle)
+    handle._get_local_state.return_value = ActorTableData.ALIVE
+    monkeypatch.setattr(ray, "get_actor", look_up := Mock(return_value=handle))
+    monkeypatch.setattr("aip.actors.peers._handles", {})
+    for _ in range(100):
+        assert await by_name("cell-a-0", lambda _: echo(b"1")) == b"1"
+    assert look_up.call_count == 1
+    handle._get_local_state.return_value = ActorTableData.DEAD
+    look_up.side_effect = ValueError("no such actor")
+    with pytest.raises(NotSent):
+        await by_name("cell-a-0", lambda _: echo(b"1"))
+
+
+async def test_a_new_orchestrator_tells_the_living_clients_of_the_last_one(tmp_path):
+    heard = []
+
+    async def membership(payload: bytes) -> bytes:
+        heard.append(decode(payload).epoch)
+        return b""
+
+    client, peers = Endpoint({"membership": membership}), Peers(tmp_path)
+    await client.open(tmp_path / "client-1.s")
+    (tmp_path / "client-killed.s").touch()
+    publisher = MembershipPublisher(peers, {}, {}, (), epoch=7)
+    publisher.adopt_clients()
+    publisher.is_complete.set()
+    await publisher.publish()
+    assert (heard, list(publisher.clients)) == ([8], ["client-1"])
+    peers.close()
+    await client.close()
