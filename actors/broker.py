@@ -24,27 +24,10 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import (
-    AIPError,
-    BudgetExceeded,
-    InvalidPayload,
-    to_record,
-)
+from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
 from aip.governance.effects.connector import KeyedSemaphore
-from aip.ids import (
-    TOPIC,
-    type_of,
-)
-from aip.messaging import (
-    Ahead,
-    Delivery,
-    Message,
-    Messages,
-    NewMessage,
-    Updates,
-    queues,
-    views,
-)
+from aip.ids import TOPIC, type_of
+from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, views
 from aip.messaging.messages import FORM, folder, progress_then, series
 from aip.messaging.webhooks import Webhooks
 from aip.notifications import Delivery as Notifications
@@ -60,7 +43,7 @@ from aip.settings import Home
 from aip.stored_runs import last_view
 from aip.telemetry.metrics import Measure
 
-from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, DeployedTypes, is_url
+from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache, is_url
 from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
 from .kept_effects import EFFECTS, KeptEffects
@@ -155,7 +138,7 @@ class Broker(Process):
     async def opened(self) -> None:
         home = self.site.home
         self.executor = ThreadPoolExecutor(4, thread_name_prefix="journal")
-        self.types = DeployedTypes(self.peers)
+        self.types = TypeCache(self.peers)
         self.guard = BrokerGuard(self, self.types)
         await self.guard.open()
         self._places = KeyedSemaphore(AT_ONCE)

@@ -15,28 +15,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from aip.errors import (
-    AIPError,
-    NotFound,
-    PlatformUnavailable,
-    from_record,
-    to_record,
-)
-from aip.ids import (
-    check_address,
-    is_channel,
-    is_well_known,
-    new_id,
-    project_account,
-    type_of,
-    well_known,
-)
+from aip.errors import AIPError, NotFound, PlatformUnavailable, from_record, to_record
+from aip.ids import check_address, is_channel, is_well_known, new_id, project_account, type_of, well_known
 from aip.message import is_message
-from aip.messaging import (
-    Message,
-    NewMessage,
-    addressed,
-)
+from aip.messaging import Message, NewMessage, addressed
 from aip.runtime import codec
 from aip.runtime.credential import end_after
 from aip.runtime.envelope import Envelope, Kind
@@ -61,7 +43,7 @@ _decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
 _parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
 
 
-class DeployedTypes:
+class TypeCache:
     """The descriptions of the deployed types, as the registry had them a moment ago."""
 
     def __init__(self, peers: Peers) -> None:
@@ -106,7 +88,7 @@ class DeployedTypes:
 class BrokerGuard:
     """`placement` is that of the broker's present client cell."""
 
-    def __init__(self, broker: Process, types: DeployedTypes) -> None:
+    def __init__(self, broker: Process, types: TypeCache) -> None:
         self._broker = broker
         self._types = types
         self.placement = Placement(Membership(epoch=0))

@@ -12,25 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.errors import (
-    AIPError,
-    NotFound,
-    UsageError,
-)
-from aip.ids import (
-    QUEUE,
-    TOPIC,
-    base_type,
-    check_address,
-    new_id,
-    type_of,
-)
-from aip.messaging import (
-    NewMessage,
-    Webhook,
-    queues,
-    views,
-)
+from aip.errors import AIPError, NotFound, UsageError
+from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
+from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.topics import Subscription
 from aip.runtime import codec
 from aip.runtime.question import encode_answers
@@ -46,6 +30,8 @@ WAIT_S = 5.0  # Of one request for a message that does not change: less than a c
 
 
 class BrokerRequests:
+    """The handlers of these requests, by name in `methods`."""
+
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self.methods = {

@@ -273,7 +273,7 @@ class Messages:
             for message in alike:
                 try:
                     if not (id := self.known(message, ahead)):
-                        self._accept([message], ahead)
+                        self.accept(message, ahead)
                     answers.append(id or message.id)
                 except AIPError as refusal:
                     answers.append(refusal)
