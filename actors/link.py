@@ -60,11 +60,12 @@ _record = msgspec.msgpack.Decoder(ErrorRecord)
 
 
 class _PacketProtocol(asyncio.Protocol):
-    """Packets on a byte stream. All that are written in one turn of the loop go out in one system call."""
+    """Packets on a byte stream. Those that are written in one turn of the loop go out in one system call."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._outgoing: list[bytes] = []
+        self._loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -93,11 +94,15 @@ class _PacketProtocol(asyncio.Protocol):
         if self.transport is not None:
             self.transport.abort()
 
-    def write(self, request: int, verb: int, method: bytes, payload: bytes) -> None:
+    def write(self, request: int, verb: int, method: bytes, payload: bytes, is_alone: bool = False) -> None:
+        """Send a packet. One that `is_alone` on its connection does not wait for others."""
         if self.transport is not None and not self.transport.is_closing():
-            if not self._outgoing:
-                asyncio.get_running_loop().call_soon(self.flush)
             head = _HEAD.pack(len(method) + len(payload), request, verb, len(method))
+            if not self._outgoing:
+                if is_alone:
+                    self.transport.write(head + method + payload)
+                    return
+                self._loop.call_soon(self.flush)
             self._outgoing += (head, method, payload)
 
     def flush(self) -> None:
@@ -125,6 +130,7 @@ class _ServerConnection(_PacketProtocol):
         self._tasks = tasks
         self._connections = connections
         self._last_request = 0
+        self._unanswered = 0
         self._has_gone_away = False
         self._verifier = verifier
         self._on_refusal = on_refusal
@@ -156,9 +162,9 @@ class _ServerConnection(_PacketProtocol):
                 self._fail(request)
                 return
             PEER.set(self._peer)  # The task below inherits it.
-            task = asyncio.ensure_future(self._handle(request, method, payload))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._unanswered += 1
+            # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`).
+            self._tasks.add(asyncio.Task(self._handle(request, method, payload), loop=self._loop))
         elif verb == PROOF and self._verifier is not None and self._challenge:
             challenge, self._challenge = self._challenge, b""  # It is good for one answer.
             try:
@@ -182,7 +188,10 @@ class _ServerConnection(_PacketProtocol):
         except Exception as error:  # noqa: BLE001 - every failure of a handler is its caller's answer
             self.write(request, FAIL, b"", _records.encode(to_record(error)))
         else:
-            self.write(request, ANSWER, b"", answer)
+            self.write(request, ANSWER, b"", answer, self._unanswered == 1)
+        finally:
+            self._unanswered -= 1
+            self._tasks.discard(asyncio.current_task(self._loop))
 
 
 class Endpoint:
@@ -249,7 +258,7 @@ class Connection(_PacketProtocol):
         self._open: dict[int, asyncio.Future[bytes]] = {}
         self._count = 0
         self.closed = False
-        self._challenged: asyncio.Future[None] | None = asyncio.get_running_loop().create_future()
+        self._challenged: asyncio.Future[None] | None = self._loop.create_future()
 
     @classmethod
     async def connect(cls, path: Path, prover: PeerProver | None = None) -> Connection:
@@ -269,13 +278,13 @@ class Connection(_PacketProtocol):
             raise NotSent(self.path)
         self._count += 1
         request = self._count
-        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self.write(request, REQUEST, method.encode("ascii"), payload, not self._open)
         self._open[request] = future
-        self.write(request, REQUEST, method.encode("ascii"), payload)
         try:
             return await future
         finally:
-            self._open.pop(request, None)
+            del self._open[request]
             self._close_if_drained()
 
     def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:

@@ -48,6 +48,18 @@ async def endpoint(tmp_path):
     await server.close()
 
 
+async def test_a_lone_request_leaves_at_once_and_those_behind_it_together(endpoint, tmp_path):
+    line = await Connection.connect(tmp_path / "a.s")
+    await line.exchange("echo", b"")
+    line.transport = Mock(wraps=line.transport)
+    asked = [asyncio.ensure_future(line.exchange("echo", bytes([n]))) for n in range(10)]
+    await asyncio.sleep(0)
+    assert line.transport.write.call_count == 1
+    assert await asyncio.gather(*asked) == [bytes([n]) for n in range(10)]
+    assert line.transport.write.call_count == 2
+    line.close()
+
+
 async def test_many_requests_on_one_line_are_answered_each_by_its_own(endpoint, tmp_path):
     line = await Connection.connect(tmp_path / "a.s")
     payloads = [b"x" * n for n in (0, 1, 70_000, 3_000_000)]
