@@ -132,7 +132,7 @@ class Cell:
         self.host = Host(self, types, self._epochs, quota)
         self.router.deliver = self.host.deliver
         self._frames = FrameReceiver(
-            name, locator, self.router.frames, audit, self._epochs, self._serves, self.handle
+            name, locator, self.router.frames, audit, clock, self._epochs, self._serves, self.handle
         )
         # What the ids of this generation begin with, and how many there are.
         self._ids = f"{name}.{generation}.{rng.getrandbits(40):010x}."

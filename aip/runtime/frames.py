@@ -29,7 +29,7 @@ from .executor import Tasks
 from .frame_auth import FrameAuth, SenderNotAllowed
 from .peer_identity import PeerIdentity
 from .placement import EpochWaiter
-from .ports import Audit, CellLost, Locator, NotSent, Transport
+from .ports import Audit, CellLost, Clock, Locator, NotSent, Transport
 
 UNREACHABLE_PAUSE_S = 0.05  # Between attempts at a cell that does not accept connections.
 NON_MEMBER_TRIES_MAX = (
@@ -74,12 +74,29 @@ class Outbox:
 class OpenAck:
     """An ack that is held back for the replies to the frame it acknowledges."""
 
-    __slots__ = ("done", "items", "waiting")
+    __slots__ = ("_timer", "done", "items", "waiting")
 
     def __init__(self, waiting: set[str]) -> None:
         self.waiting = waiting  # Ids of calls without a reply.
         self.items: list[Item] = []
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def hold(self, clock: Clock) -> None:
+        """Wait for the replies, `ACK_HOLD_S` at most."""
+        loop, began = self.done.get_loop(), clock()
+
+        def expire() -> None:
+            # uvloop counts whole milliseconds: a busy loop finds a timer due as soon as the next one has begun.
+            if 0 < clock() - began < 0.9 * ACK_HOLD_S:
+                self._timer = loop.call_later(ACK_HOLD_S, self.release)
+            else:
+                self.release()
+
+        self._timer = loop.call_later(ACK_HOLD_S, expire)
+        try:
+            await self.done
+        finally:
+            self._timer.cancel()
 
     def add(self, reply: Reply) -> bool:
         if reply.id not in self.waiting:
@@ -138,7 +155,7 @@ class FrameSender:
         self._handle = handle
         self.outboxes: dict[str, Outbox] = {}
         self.open_acks: dict[str, list[OpenAck]] = {}  # By the cell whose frame they acknowledge.
-        self._pumps: dict[asyncio.Task[None], None] = {}
+        self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
 
     def send(self, destination: str, item: Item) -> None:
@@ -156,9 +173,7 @@ class FrameSender:
         outbox.queue.append(item)
         if not outbox.busy:
             outbox.busy = True
-            pump = self._tasks.start(self._pump(destination, outbox))
-            self._pumps[pump] = None
-            pump.add_done_callback(lambda done: self._pumps.pop(done, None))
+            self._pumps[destination] = self._tasks.start(self._pump(destination, outbox))
 
     async def _pump(self, destination: str, outbox: Outbox) -> None:
         """Send frame after frame until the outbox is empty."""
@@ -184,6 +199,7 @@ class FrameSender:
                 outbox.tries = 0
         finally:
             outbox.busy = False
+            del self._pumps[destination]
             if not outbox.queue and self._locator.generation(destination) is None:
                 self.outboxes.pop(destination, None)
 
@@ -235,7 +251,7 @@ class FrameSender:
     async def flush(self) -> None:
         """Return when all outboxes are empty, or after `FLUSH_S`."""
         if self._pumps:
-            await asyncio.wait(self._pumps, timeout=FLUSH_S)
+            await asyncio.wait(self._pumps.values(), timeout=FLUSH_S)
 
 
 class FrameReceiver:
@@ -247,6 +263,7 @@ class FrameReceiver:
         locator: Locator,
         sender: FrameSender,
         audit: Audit,
+        clock: Clock,
         epochs: EpochWaiter,
         serves: Callable[[str], bool],
         handle: Callable[[str, Item], bool],
@@ -255,6 +272,7 @@ class FrameReceiver:
         self._locator = locator
         self._sender = sender
         self._audit = audit
+        self._clock = clock
         self._epochs = epochs
         self._serves = serves
         self._handle = handle
@@ -297,11 +315,7 @@ class FrameReceiver:
             if isinstance(item, Envelope):
                 ack.waiting.discard(item.id)
         if ack.waiting:
-            timer = asyncio.get_running_loop().call_later(ACK_HOLD_S, ack.release)
-            try:
-                await ack.done
-            finally:
-                timer.cancel()
+            await ack.hold(self._clock)
         acks = self._sender.open_acks[frame.source]
         acks.remove(ack)
         if not acks:
