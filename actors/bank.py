@@ -61,6 +61,7 @@ class Bank(Process):
             self.books,
             form=FORM,
             start_task=self.task,
+            may_block=True,
         )
         self.methods.update(
             transfer=self._transfer,

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import itertools
 import os
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -28,7 +27,7 @@ from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, views
-from aip.messaging.messages import FORM, folder, progress_then, series
+from aip.messaging.messages import FORM, Line, folder, progress_then
 from aip.messaging.webhooks import Webhooks
 from aip.notifications import Delivery as Notifications
 from aip.notifications import NotDelivered, Notification, Send
@@ -70,7 +69,12 @@ class ProjectMessages:
         self._changed: asyncio.Event | None = None  # For those who wait.
         storage = DiskStorage(path, holder=f"{broker.name}#{broker.generation}")
         self.journal = StateJournal(
-            storage, self.messages, form=FORM, executor=broker.executor, start_task=broker.task
+            storage,
+            self.messages,
+            form=FORM,
+            executor=broker.executor,
+            start_task=broker.task,
+            may_block=True,
         )
         webhooks = self.messages.webhooks
         self.notifications = Notifications(
@@ -106,13 +110,13 @@ class ProjectMessages:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), wait_s)
 
-    def accept(self, messages: Iterable[Message]) -> list[str | AIPError]:
-        """Journal new messages in one write: of each its id, or the error that refuses it."""
+    def accept(self, messages: Iterable[Message]) -> tuple[list[str | AIPError], list[Line]]:
+        """Journal new messages in one write: of each its id, or the error that refuses it; and the lines that they join."""
         ahead = Ahead()
         answers = self.messages.accept_all(messages, ahead)
         self._append(*ahead.written)
         self.messages.take_over(ahead)
-        return answers
+        return answers, [alike[0].line for alike in ahead.accepted]
 
 
 class Senders(Mapping[str, Send]):
@@ -204,25 +208,29 @@ class Broker(Process):
 
     async def keep(self, checked: Sequence[Message | AIPError]) -> list[str | AIPError]:
         """Journal new messages, and have them delivered: their ids, when they are durable. Errors stay in their places."""
-        by_project: defaultdict[str, list[Message]] = defaultdict(list)
-        for one in checked:
-            if isinstance(one, Message):
-                by_project[one.tenant].append(one)
-        answers: dict[str, Iterator[str | AIPError]] = {}
-        for tenant, found in by_project.items():
+        answers: list[str | AIPError] = []
+        written: list[tuple[ProjectMessages, slice, list[Line]]] = []
+        for tenant, group in itertools.groupby(checked, _tenant_of):
+            alike: list[Any] = list(group)
+            if tenant is None:
+                answers += alike
+                continue
             try:
-                answers[tenant] = iter(self.project(tenant).accept(found))
+                project = self.project(tenant)
+                accepted, lines = project.accept(alike)
             except AIPError as error:
-                answers[tenant] = itertools.repeat(error)
-        for tenant, found in by_project.items():
-            project = self.project(tenant)
+                answers += [error] * len(alike)
+            else:
+                written.append((project, slice(len(answers), len(answers) + len(alike)), lines))
+                answers += accepted
+        for project, places, lines in written:
             try:
                 # Also for repetitions, which may come before the first ones are on disk.
                 await project.journal.durable()
-                project.delivery.serve(*(alike[0].line for alike in series(found)))
+                project.delivery.serve(*lines)
             except AIPError as error:
-                answers[tenant] = itertools.repeat(error)
-        return [next(answers[one.tenant]) if isinstance(one, Message) else one for one in checked]
+                answers[places] = [error] * (places.stop - places.start)
+        return answers
 
     def project(self, tenant: str) -> ProjectMessages:
         found = self.projects.get(tenant or DEFAULT)
@@ -347,6 +355,10 @@ class Broker(Process):
         except Exception as error:
             raise NotDelivered(f"no request could be made: {error}", final=True) from error
         await self.webhook_sender.post(message.tenant, webhook.url, headers, body)
+
+
+def _tenant_of(checked: Message | AIPError) -> str | None:
+    return checked.tenant if type(checked) is Message else None
 
 
 def check_payer(home: Home, message: Message) -> None:

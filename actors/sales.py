@@ -18,7 +18,7 @@ import asyncio
 import hashlib
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -106,7 +106,7 @@ class Sales:
                 self._bank.write(ended)
 
         try:
-            answer = await self.call(offer, seller, sold, account, arguments, timeout_s, key, depth)
+            answer = await self.call(offer, seller, sold, account, arguments, timeout_s, key, depth, name)
         except PromiseBroken as broken:
             lost = stake.usd_micro if stake else 0
             end(0, lost)
@@ -117,7 +117,7 @@ class Sales:
             raise
         if pays:
             end(sold.usd_micro)
-            await self._bank.journal.durable(may_block=not self._running)
+            await self._bank.journal.durable()
             self._bank.feed.note(
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
             )
@@ -160,47 +160,38 @@ class Sales:
         timeout_s: float,
         key: str,
         depth: int = 0,
+        name: str = "",
     ) -> Any:
-        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels the task that waits."""
-        name = _name(buyer.partition(":")[2], offer, key)
-        self._running[name] = asyncio.current_task()
-        try:
-            return await self._call(offer, seller, sold, buyer, arguments, timeout_s, key, depth)
-        finally:
-            del self._running[name]
+        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels the task that waits.
 
-    async def _call(
-        self,
-        offer: str,
-        seller: Project,
-        sold: Offer,
-        buyer: str,
-        arguments: Mapping[str, Any],
-        timeout_s: float,
-        key: str,
-        depth: int,
-    ) -> Any:
+        `name` is that of the sale, where the caller has it already.
+        """
         tenant, own = seller.tenant, buyer.partition(":")[2]
         pays = tenant or seller.quota.usd_a_day is not None
-        async with self.cell as cell:
-            address = f"{await self._newest(cell, sold.agent, tenant)}/{own}"
+        name = name or _name(own, offer, key)
+        self._running[name] = asyncio.current_task()
+        try:
+            async with self.cell as cell:
+                address = f"{await self._newest(cell, sold.agent, tenant)}/{own}"
 
-            async def call(timeout_s: float) -> Any:
-                return await cell.call(
-                    address,
-                    sold.capability,
-                    arguments,
-                    timeout_s,
-                    person=Claims(buyer, ("operator",), (), tenant),
-                    tenant=tenant,
-                    budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
-                    idempotency_key=f"{own} {key}",
-                    labels=(("person", buyer), (DEPTH, str(depth + 1))),
-                )
+                def call(timeout_s: float) -> Awaitable[Any]:
+                    return cell.call(
+                        address,
+                        sold.capability,
+                        arguments,
+                        timeout_s,
+                        person=Claims(buyer, ("operator",), (), tenant),
+                        tenant=tenant,
+                        budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
+                        idempotency_key=f"{own} {key}",
+                        labels=(("person", buyer), (DEPTH, str(depth + 1))),
+                    )
 
-            if not sold.stake:
-                return await call(timeout_s)
-            return await self.stakes.judged(cell, offer, sold, buyer, address, arguments, timeout_s, call)
+                if not sold.stake:
+                    return await call(timeout_s)
+                return await self.stakes.judged(cell, offer, sold, buyer, address, arguments, timeout_s, call)
+        finally:
+            del self._running[name]
 
     async def _newest(self, cell: ClientCell, name: str, tenant: str) -> str:
         """The newest type of this name."""

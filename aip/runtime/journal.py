@@ -49,6 +49,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass
@@ -89,6 +90,8 @@ from .simulated_disk import SimulatedDisk
 SNAPSHOTS_KEPT = 2  # One to fall back on should the newest rot; the segments behind the older one stay too.
 SNAPSHOT_BYTES_MAX = 2**30  # A state this large does not fit an actor's memory twice: shard it.
 COPY_TRIES_MAX = 5  # A snapshot comes every few thousand records, and not twice while a folder is read.
+# An fsync that is faster may run on the event loop: the way through a thread and back would take about as long.
+FAST_SYNC_S = 0.001
 
 _TEMPORARY = ".tmp"
 _DAMAGED = ".damaged"
@@ -530,11 +533,16 @@ class GroupCommit:
     runs in `executor`, so that the event loop goes on. If it fails, all that wait get the `JournalFailed`, and so do all that
     come later. Belongs to the loop whose thread appends to the journal. Source: DeWitt et al., "Implementation Techniques for
     Main Memory Database Systems" (SIGMOD 1984), section on group commit.
+
+    With `may_block` the event loop itself syncs as long as the disk is fast, behind all that is ready to run, as that of Redis
+    does. After one slow fsync it uses the executor until one was fast again.
     """
 
-    def __init__(self, journal: Journal, executor: Executor) -> None:
+    def __init__(self, journal: Journal, executor: Executor, *, may_block: bool = False) -> None:
         self._journal = journal
         self._executor = executor
+        self._may_block = may_block
+        self._blocks = False
         self._waiting: Batcher[int, None] = Batcher(self._sync, lambda index: 0)
         self.syncs = 0  # fsyncs started, to see how large the groups are.
 
@@ -545,8 +553,15 @@ class GroupCommit:
             raise UsageError(
                 f"record {index} was not appended; the journal ends at {self._journal.last_index}"
             )
-        if index > self._journal.durable_index:
+        if index <= self._journal.durable_index:
+            return
+        if not self._blocks:
             await self._waiting.submit(index)
+            return
+        await asyncio.sleep(0)  # Others that are ready append first.
+        if index > self._journal.durable_index:
+            self.syncs += 1
+            self._timed_sync()
 
     synced = durable  # Stays the local disk where a subclass waits for more.
 
@@ -554,7 +569,7 @@ class GroupCommit:
         if max(indexes) > self._journal.durable_index:  # Else the last fsync covered them while they came.
             self.syncs += 1
             try:
-                await asyncio.get_running_loop().run_in_executor(self._executor, self._journal.sync)
+                await asyncio.get_running_loop().run_in_executor(self._executor, self._timed_sync)
             except RuntimeError as error:  # The executor takes no more work.
                 raise JournalFailed(f"no fsync can run any more: {error}") from error
             except asyncio.CancelledError:
@@ -563,6 +578,11 @@ class GroupCommit:
                     raise
                 raise JournalFailed("the executor ended before the fsync") from None
         return [None] * len(indexes)
+
+    def _timed_sync(self) -> None:
+        began = time.monotonic()
+        self._journal.sync()
+        self._blocks = self._may_block and time.monotonic() - began < FAST_SYNC_S
 
 
 def open_copy(folder: Path, form: Form = FIRST) -> Journal:

@@ -131,10 +131,11 @@ def open_journal(storage: Storage, name: str = "", form: Form = FIRST) -> Journa
     return Journal(storage, name=name, form=form)
 
 
-def commit_of(journal: Journal, executor: Executor) -> GroupCommit:
+def commit_of(journal: Journal, executor: Executor, *, may_block: bool = False) -> GroupCommit:
+    """The group commit of a journal. That of a replicated one never blocks: the replicas write meanwhile."""
     if isinstance(journal, ReplicatedJournal):
         return MajorityCommit(journal, executor)
-    return GroupCommit(journal, executor)
+    return GroupCommit(journal, executor, may_block=may_block)
 
 
 def wait_for_majority() -> None:

@@ -9,7 +9,7 @@ stands for all records up to then.
 
 What it guarantees, beside the journal's own promises (`journal.py`)
   - Every fsync and every write of a snapshot runs in an executor; the event loop waits only when a segment is full, or
-    where a caller says that it `may_block`.
+    where it `may_block` and the disk is fast (`GroupCommit`).
   - A record that nobody waits for is durable `SYNC_EVERY_S` and one fsync later at most.
   - A start replays at most `snapshot_records` records, or half as many bytes as the snapshot has, and those of the last moment,
     where the disk has room for snapshots. So a state that grows large does not spend its time on snapshots.
@@ -26,7 +26,7 @@ from typing import Any, Protocol
 
 from .journal import DiskFull, Journal, Storage
 from .journal_format import FIRST, Form, Record
-from .replicated_journal import ReplicatedJournal, commit_of, open_journal
+from .replicated_journal import commit_of, open_journal
 
 SNAPSHOT_RECORDS = 10_000
 SYNC_EVERY_S = 0.05
@@ -68,6 +68,7 @@ class StateJournal:
         snapshot_records: int = SNAPSHOT_RECORDS,
         executor: Executor | None = None,
         start_task: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future,
+        may_block: bool = False,
     ) -> None:
         """`start_task` runs what syncs in the background, so that the owner learns of a disk that failed."""
         self.journal = open_journal(storage, form=form)
@@ -75,7 +76,7 @@ class StateJournal:
         self._snapshot_records = snapshot_records
         # Two threads: nobody who waits for an fsync waits for a snapshot.
         self._executor = executor or ThreadPoolExecutor(2, thread_name_prefix="journal")
-        self._commit = commit_of(self.journal, self._executor)
+        self._commit = commit_of(self.journal, self._executor, may_block=may_block)
         self._start_task = start_task
         self._is_syncing = False
         self._is_taking_snapshot = asyncio.Lock()
@@ -99,13 +100,8 @@ class StateJournal:
             self._is_syncing = True
             self._start_task(self._sync_behind())
 
-    async def durable(self, *, may_block: bool = False) -> None:
-        """Return when all that was appended survives a power cut. Callers that wait together share one fsync.
-
-        `may_block` is for an event loop that has nothing else to do: the way through a thread takes as long as a fast fsync.
-        """
-        if may_block and not isinstance(self.journal, ReplicatedJournal):
-            self.journal.sync()
+    async def durable(self) -> None:
+        """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
         await self._commit.durable()
 
     async def synced(self) -> None:

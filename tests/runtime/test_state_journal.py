@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import signal
 import subprocess
@@ -197,9 +198,21 @@ async def test_the_owner_learns_of_a_disk_that_failed(
         await tasks[0]
 
 
-async def test_a_loop_that_may_block_syncs_without_a_thread(tmp_path: Path) -> None:
-    journal = StateJournal(DiskStorage(tmp_path, "a test"))
-    journal.append((1, b"1"))
-    await journal.durable(may_block=True)
-    assert (journal.journal.durable_index, journal.syncs) == (1, 0)
+async def test_a_loop_that_may_block_syncs_itself_while_the_disk_is_fast(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage, threads = DiskStorage(tmp_path, "a test"), []
+    journal = StateJournal(storage, may_block=True, start_task=lambda work: work.close())
+    monkeypatch.setattr(storage, "sync", lambda: threads.append(threading.current_thread()))
+
+    async def write() -> None:
+        journal.append((1, b"1"))
+        index = journal.journal.last_index
+        await journal.durable()
+        assert journal.journal.durable_index >= index
+
+    for fast_s in (math.inf, math.inf, 0.0, 0.0, math.inf, math.inf):  # No fsync takes less than no time.
+        monkeypatch.setattr("aip.runtime.journal.FAST_SYNC_S", fast_s)
+        await asyncio.gather(*(write() for _ in range(10)))
+    assert [one is threading.current_thread() for one in threads] == [False, True, True, False, False, True]
     await journal.close()
