@@ -58,6 +58,7 @@ RESOLVED_FOR_S = 5.0
 RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
+OUTCOMES_GATHER_S = 0.02  # Of kept effects, for which nothing waits. Some hundred come meanwhile at most.
 LISTED_MAX = 10_000
 PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
 
@@ -72,8 +73,9 @@ class ShardCheckpoints:
     """`Checkpoints` over the shard's process. Activations travel together; so do intents of effects, and their outcomes."""
 
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
-        """With `soon`, records of effects are on disk soon after their answers, not before."""
+        """With `soon`, records of effects are on disk soon after their answers, not before, and outcomes gather for a moment."""
         self._peers = peers
+        self._soon = soon
         self._begin, self._end = ("begin_soon", "end_soon") if soon else ("begin", "end")
         self._activations = Batcher(self._activate_all, lambda request: len(request[0]))
         self._begins = Batcher(self._begin_all)
@@ -96,11 +98,11 @@ class ShardCheckpoints:
     ) -> EffectGrant:
         return await self.begin_for("", agent, incarnation, key, idempotent)
 
-    async def begin_for(
+    def begin_for(
         self, cell: str, agent: str, incarnation: int, key: str, idempotent: bool
-    ) -> EffectGrant:
+    ) -> asyncio.Future[EffectGrant]:
         """Begin an effect on behalf of `cell`, which must hold the agent; without a name, on behalf of this process."""
-        return await self._begins.submit(_encode((agent, incarnation, key, idempotent, cell)))
+        return self._begins.submit(_encode((agent, incarnation, key, idempotent, cell)))
 
     async def _begin_all(self, requests: list[bytes]) -> list[EffectGrant | AIPError]:
         # A second request would be answered with `doubt`.
@@ -118,6 +120,8 @@ class ShardCheckpoints:
 
     async def _end_all(self, requests: list[bytes]) -> list[None]:
         await self._peers.request_with_retry(SHARD, self._end, _encode(requests))
+        if self._soon:
+            await asyncio.sleep(OUTCOMES_GATHER_S)
         return [None] * len(requests)
 
 

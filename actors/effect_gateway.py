@@ -70,10 +70,10 @@ class ShardLedger:
     def __init__(self, peers: Peers, *, soon: bool = False) -> None:
         self._checkpoints = ShardCheckpoints(peers, soon=soon)
 
-    async def begin_effect(
+    def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
-    ) -> EffectGrant:
-        return await self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent)
+    ) -> Awaitable[EffectGrant]:
+        return self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent)
 
     def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]:
         return self._checkpoints.end(agent, key, result)

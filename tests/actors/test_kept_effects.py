@@ -134,7 +134,7 @@ async def test_only_the_effect_gateway_has_effects_kept(shop: Shop) -> None:
         await peers_as(shop.site, CELL).request(NAME, "send_kept", b"")
 
 
-async def test_a_kept_effect_costs_one_task_in_the_gateway_and_one_request_to_the_broker(
+async def test_a_kept_effect_costs_no_task_in_the_gateway_and_one_request_to_the_broker(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await shop.sell(0)  # Finds out that the receiver is away.
@@ -143,5 +143,15 @@ async def test_a_kept_effect_costs_one_task_in_the_gateway_and_one_request_to_th
     costs.clear()
     await shop.sell(1)
     names = [call.args[0].__qualname__ for call in started.call_args_list]
-    assert sum(name.startswith("Gateway.") for name in names) == 1
+    assert not any(name.startswith("Gateway.") for name in names)
     assert (costs["keep"], costs["begin"], costs["end"]) == (1, 0, 0), "no fsync of the ledger is awaited"
+
+
+async def test_outcomes_of_kept_effects_go_to_the_ledger_together(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.actors.cell.OUTCOMES_GATHER_S", 60.0)
+    costs = shop.sender.made.costs
+    for number in (0, 1, 2, 3, 3):  # The last one is repeated before the ledger has its outcome.
+        assert await shop.sell(number) == {"kept": True}
+    assert (costs["begin_soon"], costs["end_soon"]) == (5, 1)

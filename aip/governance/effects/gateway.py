@@ -142,9 +142,9 @@ class Policy(Protocol):
 class Ledger(Protocol):
     """Intents and outcomes by agent and key, durable when answered. `cell` must hold the agent, or it is `Fenced`."""
 
-    async def begin_effect(
+    def begin_effect(
         self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
-    ) -> EffectGrant: ...
+    ) -> Awaitable[EffectGrant]: ...
     def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]: ...
 
 
@@ -408,9 +408,9 @@ class Gateway:
             raise
 
     @staticmethod
-    async def _begin(effect: _Effect, ledger: Ledger, repeat: bool) -> EffectGrant:
+    def _begin(effect: _Effect, ledger: Ledger, repeat: bool) -> Awaitable[EffectGrant]:
         stamp, key = effect.stamp, effect.ledger_key
-        return await ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell)
+        return ledger.begin_effect(stamp.agent, stamp.incarnation, key, repeat, stamp.cell)
 
     async def _commit_recorded(self, effect: _Effect, connector: Connector) -> Any:
         """The steps from the durable intent to the outcome."""
