@@ -156,10 +156,10 @@ class RunLedger:
 
     def used_up(self) -> str:
         """The unit of which closed leases have spent all that the plan allows; "" while each has some left."""
-        limits, before = self._plan.statement(self._run).limits, self._spent_before
-        return next(
-            (unit for unit, limit in limits.items() if self.taken(unit)[1] - before.get(unit, 0) >= limit), ""
-        )
+        for unit, limit in self._plan.statement(self._run).limits.items():
+            if self.taken(unit)[1] - self._spent_before.get(unit, 0) >= limit:
+                return unit
+        return ""
 
     def lost(self, is_there: Callable[[str], bool]) -> None:
         """Charge leases whose holders have ended with all that they were granted."""
@@ -183,7 +183,9 @@ class RunLedger:
     def close_parts(self, account: str, most: int) -> None:
         """Close the oldest parts of an account beyond `most`, except those in use. Their spending stays the account's."""
         parts = self._parts.get(account, {})
-        for part in list(islice(parts, max(0, len(parts) - most))):
+        if len(parts) <= most:
+            return
+        for part in list(islice(parts, len(parts) - most)):
             with contextlib.suppress(UsageError):  # It has reservations, or parts of its own.
                 self._of(account).close(part)
                 del parts[part]

@@ -70,12 +70,14 @@ class RunPeople:
         What the caller's key may call was checked when the call arrived, under the name that it has outside.
         """
         limits = [condition(CALL, self._submitter.may)] if self._submitter and self._submitter.may else []
+        if not credential and not limits:
+            return ""
         if not credential:
             claims = Claims(
                 self._credentials.owner, (OWNER_ROLE,), project=self._project, epoch=self._epoch()
             )
             claims = msgspec.structs.replace(claims, expires_at=end_after(deadline))
-            return self._credentials.issue(claims, limits) if limits else ""
+            return self._credentials.issue(claims, limits)
         known = self._credentials.verify(credential)
         if not known.call and not limits:
             return credential

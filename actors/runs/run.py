@@ -542,6 +542,8 @@ class RunProcess(Process):
         self._busy_at_s = time.monotonic()  # Most calls are too short for `_rest_when_waiting` to see them.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
         labels = {**dict(envelope.labels), **self._plan.labels, "task": agent}
+        labels.pop("attempt", None)
+        labels.pop(APPROVED, None)
         return msgspec.structs.replace(
             envelope,
             id=self.cell.new_id(),
@@ -558,9 +560,7 @@ class RunProcess(Process):
             credential=self.people.for_caller(envelope.credential, deadline),
             # A person's call stays one: the ids of its questions go by that.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=tuple(
-                (name, value) for name, value in labels.items() if name not in ("attempt", APPROVED)
-            ),
+            labels=tuple(labels.items()),
             incarnation=0,
         )
 

@@ -20,6 +20,8 @@ from contextlib import aclosing
 from itertools import count
 from typing import Any, ClassVar, Protocol
 
+import msgspec
+
 from aip.agent import Agent, Context
 from aip.errors import BudgetExceeded, UsageError
 from aip.ids import base_type, plain_type, project_of
@@ -115,7 +117,7 @@ class ServiceAgent(Agent):
             raise _with_cure(spent, self.config["run"]) from None
         finally:
             run.charge_calls(agent)
-        return codec.decode(answer or b"\xc0")
+        return msgspec.Raw(answer or b"\xc0")
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context

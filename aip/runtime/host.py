@@ -125,12 +125,23 @@ class Host:
         return activation
 
     def _serve(self, activation: Activation) -> None:
-        """Start the task that handles this agent's mailbox."""
+        """Start the task that handles this agent's mailbox. A reentrant agent that is active needs only those of its turns."""
+        if activation.reentrant and activation.state is State.ACTIVE:
+            self._start_turns(activation)
+            return
         # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`), and past `Tasks.start`: there is
         # such a task for nearly every message.
         task = asyncio.Task(self._serve_mail(activation), loop=asyncio.get_running_loop())
         activation.server = task
         self._cell.tasks.running[task] = None
+
+    def _start_turns(self, activation: Activation) -> None:
+        """Start a turn of a reentrant agent for each message that no kill order holds back."""
+        while (turn := self._next_turn(activation)) is not None:
+            turn.task = self._cell.tasks.start(self._run(turn))
+        activation.last_used = self._cell.clock()
+        if activation.mailbox.queue:
+            self._held.add(activation.address)
 
     async def _serve_mail(self, activation: Activation) -> None:
         """Start the agent if need be, then work through its mailbox; ends when it is empty or the agent is gone."""
@@ -142,19 +153,12 @@ class Host:
                 self._may_start(activation) and await self._start(activation)
             ):
                 return
-            while (
-                activation.state is State.ACTIVE and (envelope := self._next_message(activation)) is not None
-            ):
-                turn = CellTurn(cell, activation, envelope)
-                activation.turns[turn] = None
-                self.turns[envelope.id] = turn
-                if envelope.budget:
-                    self._paying[envelope.budget] += 1
-                if activation.reentrant:
-                    turn.task = cell.tasks.start(self._run(turn))
-                else:
-                    turn.task = server
-                    await self._run(turn)
+            if activation.reentrant:
+                self._start_turns(activation)
+                return
+            while (turn := self._next_turn(activation)) is not None:
+                turn.task = server
+                await self._run(turn)
             activation.last_used = cell.clock()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task, so it reports its failure itself
             cell.tasks.report_failure(error)
@@ -164,10 +168,10 @@ class Host:
             if activation.mailbox.queue and activation.state in (State.NEW, State.ACTIVE):
                 self._held.add(activation.address)
 
-    def _next_message(self, activation: Activation) -> Envelope | None:
-        """Take the next message out of the mailbox."""
+    def _next_turn(self, activation: Activation) -> CellTurn | None:
+        """Take the next message out of the mailbox of an active agent, and register its turn."""
         cell, queue = self._cell, activation.mailbox.queue
-        if not queue:
+        if not queue or activation.state is not State.ACTIVE:
             return None
         if cell.guard.fence.holds():
             held = self._first_free(activation)
@@ -180,7 +184,11 @@ class Host:
             envelope = queue.popleft()
         if self._router.stalls.any:
             self._router.has_room(activation.address)
-        return envelope
+        turn = self.turns[envelope.id] = CellTurn(cell, activation, envelope)
+        activation.turns[turn] = None
+        if envelope.budget:
+            self._paying[envelope.budget] += 1
+        return turn
 
     def _first_free(self, activation: Activation) -> Envelope | None:
         """The first message that no kill order holds back; one behind a held one of its sender waits too (O1)."""
