@@ -88,6 +88,20 @@ class Asker(aip.Agent):
         return found
 
     @aip.capability(timeout_s=300.0)
+    async def compare(
+        self, targets: list[str], rounds: int, count: int, ctx: aip.Context
+    ) -> list[list[float]]:
+        """Rounds of calls to each agent in turn. Returns for each agent the median of each round, in microseconds."""
+
+        async def p50_us(target: str, count: int) -> float:
+            return (await one_by_one(lambda n: ctx.call(target, "echo", {"n": n}), count))["p50_us"]
+
+        for target in targets:
+            await p50_us(target, WARM_UP)
+        taken = [[await p50_us(target, count) for target in targets] for _ in range(rounds)]
+        return [list(of_one) for of_one in zip(*taken, strict=True)]
+
+    @aip.capability(timeout_s=300.0)
     async def wake(self, prefix: str, count: int, ctx: aip.Context) -> dict[str, Any]:
         """Activate `count` agents with a first message each, call each once more, and measure their processes."""
         pids: set[int] = {await ctx.call(f"{prefix}-warm.{n}", "process") for n in range(64)}
@@ -347,17 +361,18 @@ class Till(aip.Agent):
 
     @aip.capability(timeout_s=300.0)
     async def sell(self, url: str, first: str, count: int, at_once: int, ctx: aip.Context) -> float:
-        """The effects a second."""
+        """The effects a second, after a first one for which the gateway reads the plan."""
         left = iter(range(count))
+
+        async def one(number: int) -> None:
+            request = {"method": "POST", "url": url, "json": {"n": number}}
+            assert await ctx.effect("away", request, key=f"{first}.{number}") == {"kept": True}
 
         async def some() -> None:
             for number in left:
-                key = f"{first}.{number}"
-                answer = await ctx.effect(
-                    "away", {"method": "POST", "url": url, "json": {"n": number}}, key=key
-                )
-                assert answer == {"kept": True}
+                await one(number)
 
+        await one(count)
         began = time.perf_counter()
         await asyncio.gather(*(some() for _ in range(at_once)))
         return count / (time.perf_counter() - began)

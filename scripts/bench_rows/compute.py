@@ -9,7 +9,6 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from aip import client
@@ -22,7 +21,7 @@ from .stage import Stage, temporary_home
 BENCH = "compute"
 SOON = "limits: {idle_passivate_s: 1, idle_pool_s: 1, idle_run_s: 1}"
 ROUNDS = 5
-COUNT = 500
+CALL_ROUNDS, COUNT = 15, 200  # Short rounds, in turn, so that a busy moment meets both kinds of calls.
 ASLEEP_WITHIN_S = 120.0
 WAKE_GOAL = 3.0  # Times a new actor of a bare Ray that answers.
 AWAKE_GOAL = 2.5  # Times a call between two cells.
@@ -41,8 +40,8 @@ agents: {{asker: {{use: "agents:Asker"}}}}
 tasks:
   measure:
     agent: asker
-    capability: measure
-    with: {{targets: "${{{{ inputs.targets }}}}", here: false, rounds: {ROUNDS}, count: {COUNT}}}
+    capability: compare
+    with: {{targets: "${{{{ inputs.targets }}}}", rounds: {CALL_ROUNDS}, count: {COUNT}}}
 outputs: {{measured: "${{{{ tasks.measure.output }}}}"}}
 """
 
@@ -61,7 +60,8 @@ def rows() -> list[Row]:
             apart = stage.plan("apart", SERVICE)  # Other code, so that its agents have cells of their own.
             apart.with_name("agents.py").write_text(apart.with_name("agents.py").read_text() + "\n")
             plain = platform.deploy(apart.parent, "agents:Echo")
-            between_us, called_us = _call_us(stage, ask, plain), _call_us(stage, ask, f"{served}/any")
+            asked = stage.run(ask, {"targets": [plain, f"{served}/any"]})
+            between_us, called_us = asked.view["outputs"]["measured"]
     bare_s = statistics.median(bare_ray_start.measure(ROUNDS).actors_s)
     cells_us = statistics.median(between_us)
     return [
@@ -98,12 +98,6 @@ def _first_call_s(stage: Stage, run: str) -> float:
     began = time.perf_counter()
     stage.platform.call("desk.echo/any", "echo", {"n": 1})
     return time.perf_counter() - began
-
-
-def _call_us(stage: Stage, ask: Path, target: str) -> list[float]:
-    """The median of each round of calls that an agent in another cell makes."""
-    found = stage.run(ask, {"targets": [target]}).view["outputs"]["measured"]["rounds"]
-    return [one["one"]["p50_us"] for one in found]
 
 
 def _running(node: dict[str, Any]) -> Iterator[str]:
