@@ -1,4 +1,4 @@
-"""`scripts/test` without arguments: every check and every test, in parts, of which four run at a time.
+"""`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`.
 
 Parts begin in the order of `PARTS`. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
 fail, the tests stop. Failed tests run once more, alone, since a busy machine can break a deadline: only a second failure counts.
@@ -7,6 +7,7 @@ The first one stays in the output. The last line counts all tests. The exit code
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
@@ -19,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-AT_ONCE = 4  # For two cores: the parts with many processes wait half of their time.
+AT_ONCE = 2 * max(2, len(os.sched_getaffinity(0)))  # The parts with many processes wait half of their time.
 TESTS_FAILED = 1  # pytest's exit code. Any other than 0 means that it stopped early.
 INTERRUPTED = 130
 PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
@@ -32,7 +33,8 @@ PYTEST = (
 DECIDING = ("tests/governance", "tests/orchestration", "tests/orchestration_planner", "tests/policies")
 RAY = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/ray/test_*.py"))
 PROTOCOLS = "tests/protocols"
-RUNNING = ("tests/actors", "tests/runtime", "tests/simulation", "tests/compute")
+RUNNING = ("tests/actors", "tests/compute")
+SIMULATING = ("tests/runtime", "tests/simulation", "tests/consensus", "tests/council")
 COMMANDS = ("tests/cli", "tests/docs", "tests/surface")
 
 
@@ -53,16 +55,21 @@ class Part:
 
 
 CHECKS = Part("checks")
-LISTED = ("tests/ray", PROTOCOLS, *DECIDING, *RUNNING, *COMMANDS)
+SLOW = (
+    Part("slow, apart", ("-m", "slow and apart", *RAY)),
+    Part("slow", ("-m", "slow and not apart", *RAY)),
+)
+LISTED = ("tests/ray", PROTOCOLS, *DECIDING, *RUNNING, *SIMULATING, *COMMANDS)
 PARTS = (  # Behind the checks the longest first, so that the last ones end together.
-    Part("another one", ("-m", "not apart", *RAY[1::2])),
-    Part("own platforms", ("-m", "apart", *RAY)),
-    Part("one platform", ("-m", "not apart", *RAY[::2])),
+    Part("another one", ("-m", "not apart and not slow", *RAY[1::2])),
+    Part("one platform", ("-m", "not apart and not slow", *RAY[::2])),
     CHECKS,
+    Part("own platforms", ("-m", "apart and not slow", *RAY)),
     Part("running", RUNNING),
     Part("protocols", (PROTOCOLS,)),
     Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED))),
     Part("deciding", DECIDING),
+    Part("simulating", SIMULATING),
     Part("commands", COMMANDS),
 )
 
@@ -150,22 +157,26 @@ def main() -> int:
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+    is_all = "--all" in sys.argv
+    parts = (*SLOW, *PARTS) if is_all else PARTS
     with tempfile.TemporaryDirectory() as kept:
-        runner = Runner(PARTS, Path(kept))
+        runner = Runner(parts, Path(kept))
         try:
             runner.run()
             if runner.stopped:
                 return CHECKS.code
-            for part in PARTS:
+            for part in parts:
                 if part.code == TESTS_FAILED:
                     print("test: repeating the failed tests alone", flush=True)
                     runner.again(part)
         except KeyboardInterrupt:
             return INTERRUPTED
-    total = sum((part.outcomes for part in PARTS), Counter[str]())
+    total = sum((part.outcomes for part in parts), Counter[str]())
     failed = total["failed"] + total["error"]
+    if not is_all:
+        print("test: those marked slow were left out; `scripts/test --all` runs them too", flush=True)
     print(f"test: {total['passed']} passed, {failed} failed, {total['skipped']} skipped", flush=True)
-    return next((part.code for part in PARTS if part.code), 0)
+    return next((part.code for part in parts if part.code), 0)
 
 
 if __name__ == "__main__":

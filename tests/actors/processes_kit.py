@@ -6,8 +6,11 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import functools
 import itertools
 import os
+import shutil
 import tempfile
 import time
 from collections import Counter
@@ -43,6 +46,7 @@ from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 from aip.runtime import codec, state_journal
 from aip.runtime.placement import CellRecord, Membership, Placement
+from aip.settings import Home
 
 POOL = "0123456789ab"
 TYPES = {f"{name.lower()}@{POOL}": f"{__name__}:{name}" for name in ("Echo", "Asker", "Waiter", "Talker")}
@@ -319,6 +323,20 @@ class Processes:
         return name
 
 
+@functools.cache
+def _home_with_policy() -> tempfile.TemporaryDirectory[str]:
+    folder = tempfile.TemporaryDirectory(prefix="aip-test-")
+    atexit.register(folder.cleanup)
+    rollout.ensure_active(Home(Path(folder.name)))
+    return folder
+
+
+def activate_policy(home: Home) -> None:
+    """Give a home the shipped policy as a copy: each activation would run all of its tests."""
+    if not rollout.folder(home).exists():
+        shutil.copytree(rollout.folder(Home(Path(_home_with_policy().name))), rollout.folder(home))
+
+
 @asynccontextmanager
 async def processes(folder: Path, cells: int, patch: pytest.MonkeyPatch) -> AsyncIterator[Processes]:
     patch.setattr(cell, "Watchdog", Unwatched)
@@ -330,7 +348,7 @@ async def processes(folder: Path, cells: int, patch: pytest.MonkeyPatch) -> Asyn
         site = NodePaths("p", str(folder), sockets)
         site.home.make()
         site.health.mkdir(parents=True, exist_ok=True)
-        rollout.ensure_active(site.home)
+        activate_policy(site.home)
         pool = PoolSpec(POOL, TYPES, "")
         root = Root(site, cells)
         opened: list[Process] = [Log(site, "audit", 1), Registry(site, "registry", 1), root]

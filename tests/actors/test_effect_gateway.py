@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 import uvicorn
+from processes_kit import activate_policy
 
 from aip.actors.central_opa import ask_opa_once
 from aip.actors.checkpoint_shard import CheckpointShard
@@ -28,7 +29,6 @@ from aip.governance.effects.configuration import EffectsInvalid
 from aip.governance.effects.request_auth import NotGranted, Stamp, StampInvalid, signed
 from aip.governance.kill import Fence, KillOrder, Level
 from aip.governance.kill.lease import LeaseLapsed
-from aip.governance.policy import rollout
 from aip.governance.policy.bundle import from_files
 from aip.governance.policy.opa_client import OpaUnanswered, load_settings
 from aip.protocols.opa import Server, app
@@ -114,7 +114,7 @@ async def platform(folder: Path, sockets: str, connectors: str = YAML) -> AsyncI
     site.home.make()
     types = {"author": AGENT.partition("/")[0]}
     write_spec(site.home, RunSpec("r-1", PLAN, "plan.yaml", b"", types, [], "user:ada", 0.0))
-    rollout.ensure_active(site.home)
+    activate_policy(site.home)
     site.health.mkdir(parents=True, exist_ok=True)
     (folder / "reports").mkdir(exist_ok=True)
     (folder / "effects.yaml").write_text(connectors.format(root=folder / "reports"))

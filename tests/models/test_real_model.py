@@ -24,8 +24,6 @@ SCRIPTS = Path(__file__).parents[2] / "scripts" / "models"
 CACHE = Path(os.environ.get("AIP_MODELS_CACHE") or Path.home() / ".cache" / "aip-models")
 CONTEXT_TOKENS = 2_048  # As `serve.mjs` makes it.
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:

@@ -24,7 +24,7 @@ from aip.client import connect
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 TOKEN = "a-token-of-the-administrator-0123456789"
 ASKS_FOR_ITSELF = """

@@ -36,7 +36,7 @@ from aip.projects.project import mint
 from aip.runtime.question import questions_in
 from aip.settings import Home
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.apart]  # Ray Serve and a council would stay for all later tests.
 contained = pytest.mark.skipif(
     bool(host_features().missing(SandboxDemand())), reason="this machine cannot close a sandbox"
 )

@@ -37,7 +37,7 @@ from aip.identity.did import keys_of
 from aip.identity.proof import verify_jws
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 HELLO = Path(__file__).parents[2] / "examples" / "hello" / "plan.yaml"
 SEALED = "at_rest: {key: nodes}\n"

@@ -86,6 +86,7 @@ async def test_a_kill_order_stops_calls_of_a_chat(platform: Platform, home: Home
 
 
 @pytest.mark.apart
+@pytest.mark.slow
 async def test_without_a_platform_the_list_is_there_and_the_first_call_waits(
     own_home: Home, folder: Path
 ) -> None:

@@ -76,6 +76,7 @@ def a_replica(platform: Platform) -> int:
     return int(socket.name.split("-")[2])
 
 
+@pytest.mark.slow
 def test_no_message_is_lost_or_overtaken_when_broker_cell_or_replica_is_killed(
     platform: Platform, remote: RemotePlatform, home: Home, tmp_path, monkeypatch
 ) -> None:

@@ -22,7 +22,7 @@ from aip.governance.audit.signed_log import witness_verifiers
 from aip.secret import keep_in_file
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 OPTIONS = LaunchOptions(nodes=2, slots_per_node=600)  # One shared cell of 500 agents fits on each.
 

@@ -27,7 +27,7 @@ from aip.governance.audit.signed_log import own_checkpoint
 from aip.secret import keep_in_file
 from aip.settings import Home
 
-pytestmark = [pytest.mark.ray, pytest.mark.apart]
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow]
 
 SETTINGS = """
 consensus: {replicas: 3, replace_after_s: %d}

@@ -277,7 +277,6 @@ def test_after_all_of_ray_is_killed_the_run_goes_on_where_it_was(tmp_path):
         shutil.rmtree(home.root, ignore_errors=True)
 
 
-@pytest.mark.slow
 def test_a_run_that_only_waits_for_a_person_holds_no_process_and_comes_back_for_the_decision(
     platform, waiting
 ):
@@ -289,7 +288,6 @@ def test_a_run_that_only_waits_for_a_person_holds_no_process_and_comes_back_for_
     assert last(platform.watch(run))["outputs"] == {"total": 2}
 
 
-@pytest.mark.slow
 def test_the_clock_wakes_a_run_that_rests(platform, waiting):
     run = waiting.for_the_clock
     until(lambda: platform.run(run)["state"] == "succeeded")

@@ -164,6 +164,7 @@ class Visitors(aip.Agent):
 """
 
 
+@pytest.mark.slow
 def test_a_version_that_fails_one_turn_in_five_goes_back_and_loses_nothing(
     platform, tmp_path: Path, tmp_path_factory
 ) -> None:
