@@ -8,6 +8,7 @@ so the same code is inspected once.
 from __future__ import annotations
 
 import ast
+import gc
 import json
 import os
 import subprocess
@@ -131,6 +132,7 @@ def _manifest(folder: Path, entry: str) -> Mapping[str, Any]:
 
 def main() -> None:
     """Entry of the inspecting process."""
+    gc.disable()  # Imports leave little garbage, and to look for it takes a fifth of this short life.
     folder, answer, *entries = sys.argv[1:]
     sys.path.insert(0, folder)
     found: dict[str, Any] = {}
@@ -142,6 +144,7 @@ def main() -> None:
             text = from_record(record)
             found[entry] = {"error": {"code": record.code, "message": text.message, "hint": record.hint}}
     Path(answer).write_text(json.dumps(found))
+    gc.freeze()  # The interpreter collects once more when it ends.
 
 
 if __name__ == "__main__":
