@@ -48,8 +48,8 @@ def pointed(problems: Iterable[Problem], text: str) -> list[Problem]:
     Such a character causes further problems in the lines after it, which would hide the one that has to be corrected.
     """
     lines, found = text.split("\n"), list(problems)
-    behind = [(problem, stray_in(lines, problem.line)) for problem in found]
-    return [_of_character(problem, one) for problem, one in behind if one is not None] or found
+    strays = {line: stray_in(lines, line) for line in {problem.line for problem in found}}
+    return [_of_character(problem, one) for problem in found if (one := strays[problem.line])] or found
 
 
 def _of_character(problem: Problem, found: Stray) -> Problem:
