@@ -48,6 +48,7 @@ AGENT_PORTS = (
 )
 AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
 KERNEL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
+REPORT_EVERY_MS = 15_000  # Of Ray's agent on its node and processes; Ray's default is 5,000.
 LOG_TAIL_LINES = 30  # What a terminal shows at once.
 
 Progress = Callable[[str], None]
@@ -196,6 +197,9 @@ def _environment(
         "RAY_ROTATION_BACKUP_COUNT": "2",
         MARKER: platform.platform_id,
     }
+    if platform.dashboard_url is None:
+        # Each report reads the memory maps of all processes. Without a dashboard only Prometheus gets it, and asks less often.
+        environment.setdefault("REPORTER_UPDATE_INTERVAL_MS", str(REPORT_EVERY_MS))
     path = import_path(inherited.get("PYTHONPATH", ""))
     return environment | ({"PYTHONPATH": path} if path else {})
 
