@@ -384,7 +384,7 @@ def offer(
     from ..gateway.settings import load
     from ..ids import CAPABILITY, TYPE
     from ..projects import ProjectStore
-    from ..projects.project import ANYONE, OFFERS_MAX, PENALTY_TIMES, Offer, check_name
+    from ..projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
 
     session = current_session()
     agent, _, capability = what.partition(".")
@@ -406,8 +406,6 @@ def offer(
         found = page.project(project)
         offers = {key: one for key, one in found.offers.items() if key != check_name(name)}
         if not withdraw:
-            if len(offers) >= OFFERS_MAX:
-                raise UsageError(f"{project} has {OFFERS_MAX} offers, the limit")
             projects = () if anyone else tuple(page.project(one).name for one in buyers)
             offers[name] = Offer(agent, capability, price, projects, anyone, stake, within or 0.0)
         elif name not in found.offers:

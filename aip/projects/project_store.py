@@ -33,7 +33,7 @@ import msgspec
 from ..errors import Corrupt, NotFound, UsageError
 from ..private_file import write_private
 from ..settings import Home
-from .project import ANYONE, DEFAULT, AccessKey, Offer, Project, check_name
+from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessKey, Offer, Project, check_name
 
 FILE_NAME = "projects.json"
 PROJECTS_MAX = 1_000
@@ -84,6 +84,11 @@ class Page(msgspec.Struct):
         return self.put(Project(name, now))
 
     def put(self, project: Project) -> Project:
+        """Raises `UsageError` where it grows beyond a limit."""
+        before = self.projects.get(project.name) or Project(project.name)
+        for what, most in (("members", MEMBERS_MAX), ("uses", USES_MAX), ("offers", OFFERS_MAX)):
+            if len(getattr(project, what)) > max(most, len(getattr(before, what))):
+                raise UsageError(f"a project has at most {most:,} {what}", hint="remove some first")
         self.projects[project.name] = project
         return project
 

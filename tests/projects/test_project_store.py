@@ -23,7 +23,8 @@ from aip.projects import (
     Use,
     quota,
 )
-from aip.projects.project import check_member, check_use, is_key, mint, proven
+from aip.projects.project import Project, check_member, check_use, is_key, mint, proven
+from aip.projects.project_store import Page
 from aip.settings import Home
 
 NOW = 1_800_000_000.0
@@ -79,6 +80,19 @@ def test_of_two_who_write_at_once_neither_is_lost(tmp_path: Path) -> None:
     for worker in workers:
         worker.join(60)
     assert set(ProjectStore(Home(tmp_path)).page().projects) == {*names[0], *names[1]}
+
+
+@pytest.mark.parametrize(("what", "most"), [("members", 10_000), ("uses", 1_000), ("offers", 1_000)])
+def test_a_project_grows_to_its_limits_and_one_beyond_them_may_shrink(what: str, most: int) -> None:
+    def with_so_many(count: int) -> Project:
+        return msgspec.structs.replace(Project("acme"), **{what: dict.fromkeys(map(str, range(count)))})
+
+    page = Page()
+    page.put(with_so_many(most))
+    with pytest.raises(UsageError, match=f"at most {most:,} {what}"):
+        page.put(with_so_many(most + 1))
+    page.projects["acme"] = with_so_many(most + 2)  # As an earlier version has written it.
+    page.put(with_so_many(most + 1))
 
 
 def test_a_change_that_fails_leaves_the_book_as_it_was(tmp_path: Path) -> None:

@@ -29,8 +29,6 @@ from .check import KillCheck
 from .fence import Fence
 from .orders import DRILL, KillOrder
 
-WORKERS_MAX = 16
-ROUNDS_MAX = 10_000
 QUIET_S = 0.05  # How long effects flow before an order, and how long is waited for one after it.
 START_TIMEOUT_S = 30.0  # A child imports Python and this package; on a busy machine that takes seconds.
 _WORDS = 2  # Of each child: when it committed last, and how often.
