@@ -94,6 +94,8 @@ INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
 REPORT_S = 10.0  # The registry may be restarting. The end of the run waits for it.
 LINGER_S = 1.0  # The process stays this long after the end, so that watching clients can read the last view.
 START_AGAIN_S = 0.5
+# A view has all tasks. After each, watchers wait this many times as long as it took, so that they do not slow a large run.
+VIEW_PAUSE_TIMES = 20
 # Parts of a service's budget (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
 PARTS_KEPT_MAX = 10_000
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
@@ -137,6 +139,7 @@ class RunProcess(Process):
         self._sequence = self.generation << 32
         self._changed = asyncio.Event()
         self._version = 0
+        self._next_view_s = 0.0
         await self._read_history()
         await self._open_cell()
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
@@ -677,13 +680,24 @@ class RunProcess(Process):
         }
 
     async def _view(self, after: int = -1, wait_s: float = 0.0) -> dict[str, Any]:
-        """The view, once it is newer than version `after`, or after `wait_s` at the latest."""
-        if self._version <= after and wait_s > 0:
+        """The view, once it is newer than version `after` and due, or after `wait_s` at the latest.
+
+        A run that has stopped running has its view at once.
+        """
+        if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), min(wait_s, 30.0))
+                async with asyncio.timeout(min(wait_s, 30.0)):
+                    if self._version <= after:
+                        await self._changed.wait()
+                    async with asyncio.timeout(self._next_view_s - time.monotonic()):
+                        while self.machine.run.state is RunState.RUNNING:
+                            await self._changed.wait()
         if self.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
             await self._driver.journal.durable()  # Its outputs are acknowledged by this answer.
-        return self._current_view()
+        began_s = time.thread_time()
+        shown = self._current_view()
+        self._next_view_s = time.monotonic() + VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
+        return shown
 
     async def _short_view(self) -> dict[str, Any]:
         """The part of the view that a list of runs shows."""

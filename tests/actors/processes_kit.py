@@ -304,8 +304,8 @@ class Processes:
         """The size of the journal in this folder of the home."""
         return sum(segment.stat().st_size for segment in (self.site.home.root / name).glob("segment-*"))
 
-    async def run(self, tasks: str) -> str:
-        """The name of a run of these tasks, which has succeeded. `costs` begins anew with it."""
+    async def run(self, tasks: str, watch: bool = False) -> str:
+        """The name of a run of these tasks, which has succeeded. `costs` begins anew with it. With `watch` a client follows it."""
         self._runs += 1
         name = f"r-{self._runs:018}"
         types = {kind.partition("@")[0]: kind for kind in TYPES}
@@ -317,6 +317,10 @@ class Processes:
         self._opened.append(process)
         self.costs.clear()
         await process.open()
+        seen = {"version": -1, "state": ""}
+        while watch and seen["state"] != "succeeded":
+            asked = msgspec.msgpack.encode({"after": seen["version"], "wait_s": 30.0})
+            seen = msgspec.msgpack.decode(await process.peers.request(process.name, "view", asked))
         while not (self.site.home.runs / name / "view.json").exists():
             await asyncio.sleep(0.01)
         assert str(process.machine.run.state) == "succeeded", process.machine.run.error

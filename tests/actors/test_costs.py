@@ -81,6 +81,14 @@ async def test_a_plan_of_a_thousand_tasks_that_do_nothing(
     assert costs["ray"] == 0
 
 
+async def test_a_watcher_pauses_by_the_cost_of_a_view_and_has_the_end_at_once(
+    one_cell: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.actors.runs.run.VIEW_PAUSE_TIMES", 1e9)
+    await one_cell.run(chain(), watch=True)
+    assert 2 <= one_cell.costs["view"] <= 3, "the first, perhaps one while it closes, and the last"
+
+
 async def test_calls_between_two_cells(two_cells: Processes) -> None:
     await two_cells.run(f"  ask: {{agent: asker, capability: ask_elsewhere, with: {{count: {CALLS}}}}}")
     costs = two_cells.costs
