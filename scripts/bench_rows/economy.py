@@ -22,6 +22,7 @@ from aip.actors.client_cell import ClientCell
 from aip.actors.launch.running import sockets_of
 from aip.actors.peers import Peers
 from aip.actors.platform_keys import credentials_of
+from aip.deployment.build import prepare
 from aip.economy import bank
 from aip.governance.kill import Fence
 from aip.projects import DEFAULT, ProjectStore
@@ -33,7 +34,7 @@ from aip.runtime.journal_format import RECORD_HEAD_BYTES
 from aip.settings import Home
 
 from .row import Row, measured, quantile, spread
-from .stage import Stage
+from .stage import RunFailed, Stage
 
 BENCH = "economy"
 PAYERS = (1, 16, 128)
@@ -42,6 +43,18 @@ PAID = 2_048  # In each round; less for a few payers.
 CALLS = 100  # In each round.
 TRANSFER_GOAL = 0.4  # Of the group commit's rate.
 SALE_GOAL = 3.0  # Times the call alone.
+TASKS, CHAINS = 300, 5
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {{name: buying}}
+limits: {{budget: {{usd: 1}}}}
+agents: {{echo: {agent}}}
+tasks:
+"""
+STEP = "  t{number}: {{agent: echo, capability: echo, with: {{n: {number}}}, needs: [{needs}]}}\n"
+OWN = '{use: "agents:Echo"}'
+BOUGHT = '{use: "aip.offers:Offer", config: {offer: default/echo, price_max: 0.000001}}'
 OWNER, BUYER = "outside:owner", "project:beta"
 PERSON = Claims("user:bench", ("operator",))  # Sold or not, a call is made for somebody.
 
@@ -52,7 +65,33 @@ def rows(stage: Stage) -> list[Row]:
         seller = page.project(DEFAULT)
         page.put(msgspec.structs.replace(seller, offers={"echo": Offer("echo", "echo", 1)}))
     folder = stage.plan("sold", "").parent
-    return asyncio.run(_rows(stage, stage.platform.deploy(folder, "agents:Echo")))
+    return [*asyncio.run(_rows(stage, stage.platform.deploy(folder, "agents:Echo"))), _tasks(stage)]
+
+
+def _tasks(stage: Stage) -> Row:
+    """Chains of tasks of the buyer, in turn with an agent that buys each call, and with an agent of its own."""
+
+    def task_us(name: str, agent: str) -> float:
+        steps = (STEP.format(number=n, needs=f"t{n - 1}" if n else "") for n in range(TASKS))
+        plan = stage.plan(name, PLAN.format(agent=agent) + "".join(steps))
+        spec = prepare(stage.home, plan.read_bytes(), str(plan), plan.parent, {}, project="beta")
+        *_, view = stage.platform.watch(stage.platform.submit_spec(spec))
+        if view["state"] != "succeeded":
+            raise RunFailed(f"{name} {view['state']}: {view['error']}")
+        return float(1e6 * (view["finished_at_s"] - view["accepted_at_s"]) / TASKS)
+
+    taken = [(task_us("own", OWN), task_us("bought", BOUGHT)) for _ in range(1 + CHAINS)]
+    own, bought = zip(*taken[1:], strict=True)  # The first ones start the cells.
+    reference = spread(own).median
+    return measured(
+        BENCH,
+        "sold call as a task of a plan",
+        bought,
+        "us",
+        reference="the same task without a sale",
+        reference_value=reference,
+        goal=SALE_GOAL * reference,
+    )
 
 
 async def _rows(stage: Stage, echo: str) -> list[Row]:

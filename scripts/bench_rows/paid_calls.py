@@ -1,4 +1,4 @@
-"""Calls that strangers pay for over HTTP 402, beside the same calls with the key of a project, in turn.
+"""Sales over HTTP, in turn: calls of the seller's own, the same calls sold to a project, and paid by strangers over HTTP 402.
 
 Payments are signed beforehand. The facilitator is that of the tests; the time that it works is left out.
 """
@@ -21,11 +21,13 @@ from aip.gateway.settings import FILE_NAME
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import Offer, mint
 
+from .economy import SALE_GOAL
 from .row import Row, measured, quantile, spread
 from .stage import Stage
 
 HOST = "127.0.0.1"
 PATH = "/v1/offers/default/paid"
+UNSOLD = "/v1/agents/echo/own/echo"
 BUYER = "gamma"
 ROUNDS = 9
 CALLS = 50  # In each round.
@@ -46,14 +48,14 @@ class Client:
         answer = self._http.getresponse()
         return answer.status, answer.headers, json.loads(answer.read())
 
-    def p50_us(self, name: str, values: Iterable[str]) -> float:
+    def p50_us(self, name: str, values: Iterable[str], path: str = PATH) -> float:
         """Of one call for each value of a header."""
         taken = []
         for value in values:
             began = time.perf_counter()
-            status, _, answer = self.ask("POST", PATH, {"n": 7}, {name: value})
+            status, _, answer = self.ask("POST", path, {"n": 7}, {name: value})
             taken.append(time.perf_counter() - began)
-            if (status, answer.get("answer")) != (200, 7):
+            if status != 200 or (answer if path == UNSOLD else answer["answer"]) != 7:
                 raise RuntimeError(f"a call was answered {status}: {answer}")
         return 1e6 * quantile(taken, 0.5)
 
@@ -66,6 +68,8 @@ def rows(stage: Stage) -> list[Row]:
         page.create(BUYER, time.time())
         record, key = mint(BUYER, Role.OPERATOR, "user:bench", time.time())
         page.add_key(record)
+        record, own_key = mint(DEFAULT, Role.OPERATOR, "user:bench", time.time())
+        page.add_key(record)
         page.put(
             msgspec.structs.replace(
                 page.project(DEFAULT), offers={"paid": Offer("echo", "echo", 1, anyone=True)}
@@ -75,15 +79,26 @@ def rows(stage: Stage) -> list[Row]:
     serving.up(stage.home, serving.Deployment("aip.gateway.app:replica", ({"host": HOST, "port": port},)))
     with x402.facilitating(chain_port):
         gateway, chain = Client(port), Client(chain_port)
-        with_key, paid = [], []
+        unsold, with_key, paid = [], [], []
         for _ in range(ROUNDS + 1):
+            unsold.append(gateway.p50_us("Authorization", [f"Bearer {own_key}"] * CALLS, UNSOLD))
             with_key.append(gateway.p50_us("Authorization", [f"Bearer {key}"] * CALLS))
             payments = _signed(gateway, chain)
             before_s = _worked_s(chain)
             took_us = gateway.p50_us("PAYMENT-SIGNATURE", payments)
             paid.append(took_us - 1e6 * (_worked_s(chain) - before_s) / CALLS)
     reference = spread(with_key[1:]).median  # The first round starts agents and connections.
+    unsold_us = spread(unsold[1:]).median
     return [
+        measured(
+            "economy",
+            "sold call over HTTP, p50",
+            with_key[1:],
+            "us",
+            reference="the same call over HTTP without a sale",
+            reference_value=unsold_us,
+            goal=SALE_GOAL * unsold_us,
+        ),
         measured(
             "economy",
             "call paid over HTTP 402, p50",
@@ -92,7 +107,7 @@ def rows(stage: Stage) -> list[Row]:
             reference="the same, bought with a key",
             reference_value=reference,
             goal=GOAL * reference,
-        )
+        ),
     ]
 
 
