@@ -1,7 +1,7 @@
 """The bank: payments that are on disk when they are answered, and calls that are sold.
 
 Several payers at once make transfers, each after its last one is on disk; beside them as many writers of such records wait for
-the group commit alone. A sold call and the same call without a sale come from one client, in turn.
+the group commit alone. A sold call and the same call without a sale come from one client, in turn, and then as tasks of plans.
 """
 
 from __future__ import annotations
