@@ -305,7 +305,7 @@ class Processes:
         return sum(segment.stat().st_size for segment in (self.site.home.root / name).glob("segment-*"))
 
     async def run(self, tasks: str, watch: bool = False) -> str:
-        """The name of a run of these tasks, which has succeeded. `costs` begins anew with it. With `watch` a client follows it."""
+        """The name of a run of these tasks, which has succeeded. `costs` begins anew with it. `watch` follows it."""
         self._runs += 1
         name = f"r-{self._runs:018}"
         types = {kind.partition("@")[0]: kind for kind in TYPES}
