@@ -35,6 +35,7 @@ RAY = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/ray/test_*
 PROTOCOLS = "tests/protocols"
 RUNNING = ("tests/actors", "tests/compute")
 SIMULATING = ("tests/runtime", "tests/simulation", "tests/consensus", "tests/council")
+MODELS = ("tests/models", "tests/adapters", "tests/examples")
 COMMANDS = ("tests/cli", "tests/docs", "tests/surface")
 
 
@@ -44,33 +45,39 @@ class Part:
 
     name: str
     tests: Sequence[str] = ()
+    computes: bool = (
+        False  # It hardly waits, so it leaves the processor to parts that have platforms running.
+    )
     process: subprocess.Popen[str] | None = field(default=None, init=False)
     code: int = field(default=0, init=False)
     outcomes: Counter[str] = field(default_factory=Counter, init=False)  # Numbers of tests.
 
     def command(self, kept: Path, *more: str) -> Sequence[str]:
+        nice = ("nice", "-n", "7") if self.computes else ()
         if not self.tests:
-            return ("scripts/check",)
-        return (*PYTEST, "-o", f"cache_dir={kept / self.name.replace(' ', '-')}", *more, *self.tests)
+            return (*nice, "scripts/check")
+        return (*nice, *PYTEST, "-o", f"cache_dir={kept / self.name.replace(' ', '-')}", *more, *self.tests)
 
 
-CHECKS = Part("checks")
+CHECKS = Part("checks", computes=True)
 SLOW = (
     Part("slow, apart", ("-m", "slow and apart", *RAY)),
     Part("slow", ("-m", "slow and not apart", *RAY)),
 )
-LISTED = ("tests/ray", PROTOCOLS, *DECIDING, *RUNNING, *SIMULATING, *COMMANDS)
-PARTS = (  # Behind the checks the longest first, so that the last ones end together.
+LISTED = ("tests/ray", PROTOCOLS, *DECIDING, *RUNNING, *SIMULATING, *MODELS, *COMMANDS)
+# The longest first, so that the last ones end together; and few platforms at a time, since each takes a tenth of a core.
+PARTS = (
     Part("another one", ("-m", "not apart and not slow", *RAY[1::2])),
     Part("one platform", ("-m", "not apart and not slow", *RAY[::2])),
-    CHECKS,
-    Part("own platforms", ("-m", "apart and not slow", *RAY)),
     Part("running", RUNNING),
+    CHECKS,
+    Part("deciding", DECIDING, computes=True),
+    Part("own platforms", ("-m", "apart and not slow", *RAY)),
     Part("protocols", (PROTOCOLS,)),
-    Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED))),
-    Part("deciding", DECIDING),
-    Part("simulating", SIMULATING),
-    Part("commands", COMMANDS),
+    Part("simulating", SIMULATING, computes=True),
+    Part("models", MODELS, computes=True),
+    Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED)), computes=True),
+    Part("commands", COMMANDS, computes=True),
 )
 
 
