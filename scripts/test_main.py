@@ -72,8 +72,8 @@ PARTS = (
     Part("running", RUNNING),
     CHECKS,
     Part("deciding", DECIDING, computes=True),
-    Part("own platforms", ("-m", "apart and not slow", *RAY)),
     Part("protocols", (PROTOCOLS,)),
+    Part("own platforms", ("-m", "apart and not slow", *RAY)),
     Part("simulating", SIMULATING, computes=True),
     Part("models", MODELS, computes=True),
     Part("the rest", ("tests", *(f"--ignore={one}" for one in LISTED)), computes=True),
@@ -133,10 +133,12 @@ class Runner:
             part.process = subprocess.Popen(
                 part.command(self.kept, *more),
                 cwd=ROOT,
+                stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,
-                start_new_session=True,  # Ctrl-C comes to this process alone, which passes it on once.
+                # Ctrl-C comes to this process alone, which passes it on once. Between sessions Linux ignores `nice`.
+                process_group=0,
             )
         report = []
         assert part.process.stdout is not None

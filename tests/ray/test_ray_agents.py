@@ -61,6 +61,7 @@ def test_an_unknown_type_is_named(platform):
 @pytest.mark.parametrize(
     "name", ["audit", "kill", "registry", "node-0", "checkpoint-0", "orchestrator", "cell"]
 )
+@pytest.mark.slow
 def test_kill_9_of_any_process_of_ours_heals_and_agents_come_back_as_they_were(platform, deploy, name):
     address = deploy(f"agents:Counter/kept-{name}")
     assert platform.call(address, "add", {"amount": 5}) == 5

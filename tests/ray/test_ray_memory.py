@@ -52,6 +52,7 @@ def outputs(platform, plan, **inputs):
     return run, view["outputs"]
 
 
+@pytest.mark.slow
 def test_a_run_knows_what_another_one_was_told_before_kill_9(platform, tmp_path):
     plan, ada = EXAMPLES / "assistant" / "plan.yaml", "ada@example.org"
     first, _ = outputs(platform, plan, user=ada, say="I am allergic to nuts")

@@ -32,6 +32,7 @@ def test_a_task_is_a_run_of_another_plan_and_its_outputs_are_the_result(platform
     assert len(children(platform, run)) == 2
 
 
+@pytest.mark.slow
 def test_a_parent_that_dies_takes_its_children_up_again(platform, tmp_path):
     given = {"titles": ["one", "two"], "folder": str(tmp_path), "seconds": 3.0}
     run = platform.submit(FOLDER / "book.yaml", given)

@@ -89,6 +89,7 @@ def finished_before(home, run):
 
 
 @pytest.mark.parametrize("victim", ["cell-", "run-", "checkpoint-0", "orchestrator"])
+@pytest.mark.slow
 def test_kill_9_on_the_way_changes_no_result_and_repeats_nothing_finished(platform, tmp_path, victim):
     path = tmp_path / "m"
     run = platform.submit(AGENTS / "marks.yaml", {"path": str(path), "seconds": 0.5})

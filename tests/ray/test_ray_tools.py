@@ -120,6 +120,7 @@ def test_the_example_asks_git_and_the_clock_and_is_charged_for_each_call(platfor
     assert view["spend"]["spent"]["tool_calls"] == 3
 
 
+@pytest.mark.slow
 def test_kill_9_of_a_server_is_told_to_its_caller_and_the_call_is_made_again_by_a_new_one(platform, folder):
     path = folder / "marks"
     task = f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}}}\n"
@@ -134,6 +135,7 @@ def test_kill_9_of_a_server_is_told_to_its_caller_and_the_call_is_made_again_by_
     assert view["spend"]["spent"]["tool_calls"] == 2, "both reached a server"
 
 
+@pytest.mark.slow
 def test_an_effect_whose_server_was_killed_is_in_doubt_and_not_made_again(platform, folder):
     path = folder / "marks"
     task = f"  mark: {{agent: tools.marker, capability: mark, with: {{path: {path}}}}}\n"

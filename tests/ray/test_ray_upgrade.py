@@ -120,6 +120,7 @@ class Until:
         return self._platform.ask(name, method, timeout_s, **arguments)
 
 
+@pytest.mark.slow
 def test_an_interrupted_upgrade_leaves_one_version_in_charge(platform, tmp_path: Path) -> None:
     code = tmp_path / "tallies.py"
     code.write_text(FIRST.replace("Ledger", "Tally"))
