@@ -95,6 +95,10 @@ async def speak(run: str, other: asyncio.Barrier, shared: list[Pool]) -> None:
     Garbage()
     asyncio.create_task(fail(run))  # noqa: RUF006 - nobody waits for it, that is the point
     await other.wait()
+    log = log_path(Path(sys.argv[1]), run)
+    # A program's line that is read later would be joined to the half line, as on a terminal.
+    while not all(f"{run} {word}" in log.read_text() for word in ("exec", "shell")):
+        await asyncio.sleep(0.01)
     print(f"{run} last words", end="")
     del turns[run]
 
