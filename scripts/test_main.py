@@ -167,7 +167,7 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     is_all = "--all" in sys.argv
-    parts = (*SLOW, *PARTS) if is_all else PARTS
+    parts = (CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)) if is_all else PARTS
     with tempfile.TemporaryDirectory() as kept:
         runner = Runner(parts, Path(kept))
         try:
