@@ -125,8 +125,9 @@ class Host:
         return activation
 
     def _serve(self, activation: Activation) -> None:
-        """Start the task that handles this agent's mailbox. A reentrant agent that is active needs only those of its turns."""
-        if activation.reentrant and activation.state is State.ACTIVE:
+        """Start the task that handles this agent's mailbox. An idle reentrant agent needs only that of the turn."""
+        # Not a busy one: its mailbox has to fill, or a sender that never yields would start turns without a limit (O3).
+        if activation.reentrant and activation.state is State.ACTIVE and not activation.turns:
             self._start_turns(activation)
             return
         # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`), and past `Tasks.start`: there is

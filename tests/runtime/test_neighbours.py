@@ -389,3 +389,33 @@ async def test_what_no_frame_can_carry_costs_no_neighbour_its_answer(what: str) 
                 assert r"caf\udce9" in outcome.message
             else:
                 assert outcome == "b"
+
+
+class Sink(aip.Agent):
+    reentrant = True
+    heard: ClassVar[int] = 0
+
+    @aip.capability
+    async def hear(self) -> None:
+        Sink.heard += 1
+
+
+class Flood(aip.Agent):
+    @aip.capability
+    async def pour(self, count: int, ctx: aip.Context) -> int:
+        """The most messages that were sent and not handled."""
+        await ctx.call("sink/a", "hear")
+        most = 0
+        for sent in range(2, count + 2):
+            await ctx.tell("sink/a", "hear")
+            most = max(most, sent - Sink.heard)
+        return most
+
+
+async def test_a_flood_of_tells_to_a_reentrant_agent_makes_its_sender_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """O3."""
+    monkeypatch.setattr(Sink, "heard", 0)
+    async with aip.testing.platform(Sink, Flood) as p:
+        assert await p.call("flood/a", "pour", count=10_000) <= 3_000
