@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 import random
 import signal
@@ -11,6 +12,7 @@ import sys
 import textwrap
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -196,6 +198,22 @@ async def test_the_owner_learns_of_a_disk_that_failed(
         await journal.durable()
     with pytest.raises(JournalFailed):
         await tasks[0]
+
+
+async def test_a_failed_fsync_on_the_loop_fails_all_that_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.runtime.journal.FAST_SYNC_S", math.inf)
+    storage = DiskStorage(tmp_path, "a test")
+    journal = StateJournal(storage, may_block=True, start_task=lambda work: work.close())
+    journal.append((1, b"1"))
+    await journal.durable()
+    monkeypatch.setattr(storage, "sync", failing := Mock(side_effect=OSError(errno.EIO, "the disk is gone")))
+    journal.append((1, b"2"))
+    outcomes = await asyncio.gather(*(journal.durable() for _ in range(3)), return_exceptions=True)
+    assert [type(one) for one in outcomes] == [JournalFailed] * 3
+    assert failing.call_count == 1, "a second fsync would report success over lost data"
+    journal.journal.close()
 
 
 async def test_a_loop_that_may_block_syncs_itself_while_the_disk_is_fast(
