@@ -82,7 +82,7 @@ class OpenAck:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def hold(self, clock: Clock) -> None:
-        """Wait for the replies, `ACK_HOLD_S` at most."""
+        """Wait for the replies, for `ACK_HOLD_S` and less than twice as long."""
         loop, began = self.done.get_loop(), clock()
 
         def expire() -> None:
