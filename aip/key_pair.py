@@ -10,6 +10,8 @@ from .private_file import write_private
 PUBLIC_ENDING = ".pub.pem"
 # PEM files derive their key with 2,048 rounds of PBKDF2 (`cryptography` offers no more), which protects no short passphrase.
 PASSPHRASE_CHARS_MIN = 12
+# The first line of a person's private key, by which bundles leave the file out. Readers of PEM skip it (RFC 7468, section 2).
+PRIVATE_HEAD = b"This is a signing key of AIP. Keep it secret.\n"
 
 
 def create(path: Path, passphrase: str = "") -> Path:
@@ -40,7 +42,7 @@ def create(path: Path, passphrase: str = "") -> Path:
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     try:
-        write_private(path, private_pem)
+        write_private(path, PRIVATE_HEAD + private_pem)
         write_private(public, public_pem, mode=0o644)
     except FileExistsError as error:
         raise UsageError(str(error), hint="name another file, or remove it first") from None

@@ -7,11 +7,12 @@ A bundle has every file below the folder except hidden ones, caches, virtual env
 covers paths and contents in sorted order, so the same code has the same digest wherever it lies.
 
 Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
-homes, the shares and replicas of nodes, and people's recovery shares.
+homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other keys may be those of the agents.
 """
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import io
 import os
@@ -23,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from ..errors import InvalidPayload, UsageError
+from ..key_pair import PRIVATE_HEAD
 from ..settings import DEFAULT_LIMITS, Home, Limits
 
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
@@ -45,6 +47,7 @@ _OF_HOME = (
 _REPLICA = re.compile(r"replica-[0-9a-f]{16}")
 _RECOVERY_SHARE = b"AIP RECOVERY SHARE"
 _HEAD_BYTES = 4_096  # A share's file has its mark behind the names of 16 people at most.
+_KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350.
 
 
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
@@ -78,8 +81,19 @@ def _walk(folder: Path, home: Path) -> Iterator[Path]:
             is_of_home = path == home or (folder == home and entry.name in _OF_HOME)
             if not (is_marked or is_of_home or _REPLICA.fullmatch(entry.name)):
                 yield from _walk(path, home)
-        elif entry.is_file(follow_symlinks=False) and not _is_recovery_share(path):
+        elif (
+            entry.is_file(follow_symlinks=False)
+            and not _is_signing_key(entry)
+            and not _is_recovery_share(path)
+        ):
             yield path
+
+
+def _is_signing_key(entry: os.DirEntry[str]) -> bool:
+    if entry.stat().st_size > _KEY_BYTES_MAX:
+        return False
+    with open(entry, "rb") as file:
+        return file.read().removeprefix(codecs.BOM_UTF8).startswith(PRIVATE_HEAD.rstrip())
 
 
 def _is_recovery_share(path: Path) -> bool:

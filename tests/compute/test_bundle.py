@@ -7,13 +7,14 @@ import stat
 
 import pytest
 
-from aip import secret
+from aip import key_pair, secret
 from aip.actors.consensus.folders import MemberFolders
 from aip.actors.nodes.paths import SHARES
 from aip.actors.platform_keys import platform_key
 from aip.compute.bundle import files_of, pack
 from aip.compute.inspection import inspect_code
 from aip.errors import PlanInvalid, UsageError
+from aip.governance.kill import reset
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.threshold import recovery
 from aip.threshold.holder import HolderFolder
@@ -100,6 +101,18 @@ def test_code_that_cannot_be_imported_says_why(folder, source, says):
     (folder / "agents.py").write_text(source)
     with pytest.raises(PlanInvalid, match=says):
         inspect_code(folder, ["agents:Greeter"])
+
+
+def test_signing_keys_of_people_stay_out_and_those_of_agents_do_not(folder, tmp_path_factory):
+    before = files_of(folder)
+    key_pair.create(folder / "ops.pem")
+    key_pair.create(folder / "ada", "correct horse battery")
+    reset.create_operator(Home(tmp_path_factory.mktemp("home")), "eve", folder / "eve.key")
+    written = (folder / "eve.key").read_bytes()
+    (folder / "from-windows.key").write_bytes(b"\xef\xbb\xbf" + written.replace(b"\n", b"\r\n"))
+    (folder / "client.pem").write_bytes(written.removeprefix(key_pair.PRIVATE_HEAD))
+    added = set(files_of(folder)) - set(before)
+    assert sorted(map(str, added)) == ["ada.pub.pem", "client.pem", "ops.pub.pem"]
 
 
 def test_keys_of_the_platform_that_lie_beside_a_plan_stay_out_of_it(folder, monkeypatch):

@@ -33,6 +33,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from ...canonical_json import canonical, from_base64
 from ...errors import Corrupt, Denied, InvalidPayload, NotFound, UsageError
 from ...ids import KEY
+from ...key_pair import PRIVATE_HEAD
 from ...private_file import is_exposed, write_private
 from ...settings import Home
 from .orders import KillOrder, KillOrders, Level
@@ -246,7 +247,7 @@ def create_operator(home: Home, name: str, key_path: Path | None = None) -> Path
     pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    write_private(private, pem)
+    write_private(private, PRIVATE_HEAD + pem)
     raw = key.public_key().public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
     write_private(public, f"{OPERATOR_KEY_HEAD} {name} {base64.b64encode(raw).decode()}\n", mode=0o644)
     return private
