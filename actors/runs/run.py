@@ -52,7 +52,7 @@ from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import RunState
 from aip.orchestration.run_state import Run
-from aip.orchestration.run_view import view
+from aip.orchestration.run_view import short_view, view
 from aip.runtime import codec
 from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
@@ -65,7 +65,7 @@ from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
 from aip.settings import DEFAULT_LIMITS
-from aip.stored_runs import VIEW_FILE, ShortView
+from aip.stored_runs import VIEW_FILE
 from aip.telemetry.metrics import Measure
 
 from ..cell import REGISTRY, ROOT, SHARD, RegistryResolver, Waker
@@ -700,9 +700,7 @@ class RunProcess(Process):
         return shown
 
     async def _short_view(self) -> dict[str, Any]:
-        """The part of the view that a list of runs shows."""
-        short: dict[str, Any] = msgspec.to_builtins(msgspec.convert(view(self.machine), ShortView))
-        return short
+        return short_view(self.machine.run)
 
     async def _act(self, verb: str, by: str, role: str = "", **details: Any) -> dict[str, Any]:
         """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal has a reason.

@@ -23,8 +23,24 @@ DECISIONS_SHOWN_MAX = 20  # The most frequent ones; the others are only counted.
 def view(machine: RunMachine) -> dict[str, Any]:
     """The view of a run: its whole state except payloads."""
     run = machine.run
-    root = run.ledger.statement(run.id) if run.id else None
     serves = run.plan.serves
+    return {
+        **_overview(run, {task.name: _task(task, machine) for task in run.order}),
+        "critical_path": critical_path(run),
+        "efficiency": efficiency(run),
+        **({"serves": [f"{run.plan.name}.{one}" for one in serves]} if serves else {}),
+        "stale_reports": machine.stale_reports,
+    }
+
+
+def short_view(run: Run) -> dict[str, Any]:
+    """The part of the view that a list of runs needs, for a fraction of its cost."""
+    tasks = {task.name: {"state": str(task.state), "error": _error(task.error)} for task in run.order}
+    return _overview(run, tasks)
+
+
+def _overview(run: Run, tasks: dict[str, Any]) -> dict[str, Any]:
+    root = run.ledger.statement(run.id) if run.id else None
     return {
         "run": run.id,
         "plan": run.plan.name,
@@ -36,17 +52,13 @@ def view(machine: RunMachine) -> dict[str, Any]:
         "accepted_at_s": run.accepted_at_s,
         "finished_at_s": run.finished_at_s,
         "in_flight": len(run.in_flight),
-        "tasks": {task.name: _task(task, machine) for task in run.order},
+        "tasks": tasks,
         "gates": [_gate(task) for task in run.order if task.state is TaskState.WAITING],
-        "critical_path": critical_path(run),
         "spend": {
             "spent": dict(run.spent),
             "reserved": dict(root.reserved) if root else {},
             "limits": dict(root.limits) if root else {},
         },
-        "efficiency": efficiency(run),
-        **({"serves": [f"{run.plan.name}.{one}" for one in serves]} if serves else {}),
-        "stale_reports": machine.stale_reports,
     }
 
 

@@ -36,7 +36,7 @@ from aip.messaging import Messages, messages
 from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.run import RunMachine
-from aip.orchestration.run_view import view
+from aip.orchestration.run_view import short_view, view
 from aip.runtime import checkpoint
 from aip.runtime.checkpoint import RETURN_S, CheckpointTable, decode_record
 from aip.runtime.disk import DiskStorage
@@ -46,6 +46,7 @@ from aip.runtime.ports import Activated
 from aip.runtime.state_journal import replay
 from aip.runtime.succession import Upgrade
 from aip.simulation.council import signers_of
+from aip.stored_runs import ShortView
 
 HERE = Path(__file__).parent
 FORMS = {
@@ -84,6 +85,7 @@ def test_a_run(folder: Path) -> None:
     machine, step = RunMachine.recover(plan, events, 10_000.0, load=lambda _: None, rng=random.Random(0))
     assert step.events == [], "what has ended begins nothing"
     shown = view(machine)
+    assert msgspec.convert(short_view(machine.run), ShortView) == msgspec.convert(shown, ShortView)
     assert (shown["state"], shown["spend"]["limits"]) == ("cancelled", {"tokens": 200})
     assert {name: task["state"] for name, task in shown["tasks"].items()} == {
         "fetch": "succeeded",
