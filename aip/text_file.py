@@ -35,6 +35,7 @@ _STRAY = (  # Characters, their name, and the cure.
     ("\uff0c", "a wide comma", "write ,"),
     ("\u2018\u2019\u201a\u201b", "a typographic quote", "write '"),
 )  # fmt: skip
+_ANY_STRAY = re.compile(f"[{''.join(characters for characters, _, _ in _STRAY)}]")
 
 
 class NotText(ValueError):
@@ -83,11 +84,10 @@ def stray(line: str) -> Stray | None:
     bare = _COMMENT.sub("", bare)
     if "\t" in bare[: len(bare) - len(bare.lstrip())]:
         return Stray(bare.index("\t") + 1, "a tab", "indent with spaces: YAML takes no tabs")
-    for column, character in enumerate(bare, 1):
-        for characters, name, hint in _STRAY:
-            if character in characters:
-                return Stray(column, f"{name} (U+{ord(character):04X})", hint)
-    return None
+    if (first := _ANY_STRAY.search(bare)) is None:
+        return None
+    name, hint = next((name, hint) for characters, name, hint in _STRAY if first[0] in characters)
+    return Stray(first.start() + 1, f"{name} (U+{ord(first[0]):04X})", hint)
 
 
 def stray_in(lines: Sequence[str], number: int) -> Stray | None:
