@@ -46,6 +46,17 @@ UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.ut
 # plan may bring another version.
 ACTORS = ("cell", "runs.run", "audit_log", "registry", "nodes.agent", "checkpoint_shard")
 POLICY_ENGINES = ("regopy", "regorus")
+# Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
+LATE_IMPORTS = (
+    "ray._common.pydantic_compat",
+    "ray._common.usage.usage_lib",
+    "ray._private.arrow_serialization",
+    "pydantic.v1",
+    "starlette.datastructures",
+    "pydantic.type_adapter",
+    "concurrent.futures.process",
+    "multiprocessing.pool",
+)
 TITLE = "aip: fork server"
 REQUESTS_MAX = 128  # Waiting ones; the fork takes a millisecond.
 # The kernel ends workers before Ray itself when memory is short. Ray sets this for the process that it has started.
@@ -64,6 +75,9 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps the processes.
     for module in (*(f"aip.actors.{name}" for name in ACTORS), *POLICY_ENGINES, WORKER):
         importlib.import_module(module)
+    for module in LATE_IMPORTS:
+        with contextlib.suppress(ImportError):  # Another version of Ray may lack it.
+            importlib.import_module(module)
     if "AIP_HOME" in os.environ:
         _analyse_policy(Home.find())
     del sys.modules[WORKER]  # It is run again in each worker, as its main module.
@@ -82,12 +96,14 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
 
 
 def _analyse_policy(home: Home) -> None:
-    """Find out what the rules read. The result is cached by their text, for each process that decides by them."""
+    """Find out what the rules read, and their lines. Both are cached by their text, for each process that decides by them."""
     from aip.governance.policy import rollout
     from aip.governance.policy.decision_cache import input_fields_read
 
     with contextlib.suppress(AIPError, OSError):  # The processes that load it report it.
-        input_fields_read(rollout.active_bundle(home) or rollout.read(rollout.shipped()))
+        bundle = rollout.active_bundle(home) or rollout.read(rollout.shipped())
+        input_fields_read(bundle)
+        bundle.place_of("")
 
 
 def _run(connection: socket.socket) -> NoReturn:

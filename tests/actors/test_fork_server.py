@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.launch import worker
+from aip.actors.launch import fork_server, worker
 
 SERVER = """
 import os, socket, sys
@@ -83,9 +83,9 @@ def test_a_forked_process_has_the_environment_of_its_request_and_a_process_group
 
 
 def test_ray_and_the_actors_are_imported_already(server: Server) -> None:
-    wanted = ["ray", "aip.actors.cell", "aip.actors.runs.run"]
+    wanted = ["ray", "aip.actors.cell", "aip.actors.runs.run", *fork_server.LATE_IMPORTS]
     _, output = server.run("describe", *wanted, FORKED="yes")
-    assert output.split()[2:5] == wanted
+    assert output.split()[2 : 2 + len(wanted)] == wanted
 
 
 def test_libraries_that_a_plan_may_bring_itself_are_not(server: Server) -> None:

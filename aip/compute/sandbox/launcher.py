@@ -10,6 +10,7 @@ The interpreter is forked, not started again, since the confined process cannot 
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import select
 import signal
@@ -29,7 +30,8 @@ SOCKET, STATUS, _REQUESTED, _CONFIRMED = 3, 4, 5, 6
 _FREE = 64  # Descriptors are moved up here before they are put in place.
 NICE = 5  # Cells and guards come first.
 
-BOOT = "import sys; sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.launcher import main; main()"
+# Imports leave little garbage, and to look for it would take a sixth of a start.
+BOOT = "import gc, sys; gc.disable(); sys.path[:] = sys.argv[1:]; from aip.compute.sandbox.launcher import main; main()"
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -49,6 +51,8 @@ def _report(descriptor: int, event: Event) -> None:
 
 def main() -> None:
     spec = msgspec.json.decode(sys.stdin.buffer.readline(SPEC_BYTES_MAX), type=LaunchSpec)
+    gc.freeze()
+    gc.enable()
     os.nice(NICE)
     try:
         confinement.enter(spec)

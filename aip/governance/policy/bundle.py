@@ -37,7 +37,7 @@ from typing import Any
 
 from .data_file import DATA_FILES, parse
 from .decision import BundleRejected
-from .lexer import Kind, package_of, tokens
+from .lexer import package_of, strings
 from .signature import SIGNATURES, Trust, verify
 
 MANIFEST = ".manifest"
@@ -92,9 +92,8 @@ class Bundle:
     def _places(self) -> dict[str, tuple[str, int]]:
         places: dict[str, tuple[str, int]] = {}
         for module in self.served:
-            for token in tokens(module.text, module.path):
-                if token.kind is Kind.STRING:
-                    places.setdefault(token.text, (module.path, token.line))
+            for text, line in strings(module.text):
+                places.setdefault(text, (module.path, line))
         return places
 
 

@@ -74,6 +74,7 @@ def _value(group: str, raw: str, file: str, line: int) -> tuple[Kind, str]:
     return Kind(group), raw
 
 
+@lru_cache(MODULES_KEPT)
 def package_of(text: str, file: str = "") -> tuple[str, ...]:
     """The path of the module's package."""
     found = list(_first(tokens(text, file), 64))
@@ -113,6 +114,12 @@ def references(text: str, root: str) -> Iterator[tuple[str | None, ...]]:
         if token.kind is Kind.NAME and token.text == root and not preceded:
             path, _ = reference(found, index)
             yield tuple(path)
+
+
+@lru_cache(MODULES_KEPT)
+def strings(text: str) -> tuple[tuple[str, int], ...]:
+    """Every string literal, with its line."""
+    return tuple((token.text, token.line) for token in tokens(text) if token.kind is Kind.STRING)
 
 
 @lru_cache(MODULES_KEPT)
