@@ -13,18 +13,18 @@ from pathlib import Path
 
 SOCKET = Path(os.environ.get("TMPDIR", "/tmp"), f"aip-forks-{os.getpid()}", "socket")
 IMPORTED = ("mcp.server.stdio", "anyio._backends._asyncio", "aip.testing", "aip.protocols.mcp.server")
-PATH_BYTES_MAX = 4_096
+COMMAND_BYTES_MAX = 4_096
 
 
-def forked(script: Path) -> list[str]:
-    """The command in place of `python SCRIPT`, for tests that use the fixture `fork_server`."""
-    return [sys.executable, "-I", "-S", __file__, "stand-in", str(SOCKET), str(script)]
+def forked(*words: Path | str) -> list[str]:
+    """The command in place of `python SCRIPT` or `python -m MODULE …`, for tests that use the fixture `fork_server`."""
+    return [sys.executable, "-I", "-S", __file__, "stand-in", str(SOCKET), *map(str, words)]
 
 
-def stand_in(address: str, script: str) -> None:
+def stand_in(address: str, *words: str) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(address)
-        socket.send_fds(connection, [os.fsencode(script)], [0, 1, 2])
+        socket.send_fds(connection, [os.fsencode("\0".join(words))], [0, 1, 2])
         connection.recv(1)
 
 
@@ -55,12 +55,17 @@ def serve(address: str) -> None:
         os._exit(1)
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    script, streams, _, _ = socket.recv_fds(connection, PATH_BYTES_MAX, 3)
+    words, streams, _, _ = socket.recv_fds(connection, COMMAND_BYTES_MAX, 3)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
     threading.Thread(target=end_with_stand_in, daemon=True).start()
-    runpy.run_path(os.fsdecode(script), run_name="__main__")
+    first, *others = os.fsdecode(words).split("\0")
+    if first == "-m":
+        sys.argv = others
+        runpy.run_module(others[0], run_name="__main__")
+    else:
+        runpy.run_path(first, run_name="__main__")
 
 
 if __name__ == "__main__":

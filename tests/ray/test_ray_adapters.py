@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -13,11 +14,12 @@ from scripted_server import Say, Status, scripted
 
 from aip.secret import keep_in_file
 
-pytest.importorskip("pydantic_ai")
-pytest.importorskip("langgraph")
-pytest.importorskip("agents")
-
-pytestmark = pytest.mark.ray
+# Only the agents' processes import the frameworks, which takes seconds.
+are_installed = all(map(find_spec, ("pydantic_ai", "langgraph", "agents")))
+pytestmark = [
+    pytest.mark.ray,
+    pytest.mark.skipif(not are_installed, reason="the frameworks are not installed"),
+]
 
 KEY = "sk-of-the-readers-8123"
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import yaml
+from forked import forked
 from hypothesis import given
 from hypothesis import strategies as st
 from mcp.server import MCPServer
@@ -108,8 +109,11 @@ async def test_concurrency_bounds_what_the_server_works_on_at_once(key: str, mos
 
 
 @pytest.mark.parametrize("protocol", ["2025-11-25", "2026-07-28"])
+@pytest.mark.usefixtures("fork_server")
 async def test_a_pinned_protocol_is_the_one_that_is_spoken(protocol: str) -> None:
-    async with planned(f"command: [python, -m, mcp_server_time], allow: ['*'], protocol: {protocol}") as x:
+    async with planned(
+        f"command: {forked('-m', 'mcp_server_time')}, allow: ['*'], protocol: {protocol}"
+    ) as x:
         assert (await x.describe())["protocol"] == protocol
 
 

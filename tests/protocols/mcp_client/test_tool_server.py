@@ -11,10 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from forked import forked
 from served import HOSTILE, hostile, served
 
 from aip.errors import AIPError, EffectInDoubt, InvalidPayload, UnknownCapability
 from aip.protocols.mcp.untrusted import ToolFailed, ToolServerUnusable
+
+pytestmark = pytest.mark.usefixtures("fork_server")
+TIME = forked("-m", "mcp_server_time")
 
 
 @pytest.fixture
@@ -41,19 +45,19 @@ async def test_the_time_server_tells_the_time_in_structured_form() -> None:
 
 
 async def test_the_same_server_speaks_the_older_protocol_as_well() -> None:
-    async with served(command=["python", "-m", "mcp_server_time"], protocol="2025-11-25") as x:
+    async with served(command=TIME, protocol="2025-11-25") as x:
         assert (await x.call("get_current_time", timezone="UTC"))["timezone"] == "UTC"
         assert (await x.describe())["protocol"] == "2025-11-25"
 
 
 async def test_an_error_of_the_tool_is_typed_and_in_its_own_words() -> None:
-    async with served(command=["python", "-m", "mcp_server_time"]) as x:
+    async with served(command=TIME) as x:
         with pytest.raises(ToolFailed, match="Invalid timezone"):
             await x.call("get_current_time", timezone="Mars/Olympus")
 
 
 async def test_arguments_are_checked_before_anything_is_sent_or_charged() -> None:
-    async with served(command=["python", "-m", "mcp_server_time"], budget={"tool_calls": 1}) as x:
+    async with served(command=TIME, budget={"tool_calls": 1}) as x:
         with pytest.raises(InvalidPayload, match=r"\$\.timezone: is missing"):
             await x.call("get_current_time")
         with pytest.raises(InvalidPayload, match=r"\$\.timezone: is an integer, not string"):
@@ -62,7 +66,7 @@ async def test_arguments_are_checked_before_anything_is_sent_or_charged() -> Non
 
 
 async def test_the_git_server_reads_a_repository(repository: Path) -> None:
-    command = ["python", "-m", "mcp_server_git"]
+    command = forked("-m", "mcp_server_git")
     async with served(command=command, allow=["git_log", "git_status"]) as x:
         assert "a poem about bees" in str(await x.call("git_log", repo_path=str(repository)))
         (repository / "poem.txt").write_text("wasps\n")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
+from forked import forked
 from stdio_client import StdioClient, hostile, relayed
 
 from aip.errors import NotFound
@@ -53,8 +53,9 @@ def talk(client: StdioClient, calls: list[tuple[str, dict[str, object]]]) -> lis
     return client.lines
 
 
+@pytest.mark.usefixtures("fork_server")
 def test_the_time_server_answers_as_it_does_bare() -> None:
-    command = [sys.executable, "-m", "mcp_server_time", "--local-timezone", "Europe/Zurich"]
+    command = forked("-m", "mcp_server_time", "--local-timezone", "Europe/Zurich")
     noon = {"source_timezone": "Europe/Zurich", "time": "12:00", "target_timezone": "Asia/Tokyo"}
     calls = [("convert_time", {**noon, "time": "noon"}), ("convert_time", {})]
     with StdioClient(command) as bare, StdioClient(relayed(command)) as guarded:
@@ -62,8 +63,9 @@ def test_the_time_server_answers_as_it_does_bare() -> None:
         assert len(bare.lines) == 11
 
 
+@pytest.mark.usefixtures("fork_server")
 def test_the_git_server_answers_as_it_does_bare(repository: Path) -> None:
-    command = [sys.executable, "-m", "mcp_server_git"]
+    command = forked("-m", "mcp_server_git")
     place = {"repo_path": str(repository)}
     calls = [
         ("git_log", place),
