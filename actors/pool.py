@@ -308,9 +308,10 @@ class Pool:
 
     def release(self, run: str, now: float, is_active: Callable[[str], bool]) -> bool:
         """End the cells that only the agents of this run used, since it is over or rests."""
+        if run in self.runs:  # Every pool is told, since a run may also have had agents in those of others.
+            self.idle_since = now
         self.runs.discard(run)
         self.expected.pop(run, None)
-        self.idle_since = now
         own = {cell for address, cell in self.pins.items() if run_of(address) == run}
         own |= {cell for cell, address in self.successors.items() if run_of(address) == run}
         self.successors = {cell: address for cell, address in self.successors.items() if cell not in own}

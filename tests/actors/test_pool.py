@@ -189,6 +189,14 @@ def test_a_pool_that_nobody_uses_keeps_its_cells_for_a_while_and_then_none() -> 
     assert one.wanted == set()
 
 
+def test_the_ends_of_runs_that_never_held_a_pool_do_not_keep_its_cells() -> None:
+    one = pool()
+    one.want((), (), 0.0)
+    one.release("another", IDLE_S, nobody)
+    assert one.resize(IDLE_S + 1, CELLS_MAX)
+    assert one.wanted == set()
+
+
 def test_a_cell_that_mail_waits_for_may_take_its_time_to_start() -> None:
     one = pool()
     assert one.wake("writer.1/any", 0.0)
