@@ -17,7 +17,7 @@ from aip.settings import Home
 from aip.settings.file import FILE
 
 # Each test has agents of its own, and each idle cell costs some percent of a core: with the usual minutes they would pile up.
-LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 5}"
+LIMITS = "limits: {idle_passivate_s: 15, idle_pool_s: 15}"
 
 
 @pytest.fixture(scope="session", autouse=True)
