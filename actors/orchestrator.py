@@ -699,6 +699,7 @@ class Orchestrator(Process):
         name = f"run-{run}"
         while name in self.runs.living and self.runs.living[name].leaving:  # noqa: ASYNC110 - an end that `_watch` reports
             await asyncio.sleep(0.05)  # The last process is still leaving, and holds the journal.
+        self.runs.forget_finished()
         if name not in self.runs.living and self.runs.state(name) is not ChildState.STARTING:
             self.runs.remove(name)
         child = ChildSpec(name, restart=Restart.TRANSIENT, shutdown_s=10.0)

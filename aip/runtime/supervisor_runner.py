@@ -121,15 +121,22 @@ class SupervisorRunner(Generic[C]):
     # Desired state --------------------------------------------------------------------------------------------------
 
     def declare(self, children: Mapping[str, C]) -> None:
-        """Set the desired children: missing ones start, others stop."""
-        self._children = dict(children)
+        """Set the desired children: missing ones start, others stop. Raises `UsageError` for too many, and changes nothing."""
         self._step(Desired(tuple(child.spec for child in children.values())))
+        self._children = dict(children)
 
     def add(self, child: C) -> None:
         self.declare({**self._children, child.spec.child: child})
 
     def remove(self, name: str) -> None:
         self.declare({key: child for key, child in self._children.items() if key != name})
+
+    def forget_finished(self) -> None:
+        """Remove the children that have done their work. Otherwise they count towards `CHILDREN_MAX` for ever."""
+        finished = {name for name, (state, _) in self._core.states().items() if state is ChildState.FINISHED}
+        if finished:
+            self.declare({name: child for name, child in self._children.items() if name not in finished})
+            self.restarts = {name: count for name, count in self.restarts.items() if name not in finished}
 
     def begin(self) -> None:
         self._step(Timer())
