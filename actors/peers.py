@@ -22,6 +22,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -164,8 +165,11 @@ class Peers:
     async def _open(self, name: str) -> Connection:
         opening = self._opening.get(name)
         if opening is None:
-            opening = self._opening[name] = asyncio.ensure_future(
-                Connection.connect(self.socket(name), self._prover)
+            # Most names never come again: each run and each client has its own.
+            self._connections = {known: one for known, one in self._connections.items() if not one.closed}
+            # A connection keeps its context, and that of a turn would keep the agent in memory.
+            opening = self._opening[name] = asyncio.create_task(
+                Connection.connect(self.socket(name), self._prover), context=Context()
             )
             opening.add_done_callback(lambda _: self._opening.pop(name, None))
         connection = await asyncio.shield(opening)

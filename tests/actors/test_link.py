@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import struct
+import weakref
+from contextvars import ContextVar
 from unittest.mock import Mock
 
 import pytest
@@ -142,6 +145,28 @@ async def test_a_new_process_takes_the_path_over_and_peers_find_it(endpoint, tmp
     assert await peers.request("a", "echo", b"1") == b"other"
     await second.close()
     peers.close()
+
+
+async def test_peers_keep_neither_ended_connections_nor_the_context_of_a_caller(tmp_path):
+    """A cell answers each run by a connection of its own, from the turn of an agent."""
+    turn, peers, agents = ContextVar("turn"), Peers(tmp_path), weakref.WeakSet()
+
+    async def answer(name):
+        agents.add(agent := Mock())
+        turn.set(agent)
+        await peers.request(name, "echo")
+
+    for name in ("run-1", "run-2", "run-3"):
+        server = Endpoint({"echo": echo})
+        await server.open(tmp_path / f"{name}.s")
+        await asyncio.create_task(answer(name))
+        await asyncio.sleep(0)  # The loop still has the finished task.
+        gc.collect()
+        assert not agents
+        assert list(peers._connections) == [name]
+        await server.close()
+        while peers.is_connected(name):
+            await asyncio.sleep(0.01)
 
 
 async def test_insist_waits_for_a_peer_that_is_coming_back_and_gives_up_in_time(tmp_path):
