@@ -14,9 +14,11 @@ duration at a time, and replay them one by one in Ray's agent.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Iterator, Mapping
+from http.client import HTTPConnection, HTTPException
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
 TELL_EVERY_S = 1.0
 TELL_TIMEOUT_S = 1.0  # A frozen node agent delays neither the process nor its end.
 EXPORT_EVERY_S = 5.0  # Ray exports every 10 s.
+SCRAPE_EVERY_S = 300.0  # A scrape takes Ray's agent a tenth of a second or more.
+SCRAPE_TIMEOUT_S = 30.0
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -111,6 +115,25 @@ def exporter() -> str:
     here = ray.get_runtime_context().get_node_id()
     node = next(node for node in ray.nodes() if node["NodeID"] == here)
     return f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
+
+
+async def keep_scraping() -> None:
+    """Scrape Ray's agent on this node, where no Prometheus may do so.
+
+    It forgets the gauges of a process that has ended only during a scrape, and would keep 75 KB for every run. Source:
+    `open_telemetry_metric_recorder.py` of Ray 2.60.
+    """
+    while True:
+        await asyncio.sleep(SCRAPE_EVERY_S)
+        with contextlib.suppress(OSError, HTTPException):  # A Ray may run without its exporter.
+            await asyncio.to_thread(_scrape)
+
+
+def _scrape() -> None:
+    host, _, port = exporter().rpartition(":")
+    with contextlib.closing(HTTPConnection(host, int(port), timeout=SCRAPE_TIMEOUT_S)) as connection:
+        connection.request("GET", "/metrics")
+        connection.getresponse().read()
 
 
 def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:

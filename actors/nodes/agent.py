@@ -58,7 +58,7 @@ from ..audit_witnesses import serve_witness
 from ..health import Health, read_all
 from ..label_sync import METHOD as LABELS
 from ..membership import decode
-from ..metrics import MetricsCollector, resident_bytes
+from ..metrics import MetricsCollector, keep_scraping, resident_bytes
 from ..peers import NotOpen, relay
 from ..platform_keys import forget_key, link_key, link_key_of, store_key
 from ..process import AUDIT_LOG, Process, rpc
@@ -132,6 +132,7 @@ class NodeAgent(Process):
         self._overrun_since: dict[tuple[str, int], float] = {}  # cell and generation -> first seen
         self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
         self.task(MetricsCollector(self).export())
+        self.task(keep_scraping())
         self.task(self._watch_cells())
         self.task(self._enforce())
         if self.name == CONTROL:
