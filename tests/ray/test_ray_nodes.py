@@ -16,7 +16,7 @@ from ray_kit import AGENTS, at_work, pids, send_away, until
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
 from aip.client import Platform, connect
-from aip.errors import AIPError, Killed
+from aip.errors import AIPError, Denied, Killed
 from aip.governance.audit import log_path
 from aip.governance.audit.signed_log import witness_verifiers
 from aip.secret import keep_in_file
@@ -127,7 +127,7 @@ def test_an_order_holds_on_every_node_and_so_does_its_end(cluster: Platform, pai
 def answers(cluster: Platform, address: str) -> bool:
     try:
         return cluster.call(address, "add", {"amount": 0}, timeout_s=5.0) is not None
-    except Killed:
+    except (Killed, Denied):  # The policy reads the order too, and may be the last to see it.
         return False
 
 
