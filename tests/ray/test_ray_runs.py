@@ -67,7 +67,8 @@ def test_the_tree_forgets_a_finished_run_when_the_next_one_starts(platform, tmp_
 
     def finished():
         run = platform.submit(AGENTS / "marks.yaml", {"path": str(tmp_path / "m"), "seconds": 0.0})
-        until(lambda: states().get(run) == "finished")
+        assert last(platform.watch(run))["state"] == "succeeded"
+        until(lambda: states().get(run) in ("finished", None))  # A run of another test may have started.
         return run
 
     first, _ = finished(), finished()
