@@ -226,9 +226,10 @@ def test_keys_and_the_repository_itself_are_never_released(team: Team) -> None:
     key_pair.create(team.code / "ops.pem")  # Like any bundle, a release leaves it out.
     foreign = (team.code / "ops.pem").read_bytes().removeprefix(key_pair.PRIVATE_HEAD)
     assert Path("ops.pem") not in files_of(team.code)
-    (team.code / "ops.pem").write_bytes(foreign)
-    with pytest.raises(UsageError, match=r"ops\.pem is a private key"):
-        team.make("ada")
+    for before in (b"", b"Bag Attributes\n", b"\n" + key_pair.PRIVATE_HEAD):
+        (team.code / "ops.pem").write_bytes(before + foreign)
+        with pytest.raises(UsageError, match=r"ops\.pem is a private key"):
+            team.make("ada")
     (team.code / "ops.pem").unlink()
     team.folder = team.code / "releases"
     with pytest.raises(UsageError, match="would be in each release"):

@@ -8,6 +8,7 @@ A publication is in force with the last file that it writes, `timestamp.json`. O
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -56,7 +57,9 @@ PUBLISHED_FOR = timedelta(days=30)
 SIGNED_FOR_MAX = timedelta(days=3_660)  # Ten years. Nobody comes back to what is signed for longer.
 CLOCKS_DIFFER = timedelta(days=1)  # Between the machines of two signers.
 METADATA_BYTES_MAX = 512_000  # The limit of clients for a root; the other files are smaller.
-PRIVATE_KEY = b"PRIVATE KEY-----"
+# In the first line, or at the end of a later one: code that only mentions the words is no key.
+PRIVATE_KEY = re.compile(rb"\A.{0,100}PRIVATE KEY-----|PRIVATE KEY-----\r?\n")
+KEY_WITHIN_BYTES = 4_096  # A PEM file may have text before its key.
 
 Json = dict[str, Any]
 
@@ -396,7 +399,7 @@ class Repository:
             raise UsageError(f"there is no code in {code}")
         for file in files:
             with (code / file).open("rb") as opened:
-                if PRIVATE_KEY in opened.readline(100):
+                if PRIVATE_KEY.search(opened.read(KEY_WITHIN_BYTES)):
                     raise UsageError(
                         f"{file} is a private key, and would be published", hint="move it elsewhere"
                     )
