@@ -43,7 +43,7 @@ from aip.settings import Home
 from aip.settings.file import SettingsInvalid, check, section
 
 PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
-RAY_VERSION = "2.60"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
+RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
 RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine of 2020.
 RAY_IMPORT_TIMEOUT_S = 60.0
 # This module compiles a grammar (1 s of CPU) in each process that imports jsonschema, as Ray does.

@@ -14,7 +14,7 @@ from . import node
 from .spec import ClusterSpec
 
 KINDS = ("cluster", "service", "job", "secret")
-RAY = "2.60.0"  # As in the image: the operator's commands depend on it.
+RAY = "2.61.0"  # As in the image: the operator's commands depend on it.
 HOME = "/var/lib/aip"
 BROUGHT = "/run/aip"  # Keys and secrets for a restore.
 GATEWAY_PORT = 8000

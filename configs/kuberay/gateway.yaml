@@ -22,7 +22,7 @@ metadata:
     app.kubernetes.io/name: aip
     app.kubernetes.io/version: 0.1.0
 spec:
-  rayVersion: 2.60.0
+  rayVersion: 2.61.0
   authOptions:
     mode: token
     secretName: aip-ray

@@ -28,7 +28,7 @@ spec:
   ttlSecondsAfterFinished: 600
   backoffLimit: 0
   rayClusterSpec:
-    rayVersion: 2.60.0
+    rayVersion: 2.61.0
     authOptions:
       mode: token
       secretName: aip-ray

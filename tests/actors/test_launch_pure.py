@@ -463,7 +463,7 @@ def test_what_a_process_costs_is_read_from_the_process(home: Home, tree: Tree) -
 
 HEALTHY = doctor.Facts(
     python=(3, 12),
-    ray_version="2.60.0",
+    ray_version="2.61.0",
     ray_import_s=0.5,
     ray_import_error="",
     slow_imports=(),
@@ -526,7 +526,7 @@ def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
         ({"shm_free_bytes": None}, "shared memory", "warn"),
         ({"open_files_hard": 1024}, "open files", "warn"),
         ({"ray_open_files": 1024}, "open files", "warn"),
-        ({"difference": "it has Ray 2.59.0, here is 2.60.0"}, "versions", "fail"),
+        ({"difference": "it has Ray 2.59.0, here is 2.61.0"}, "versions", "fail"),
         ({"memory_available_bytes": 2**20}, "memory", "warn"),
         ({"home_free_bytes": 2**20}, "disk", "warn"),
         ({"temp_free_bytes": 2**20}, "disk", "warn"),
