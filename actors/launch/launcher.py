@@ -9,6 +9,7 @@ Guarantees
     No foreign process          Only processes are ended that provably descend from this head. `ray stop` is never used.
     No stale record             `find` returns a record only if the process of its pid has the record's id in its environment.
                                 So kill -9, a reboot or a reused pid never count as a running platform.
+    A copy is another home      Commands in a copy of a home neither reach nor end the platform of the original.
     No access from outside      All ports are on loopback, behind a token that only this user can read (0600 in a 0700 folder).
                                 Ray's session folder is world-writable, and so is inside a 0700 folder.
 
@@ -71,6 +72,7 @@ from .record import (
     write_record,
 )
 from .running import find as find  # Callers that start or end platforms find it here.
+from .running import head_is_alive
 
 
 def silent(_: str) -> None:
@@ -93,9 +95,10 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             return running
         stale = read_record(home)
         if stale is not None:
+            _refuse_moved(home, stale)
             on_progress("cleaning up after a platform that did not end well")
             end(home, stale, grace_s=1.0)
-            _forget_processes(home)
+        _forget_processes(home)  # A copy of a running home has those of the original.
         _forget_key(home)
         limits = _limits(home)
         formation = replicas.formation_of(home, options)
@@ -147,6 +150,16 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> S
         stopped = replace(stopped, unsigned=_sign_audit_log(home))
         _forget_key(home)
         return stopped
+
+
+def _refuse_moved(home: Home, record: PlatformRecord) -> None:
+    """Raise `PlatformUnavailable` if the record's platform still runs under a former path of this home."""
+    # A joined Ray outlives its platforms, but their temporary folders do not.
+    if not record.is_of(home) and head_is_alive(record) and os.path.isdir(record.temp_dir):
+        raise PlatformUnavailable(
+            f"this home was moved from {record.home.root} while its platform was running",
+            hint="end that platform with `aip down`, then start it here; or move the folder back",
+        )
 
 
 def _limits(home: Home) -> dict[str, float]:

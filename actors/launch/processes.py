@@ -26,7 +26,6 @@ import shutil
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
 import psutil
 
@@ -307,5 +306,5 @@ def _shared_memory(ours: Iterable[psutil.Process]) -> set[str]:
 def _remove_files(home: Home, record: PlatformRecord) -> None:
     """Remove the folder first and the record last, so that an interrupted removal can be resumed."""
     shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports remaining files.
-    Path(record.token_path).unlink(missing_ok=True)
+    (home.platform / "token").unlink(missing_ok=True)  # In a copy of a home, `token_path` is the original's.
     record_path(home).unlink(missing_ok=True)

@@ -3,6 +3,8 @@
 `platform.json` is replaced in one step, and readable for the user only; `running.head_is_alive` tells whether its platform is
 running. The kernel holds the lock on a home, and drops it when the process ends.
 
+A copy of a home has the record of the original too, which counts only there: the path of the token tells where it was written.
+
 Ray moves pickled classes between its processes, and so requires equal versions of Ray and Python, to the last digit. A client
 speaks over sockets and needs neither, but must have the same AIP.
 """
@@ -54,6 +56,18 @@ class PlatformRecord:
     def is_guest(self) -> bool:
         """Whether another program started Ray. The platform then starts and ends its actors only (`external_ray.py`)."""
         return bool(self.host_node_id)
+
+    @property
+    def home(self) -> Home:
+        """The home in which the platform was started, by the path that its processes use."""
+        return Home(Path(self.token_path).parent.parent)
+
+    def is_of(self, home: Home) -> bool:
+        """Whether the platform was started in this folder, under any of its names."""
+        try:
+            return self.home.platform.samefile(home.platform)
+        except OSError:
+            return False
 
     @property
     def in_force(self) -> Limits:
@@ -115,7 +129,18 @@ def head_log_path(home: Home) -> Path:
 
 
 def read_record(home: Home) -> PlatformRecord | None:
-    """The stored record, even if its platform has ended."""
+    """The stored record, even if its platform has ended or the home was moved. None in a copy of the home that has it."""
+    record = _stored(home)
+    if record is None or record.is_of(home):
+        return record
+    try:
+        original = _stored(record.home)
+    except (OSError, Corrupt):  # The original is there, and is not ours to judge.
+        return None
+    return None if original is not None and original.platform_id == record.platform_id else record
+
+
+def _stored(home: Home) -> PlatformRecord | None:
     path = record_path(home)
     try:
         return PlatformRecord(**json.loads(path.read_bytes()))

@@ -13,9 +13,11 @@ from .record import MARKER, PlatformRecord, read_record
 
 
 def find(home: Home) -> PlatformRecord | None:
-    """The running platform of this home, or None."""
+    """The running platform of this home, or None. One that was started before the home was moved uses paths that are gone."""
     record = read_record(home)
-    return record if record is not None and record.address and head_is_alive(record) else None
+    if record is None or not record.address or not record.is_of(home):
+        return None
+    return record if head_is_alive(record) else None
 
 
 def head_is_alive(record: PlatformRecord) -> bool:
