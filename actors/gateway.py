@@ -4,7 +4,7 @@
 configured ASGI app (`module:function`). Replicas are clients of the platform, over its Unix sockets, and so run on the control
 node, where Ray has the resource `HEAD`.
 
-Replicas open their ports themselves (`aip.gateway.listen`), without a proxy of Serve. Ray 2.60 has two proxies: one in Python,
+Replicas open their ports themselves (`aip.gateway.listen`), without a proxy of Serve. Ray 2.61 has two proxies: one in Python,
 which answers 180 requests a second, and HAProxy, which binds to all interfaces without TLS and publishes its statistics.
 `--serve-port` enables HAProxy, for a cluster with a load balancer in a private network.
 """

@@ -121,7 +121,7 @@ async def keep_scraping() -> None:
     """Scrape Ray's agent on this node, where no Prometheus may do so.
 
     It forgets the gauges of a process that has ended only during a scrape, and would keep 75 KB for every run. Source:
-    `open_telemetry_metric_recorder.py` of Ray 2.60.
+    `open_telemetry_metric_recorder.py` of Ray 2.61.
     """
     while True:
         await asyncio.sleep(SCRAPE_EVERY_S)
@@ -129,10 +129,17 @@ async def keep_scraping() -> None:
             await asyncio.to_thread(_scrape)
 
 
+def _token_headers() -> dict[str, str]:
+    """The exporter of a Ray that another program has started asks for Ray's token."""
+    from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
+
+    return get_auth_headers_if_auth_enabled({})
+
+
 def _scrape() -> None:
     host, _, port = exporter().rpartition(":")
     with contextlib.closing(HTTPConnection(host, int(port), timeout=SCRAPE_TIMEOUT_S)) as connection:
-        connection.request("GET", "/metrics")
+        connection.request("GET", "/metrics", headers=_token_headers())
         connection.getresponse().read()
 
 

@@ -12,7 +12,7 @@ is here, and the actors that use it run as the user of Ray.
 The token is copied to the home (0600), since the platform must not depend on a later change of a shell's environment. A Ray
 without a token runs code for everybody who reaches its port, so the platform does not join it.
 
-Sources: `start_raylet` in services.py, authentication_token_setup.py of Ray 2.60.
+Sources: `start_raylet` in services.py, authentication_token_setup.py of Ray 2.61.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from .running import head_is_alive
 
 AUTO = "auto"
 END_TIMEOUT_S = 60.0
-AUTH_HINT = "make a token with `ray get-auth-token --generate`, and start Ray with RAY_AUTH_MODE=token"
+AUTH_HINT = "make a token with `ray get-auth-token --generate`, and start Ray without RAY_AUTH_MODE=disabled"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +139,7 @@ def _heads() -> Iterator[Raylet]:
 
 def token_of(of_ray: Mapping[str, str], of_caller: Mapping[str, str]) -> str:
     """The token of this Ray. Raises `PlatformUnavailable` if Ray needs none, or none is found."""
-    if of_ray.get("RAY_AUTH_MODE", "").lower() != "token":
+    if of_ray.get("RAY_AUTH_MODE", "token").lower() != "token":  # Ray's default.
         raise PlatformUnavailable("this Ray lets everybody in who reaches its port", hint=AUTH_HINT)
     for environment in (of_ray, of_caller):
         if token := environment.get("RAY_AUTH_TOKEN"):

@@ -14,7 +14,7 @@ Guarantees
     Not needed              When it has ended, workers start as Ray starts them, only slower.
     Ends with `ray start`   whose end of a pipe closes, even after SIGKILL.
 
-Source: ray_config_def.h of Ray 2.60, whose settings are read once, by `import ray`.
+Source: ray_config_def.h of Ray 2.61, whose settings are read once, by `import ray`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ The number of a node is the name of its folder, which is made atomically: two pr
 `processes.py` reads the sessions of all nodes from these folders, so that a node ends with its platform, whichever program
 started it. A node has no AIP_HOME: that folder belongs to the head, and a node on another machine would not have it either.
 
-Sources: `ray start` of Ray 2.60 (scripts.py, node.py, services.py).
+Sources: `ray start` of Ray 2.61 (scripts.py, node.py, services.py).
 """
 
 from __future__ import annotations
@@ -224,7 +224,7 @@ def autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> dict[
     """The configuration with which Ray's autoscaler starts and ends nodes as processes of this machine (`aip up --nodes 0..5`).
 
     Ray sees the demand, which are cells that wait for `agent_slots`, and drains idle nodes. `node_provider.py` starts and ends
-    them. Sources: autoscaler v2 of Ray 2.60 (config.py, reconciler.py); ray-schema.json.
+    them. Sources: autoscaler v2 of Ray 2.61 (config.py, reconciler.py); ray-schema.json.
     """
     most = options.nodes_max
     return {

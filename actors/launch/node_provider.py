@@ -3,7 +3,7 @@
 It runs in the autoscaler's process, a child of the head. The state of a node is in its folder (`local_nodes.py`), so that
 nothing is lost with that process, and `aip down` also finds a node that is still starting.
 
-Sources: `NodeProvider` in ray.autoscaler.node_provider, and how v2 calls it (NodeProviderAdapter), of Ray 2.60.
+Sources: `NodeProvider` in ray.autoscaler.node_provider, and how v2 calls it (NodeProviderAdapter), of Ray 2.61.
 """
 
 from __future__ import annotations

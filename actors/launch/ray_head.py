@@ -4,7 +4,7 @@ Parts of Ray that an embedded platform does not need are left out: autoscaler mo
 (unless a dashboard is wanted) and prestarted idle workers. That makes 5 processes instead of 9, and 0.2 GiB instead of 0.5. A
 driver can connect before Ray's agents have started.
 
-Sources: `ray start` of Ray 2.60 (scripts.py, node.py), unix(7).
+Sources: `ray start` of Ray 2.61 (scripts.py, node.py), unix(7).
 """
 
 from __future__ import annotations
@@ -186,6 +186,8 @@ def _environment(
 ) -> dict[str, str]:
     """The caller's environment with our settings. Its own RAY_… ones are dropped: RAY_ADDRESS would join another cluster."""
     environment = {key: value for key, value in inherited.items() if not key.startswith("RAY_")}
+    # Otherwise Prometheus needs Ray's token, which is also the right to run code on every node.
+    environment["RAY_AUTH_SKIP_METRICS"] = "1"
     environment |= options.ray_environment
     environment |= connect_environment(platform)
     environment |= {

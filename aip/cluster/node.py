@@ -28,6 +28,8 @@ SILENCE = {
     "RAY_health_check_period_ms": "2000",
     "RAY_health_check_failure_threshold": "4",
 }
+# Otherwise Prometheus needs Ray's token, which is also the right to run code on every node, and sends it without TLS.
+OPEN_METRICS = {"RAY_AUTH_SKIP_METRICS": "1"}
 SECRETS = "~/.aip/ray"  # On the nodes: token and certificates, brought by rsync over ssh.
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file among them, where Redis asks for one.
 
@@ -40,6 +42,7 @@ def environment(spec: ClusterSpec) -> dict[str, str]:
         "RAY_AUTH_TOKEN_PATH": f"{secrets}/token",
         "RAY_USAGE_STATS_ENABLED": "0",
         **SILENCE,
+        **OPEN_METRICS,
     }
     if spec.environment:
         found["PATH"] = f"{spec.environment.replace('~', '$HOME')}/bin:$PATH"
@@ -79,7 +82,7 @@ def head_start(spec: ClusterSpec) -> str:
     ]
     if spec.hosts is None:
         return f"{_listens()} || {{ {_files()}; ray start --head {' '.join(flags)}; }}"
-    # Autoscaler v2 of Ray 2.60 never sees the head of given hosts, and so starts no worker on them.
+    # Autoscaler v2 of Ray 2.61 never sees the head of given hosts, and so starts no worker on them.
     address = f"--node-ip-address={spec.hosts.head}"
     resources = f"--resources='{json.dumps(head_resources())}'"
     begin = f"export RAY_enable_autoscaler_v2=0; {_files()}; ray start --head --num-cpus=0"

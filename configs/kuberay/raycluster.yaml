@@ -63,6 +63,8 @@ spec:
                 value: '2000'
               - name: RAY_health_check_failure_threshold
                 value: '4'
+              - name: RAY_AUTH_SKIP_METRICS
+                value: '1'
             resources:
               requests:
                 cpu: '2'
@@ -131,6 +133,8 @@ spec:
                   value: '2000'
                 - name: RAY_health_check_failure_threshold
                   value: '4'
+                - name: RAY_AUTH_SKIP_METRICS
+                  value: '1'
                 - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                   value: '45'
               resources:
@@ -174,6 +178,8 @@ spec:
                   value: '2000'
                 - name: RAY_health_check_failure_threshold
                   value: '4'
+                - name: RAY_AUTH_SKIP_METRICS
+                  value: '1'
                 - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                   value: '45'
               resources:

@@ -69,6 +69,8 @@ spec:
                   value: '2000'
                 - name: RAY_health_check_failure_threshold
                   value: '4'
+                - name: RAY_AUTH_SKIP_METRICS
+                  value: '1'
               resources:
                 requests:
                   cpu: '2'
@@ -138,6 +140,8 @@ spec:
                     value: '2000'
                   - name: RAY_health_check_failure_threshold
                     value: '4'
+                  - name: RAY_AUTH_SKIP_METRICS
+                    value: '1'
                   - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                     value: '45'
                 resources:
@@ -181,6 +185,8 @@ spec:
                     value: '2000'
                   - name: RAY_health_check_failure_threshold
                     value: '4'
+                  - name: RAY_AUTH_SKIP_METRICS
+                    value: '1'
                   - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                     value: '45'
                 resources:

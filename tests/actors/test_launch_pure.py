@@ -154,6 +154,7 @@ def test_the_head_inherits_no_ray_setting_of_the_caller(home: Home) -> None:
     assert "RAY_ADDRESS" not in environment
     assert "RAY_REDIS_ADDRESS" not in environment
     assert environment["RAY_raylet_heartbeat"] == "1"
+    assert environment["RAY_AUTH_SKIP_METRICS"] == "1", "Prometheus needs no token"
     assert environment["RAY_AUTH_MODE"] == "token", "no option may open the door"
     assert environment["RAY_AUTH_TOKEN_PATH"] == record.token_path
     assert environment[MARKER] == record.platform_id
@@ -295,10 +296,13 @@ def test_the_token_is_the_one_that_the_running_ray_was_given(tmp_path: Path) -> 
     assert external_ray.token_of({**SECURED, **by_path, **by_home}, wrong) == "of a file"
     assert external_ray.token_of({**SECURED, **by_home}, by_path) == "of a file"
     assert external_ray.token_of({**SECURED, **by_home}, {}) == "of the user"
+    assert external_ray.token_of(by_home, {}) == "of the user", (
+        "Ray asks for a token unless it is told not to"
+    )
 
 
 @pytest.mark.parametrize(
-    "of_ray", [{}, {"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "t"}, SECURED | {"HOME": "/x"}]
+    "of_ray", [{"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "t"}, SECURED | {"HOME": "/x"}]
 )
 def test_a_ray_that_lets_everybody_in_is_not_joined(of_ray: dict[str, str]) -> None:
     with pytest.raises(PlatformUnavailable) as caught:
@@ -511,7 +515,7 @@ def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
         ({"python": (3, 14)}, "python", "fail"),
         ({"ray_version": None}, "ray", "fail"),
         ({"ray_version": "2.6.0"}, "ray", "fail"),
-        ({"ray_version": "2.61.0"}, "ray", "fail"),
+        ({"ray_version": "2.60.0"}, "ray", "fail"),
         ({"ray_import_s": None, "ray_import_error": "no module"}, "ray import", "fail"),
         ({"ray_import_s": 1.9, "slow_imports": ("rfc3987_syntax",)}, "ray import", "warn"),
         ({"home_problem": "/h cannot be written to"}, "home", "fail"),

@@ -116,14 +116,17 @@ async def test_rays_agent_is_scraped_again_after_it_did_not_answer(monkeypatch: 
     asked: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.put_nowait(await reader.readline())
+        asked.put_nowait(await reader.readuntil(b"\r\n\r\n"))
         writer.close()
 
     async with await asyncio.start_server(hang_up, "127.0.0.1") as server:
         monkeypatch.setattr(metrics, "exporter", lambda: f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        monkeypatch.setattr(metrics, "_token_headers", lambda: {"Authorization": "Bearer of-ray"})
         monkeypatch.setattr(metrics, "SCRAPE_EVERY_S", 0.01)
         monkeypatch.setattr(metrics, "SCRAPE_TIMEOUT_S", 1.0)
         scraping = asyncio.create_task(metrics.keep_scraping())
         async with asyncio.timeout(30):
-            assert [await asked.get(), await asked.get()] == [b"GET /metrics HTTP/1.1\r\n"] * 2
+            for request in (await asked.get(), await asked.get()):
+                assert request.startswith(b"GET /metrics HTTP/1.1\r\n")
+                assert b"Authorization: Bearer of-ray" in request
         scraping.cancel()
