@@ -27,7 +27,7 @@ from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, views
-from aip.messaging.messages import FORM, Line, folder, progress_then
+from aip.messaging.messages import FORM, Line, folder, is_url, progress_then
 from aip.messaging.webhooks import Webhooks
 from aip.notifications import Delivery as Notifications
 from aip.notifications import NotDelivered, Notification, Send
@@ -42,7 +42,7 @@ from aip.settings import Home
 from aip.stored_runs import last_view
 from aip.telemetry.metrics import Measure
 
-from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache, is_url
+from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
 from .kept_effects import EFFECTS, KeptEffects
@@ -248,15 +248,8 @@ class Broker(Process):
                 await self._kept_effects.send(message)
             return b""
         if type_of(message.recipient) == TOPIC or is_url(message.recipient):
-            while self.guard.holds_back(message):  # noqa: ASYNC110 - shared memory wakes nobody
-                await asyncio.sleep(LOOK_EVERY_S)
-            credential = self.guard.renewed(message)
-            if type_of(message.recipient) == TOPIC:
-                return await self._publish(message, credential)
-            sent = {"message": message.id, "sender": message.sender, "content": codec.decode(message.payload)}
-            headers, body = request("message.sent", sent, message.id, self.clock())
-            await self.webhook_sender.post(message.tenant, message.recipient, headers, body)
-            return b""
+            async with self._joined():  # For the guard's placement, and so that the platform stays up.
+                return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self._joined() as cell:
             credential = self.guard.renewed(message)
             if message.run:
@@ -284,6 +277,18 @@ class Broker(Process):
                 *what, answers=given, on_progress=lambda _, text: updates.tell(message.id, text), **fields
             )
             return codec.encode(answer)
+
+    async def _pass_on(self, message: Message) -> bytes:
+        """One attempt of a message to a topic or a URL."""
+        while self.guard.holds_back(message):  # noqa: ASYNC110 - shared memory wakes nobody
+            await asyncio.sleep(LOOK_EVERY_S)
+        credential = self.guard.renewed(message)
+        if type_of(message.recipient) == TOPIC:
+            return await self._publish(message, credential)
+        sent = {"message": message.id, "sender": message.sender, "content": codec.decode(message.payload)}
+        headers, body = request("message.sent", sent, message.id, self.clock())
+        await self.webhook_sender.post(message.tenant, message.recipient, headers, body)
+        return b""
 
     async def _gather(self, id: str, updates: Updates, parts: AsyncIterator[Any]) -> bytes:
         """A streamed answer as one: the text, or the list of the parts. Watchers get each part as it comes."""

@@ -15,11 +15,12 @@ import msgspec
 from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
+from aip.messaging.messages import is_url
 from aip.messaging.topics import Subscription
 from aip.runtime import codec
 from aip.runtime.question import encode_answers
 
-from .broker_guard import LOOK_EVERY_S, is_url
+from .broker_guard import LOOK_EVERY_S
 from .process import rpc
 
 if TYPE_CHECKING:

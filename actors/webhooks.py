@@ -2,6 +2,8 @@
 
 A private address is reached where the grant spells it out: `aip project grant acme origin:http://10.0.0.7:8080`. What a name
 leads to is checked for each request (`aip/governance/effects/destination.py`). Redirects are not followed.
+
+A URL that answers with `Retry-After` gets no request of its project until then, whichever message it is about.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Any, cast
 import h11
 import msgspec
 
+from aip.backoff import ASKED_S_MAX, retry_after_s
 from aip.errors import Denied, UsageError
 from aip.governance.effects.destination import (
     Resolve,
@@ -37,6 +40,9 @@ from aip.settings import Home
 
 ANSWER_S = 10.0  # A receiver that needs longer works before it answers.
 GONE = 410  # The receiver wants no more.
+PAUSED_MAX = (
+    10_000  # URLs whose `Retry-After` is remembered. Each message keeps its own pause in the journal.
+)
 
 # The functions that make the requests of each protocol, imported by their first use.
 FORMS = {
@@ -69,6 +75,9 @@ class WebhookSender:
     def __init__(self, home: Home, resolve: Resolve = resolve) -> None:
         self._projects = ProjectStore(home)
         self._resolve = resolve
+        self._paused: dict[
+            tuple[str, str], tuple[float, int]
+        ] = {}  # By project and URL: until when, and the status.
         vault = Vault(str, time.time)  # There are no secrets in these requests that an answer could repeat.
         self._client = lru_cache(64)(
             lambda private: WebClient(WebConfig(private=private, response_bytes_max=0), vault, resolve)
@@ -99,16 +108,27 @@ class WebhookSender:
     async def post(self, tenant: str, url: str, headers: Mapping[str, str], body: bytes) -> None:
         """Raises `NotDelivered`, `Denied` where the grant was taken back, or `AIPError`."""
         read = self._granted(tenant, url)
+        until, status = self._paused.get((tenant, url), (0.0, 0))
+        if (left_s := until - time.monotonic()) > 0:
+            raise NotDelivered(
+                f"not sent: the receiver has asked for a pause (HTTP {status})", retry_after_s=left_s
+            )
         headers = {"User-Agent": "aip-webhooks", "Content-Type": "application/json", **headers}
         try:
             async with asyncio.timeout(ANSWER_S):
                 exchange = await self._client(named_range(read.host)).open(read, "POST", headers, body)
                 try:
                     exchange.commit()
-                    status = (await exchange.result())["status"]
+                    answer = await exchange.result()
                 finally:
                     await exchange.discard()
         except (TimeoutError, OSError, h11.RemoteProtocolError) as error:
             raise NotDelivered(f"{type(error).__name__}: {error}") from None
-        if not 200 <= status < 300:
-            raise NotDelivered(f"HTTP {status}", final=status == GONE)
+        if 200 <= (status := answer["status"]) < 300:
+            return
+        asked_s = retry_after_s(answer["headers"].get("retry-after"), time.time())
+        if asked_s:
+            if len(self._paused) >= PAUSED_MAX:
+                del self._paused[next(iter(self._paused))]
+            self._paused[tenant, url] = time.monotonic() + min(asked_s, ASKED_S_MAX), status
+        raise NotDelivered(f"HTTP {status}", final=status == GONE, retry_after_s=asked_s)

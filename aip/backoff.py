@@ -9,9 +9,11 @@ Jitter keeps callers that failed together from trying again together (M. Brooker
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 ASKED_JITTER = 0.1
+ASKED_S_MAX = 86_400.0  # The longest limits of servers are those of requests per day.
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +44,41 @@ class Backoff:
             else plain_s
         )
 
+    def pause_after_s(self, failures: int, asked_s: float, rng: random.Random) -> float:
+        """As `pause_s`, and no shorter than a server has asked for, up to `ASKED_S_MAX`."""
+        pause_s = self.pause_s(failures, rng)
+        return max(pause_s, asked_pause_s(min(asked_s, ASKED_S_MAX), rng)) if asked_s else pause_s
+
 
 def asked_pause_s(asked_s: float, rng: random.Random) -> float:
     """A pause that a server asked for, and up to a tenth more: all callers that it refused were told the same time."""
     return asked_s * (1.0 + ASKED_JITTER * rng.random())
+
+
+def asked_in(details: Mapping[str, object]) -> float:
+    """The pause that the details of an error ask for; 0 without one. Errors can come from an author's code, so it is checked."""
+    asked = details.get("retry_after_s")
+    if isinstance(asked, int | float) and not isinstance(asked, bool) and asked > 0:
+        return float(asked)
+    return 0.0
+
+
+def retry_after_s(header: str | None, now_s: float) -> float | None:
+    """`Retry-After` (RFC 9110, 10.2.3): seconds, or a date. None where it is absent or unreadable."""
+    if not header:
+        return None
+    try:
+        seconds = float(header)
+    except ValueError:
+        # Imported late: short commands import this module.
+        from datetime import UTC
+        from email.utils import parsedate_to_datetime
+
+        try:
+            date = parsedate_to_datetime(header)
+            seconds = (
+                date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s
+            )  # All dates of HTTP are in UTC.
+        except (ValueError, OverflowError):
+            return None
+    return max(0.0, seconds) if seconds < float("inf") else None

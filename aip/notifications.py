@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import msgspec
 
-from .backoff import Backoff
+from .backoff import Backoff, asked_in
 from .errors import AIPError, Undelivered
 
 NOTIFICATIONS_MAX = 10_000  # For each receiver, some 10 MB. Older ones are removed.
@@ -114,13 +114,14 @@ class NotificationQueue:
         rng: random.Random,
         final: bool = False,
         left: tuple[str, ...] = (),
+        asked_s: float = 0.0,
     ) -> Record:
-        """Repeat a failed notification after a pause that doubles each time, or give it up."""
+        """Repeat a failed notification after a pause that doubles each time and lasts at least `asked_s`, or give it up."""
         left = left or notification.left
         if final or now - notification.queued_at >= AGE_MAX_S:
             return Settled(notification.receiver, notification.id, told=False, left=left)
         attempts = notification.attempts + 1
-        due_at = now + BACKOFF.pause_s(attempts, rng)
+        due_at = now + BACKOFF.pause_after_s(attempts, asked_s, rng)
         return Failed(notification.receiver, notification.id, attempts, due_at, left)
 
     def apply(self, record: Record) -> None:
@@ -161,15 +162,26 @@ class NotificationQueue:
 
 
 class NotDelivered(Undelivered):
-    """A receiver was not reached. `final`: give up. `left`: the addresses that were not reached, if others were."""
+    """A receiver was not reached. `final`: give up. `left`: the addresses that were not reached, if others were.
+
+    `retry_after_s` is the pause that the receiver has asked for.
+    """
 
     code = "undelivered.notification"
     retryable = True
 
     def __init__(
-        self, message: str, *, final: bool = False, hint: str = "", left: tuple[str, ...] = ()
+        self,
+        message: str,
+        *,
+        final: bool = False,
+        hint: str = "",
+        left: tuple[str, ...] = (),
+        retry_after_s: float | None = None,
     ) -> None:
         super().__init__(message, hint=hint, final=final)
+        if retry_after_s:
+            self.details["retry_after_s"] = retry_after_s
         self.final = final
         self.left = left
 
@@ -227,7 +239,9 @@ class Delivery:
         try:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
-                    await asyncio.sleep(pause_s)
+                    await asyncio.sleep(
+                        min(pause_s, BACKOFF.max_s)
+                    )  # The receiver may be replaced meanwhile.
                 else:
                     await self._deliver(notification)
         finally:
@@ -238,7 +252,9 @@ class Delivery:
             await self._senders[notification.receiver](notification)
         except AIPError as error:
             final, left = (error.final, error.left) if isinstance(error, NotDelivered) else (False, ())
-            record = self._outbox.failed(notification, self._clock(), self._rng, final, left)
+            record = self._outbox.failed(
+                notification, self._clock(), self._rng, final, left, asked_in(error.details)
+            )
             if notification.attempts == 0 or (left and left != notification.left):
                 # Note the first failure, and others only if different addresses are left: a day of retries would flood the log.
                 detail = {"id": notification.id, "error": error.message[:ERROR_CHARS_MAX]}

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from ..errors import AIPError, PlatformUnavailable
 from ..runtime.journal_format import Record
 from .messages import Line, Message, Messages, State, Written
 
+T = TypeVar("T")
 Send = Callable[
     [Message, bytes], Awaitable[bytes]
 ]  # A message with the answers to its agent's questions; the agent's answer.
@@ -41,7 +42,7 @@ class Delivery:
         self._start_task = start_task
         self._sleep = sleep
         self._served: set[Line] = set()
-        self._attempts: dict[str, asyncio.Future[bytes]] = {}
+        self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.
 
     @property
     def is_idle(self) -> bool:
@@ -55,8 +56,8 @@ class Delivery:
 
     def cancel(self, id: str) -> None:
         self.write(*self._messages.cancel(id, self._clock()))
-        if (attempt := self._attempts.get(id)) is not None:
-            attempt.cancel()
+        if (pending := self._pending.get(id)) is not None:
+            pending.cancel()
 
     def serve(self, *lines: Line) -> None:
         """Deliver the messages of these lines, unless that is under way."""
@@ -70,22 +71,27 @@ class Delivery:
             while (head := self._messages.head(line)) is not None:
                 message, progress = head
                 if (pause_s := progress.due_at - self._clock()) > 0:
-                    await self._sleep(pause_s)  # The message may be cancelled meanwhile.
+                    await self._unless_cancelled(message.id, self._sleep(pause_s))
                 else:
                     await self._attempt(message, progress.answers)
         finally:
             self._served.discard(line)
 
+    async def _unless_cancelled(self, id: str, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Wait for the end of work on a message, which `cancel` brings about early."""
+        pending = self._pending[id] = asyncio.ensure_future(work)
+        try:
+            await asyncio.wait({pending})
+        finally:
+            pending.cancel()
+            del self._pending[id]
+        return pending
+
     async def _attempt(self, message: Message, answers: bytes) -> None:
         id = message.id
         if self._messages.get(id)[1].state is not State.WORKING:  # Else a crash has interrupted it.
             self.write(self._messages.begin(id, self._clock()))
-        attempt = self._attempts[id] = asyncio.ensure_future(self._send(message, answers))
-        try:
-            await asyncio.wait({attempt})
-        finally:
-            attempt.cancel()
-            del self._attempts[id]
+        attempt = await self._unless_cancelled(id, self._send(message, answers))
         if self._messages.get(id)[1].state is not State.WORKING:
             return  # A person has cancelled it.
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()

@@ -15,18 +15,22 @@
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
 (`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters: a person can
 send them again, as new messages. An effect that is kept (`keep_s`) is tried again until its time is over, however often it fails.
+A message to a URL is tried for a day, as a webhook is. No attempt comes earlier than the last error has asked for.
 
 **Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
-next. A message that asks leaves its line, and joins it at the end with the answer.
+next. A message that asks leaves its line, and joins it at the end with the answer. All versions of an agent's code share a line,
+since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
 """
 
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import StrEnum
+from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
 from pathlib import Path
@@ -34,7 +38,8 @@ from typing import Any
 
 import msgspec
 
-from ..backoff import Backoff
+from .. import notifications
+from ..backoff import Backoff, asked_in
 from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
 from ..ids import QUEUE, new_id
 from ..runtime.journal_format import Form, Lift, Record
@@ -56,9 +61,10 @@ RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sen
 FORM = Form((Lift(),))
 
 Written = tuple[int, bytes]
-Line = tuple[str, str]  # Sender and recipient; only the recipient for a queue.
+Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID = 1, 2, 3, 4
 _QUEUE = f"{QUEUE}/"
+_VERSIONED = re.compile(r"([^/@]+@(?:[^/.]+\.)?)[0-9a-f]{12}(/.*)")
 
 
 class State(StrEnum):
@@ -130,7 +136,22 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def line(self) -> Line:
         """A queue is one line, from which consumers take what they can handle."""
-        return "" if self.recipient.startswith(_QUEUE) else self.sender, self.recipient
+        return _line(self.sender, self.recipient)
+
+
+@lru_cache(10_000)
+def _line(sender: str, recipient: str) -> Line:
+    return "" if recipient.startswith(_QUEUE) else _unversioned(sender), _unversioned(recipient)
+
+
+def _unversioned(address: str) -> str:
+    """An address with its project and without the digest of its code."""
+    found = _VERSIONED.fullmatch(address)
+    return found[1] + found[2] if found else address
+
+
+def is_url(recipient: str) -> bool:
+    return recipient.startswith(("https://", "http://"))
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -339,14 +360,19 @@ class Messages:
         if isinstance(error, InputNeeded):
             return self.move(id, State.ASKING, now, error=record)
         failures = progress.failures + 1
-        if not error.retryable or (failures >= FAILURES_MAX and not message.keep_s):
+        if is_url(message.recipient):
+            backoff = notifications.BACKOFF
+            is_last = bool(error.details.get("final")) or now - message.accepted_at >= notifications.AGE_MAX_S
+        else:
+            backoff, is_last = BACKOFF, failures >= FAILURES_MAX and not message.keep_s
+        if not error.retryable or is_last:
             is_refusal = isinstance(error, Refused) and not error.retryable
             return self.move(
                 id, State.REFUSED if is_refusal else State.FAILED, now, error=record, failures=failures
             )
         if now - message.accepted_at >= (message.keep_s or KEPT_S):
             return self.move(id, State.EXPIRED, now, error=record, failures=failures)
-        due_at = now + BACKOFF.pause_s(failures, rng)
+        due_at = now + backoff.pause_after_s(failures, asked_in(error.details), rng)
         return self.move(id, State.ACCEPTED, now, error=record, failures=failures, due_at=due_at)
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import random
 
-from ..backoff import asked_pause_s
+from ..backoff import asked_in, asked_pause_s
 from ..errors import (
     AgentFailed,
     AgentLost,
@@ -63,15 +63,7 @@ def again_at_s(
     kind = family(error)
     if kind is None or attempt >= retry.attempts or not ({kind, "any"} & retry.on):
         return None
-    pause_s, asked_s = retry.backoff.pause_s(attempt, rng), _asked_s(error)
+    pause_s, asked_s = retry.backoff.pause_s(attempt, rng), asked_in(error.details)
     if asked_s > RETRY_AFTER_S_MAX:
         return None
     return now_s + max(pause_s, asked_pause_s(asked_s, rng) if asked_s else 0.0)
-
-
-def _asked_s(error: ErrorRecord) -> float:
-    """The pause that the error asks for; 0 without one. Errors can come from an author's code, so the value is checked."""
-    asked = error.details.get("retry_after_s")
-    if isinstance(asked, int | float) and not isinstance(asked, bool) and asked > 0:
-        return float(asked)
-    return 0.0

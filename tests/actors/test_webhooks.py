@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,6 +18,7 @@ from processes_kit import POOL
 from aip.actors.webhooks import WebhookSender
 from aip.errors import Denied, UsageError
 from aip.governance.effects.webhook import signatures
+from aip.notifications import Delivery, NotDelivered, NotificationQueue, Record
 from aip.projects import DEFAULT, ProjectStore
 from aip.projects.project import check_use
 from aip.settings import Home
@@ -44,7 +46,8 @@ async def receiver(*statuses: int) -> AsyncIterator[tuple[str, list[tuple[dict[s
         body = await reader.readexactly(int(headers["content-length"]))
         heard.append((headers, json.loads(body)))
         status = left.pop(0) if left else 200
-        writer.write(f"HTTP/1.1 {status} x\r\ncontent-length: 0\r\n\r\n".encode())
+        pause = "Retry-After: 900\r\n" if status == 429 else ""
+        writer.write(f"HTTP/1.1 {status} x\r\n{pause}content-length: 0\r\n\r\n".encode())
         await writer.drain()
         writer.close()
 
@@ -109,3 +112,30 @@ async def until(condition: Callable[[], Any]) -> None:
     async with asyncio.timeout(60):
         while not condition():
             await asyncio.sleep(0.01)
+
+
+async def test_a_url_that_asks_for_a_pause_gets_no_request_about_any_message_until_then(
+    tmp_path: Path,
+) -> None:
+    home, queue, records = Home(tmp_path), NotificationQueue(), list[Record]()
+    sender = WebhookSender(home)
+    async with receiver(429) as (origin, heard):
+        grant(home, origin)
+        delivery = Delivery(
+            queue,
+            {"hook": lambda one: sender.post("", f"{origin}/hook", {}, one.body)},
+            keep=records.extend,
+            note=lambda *_: None,
+            clock=lambda: 0.0,
+            rng=random.Random(1),
+        )
+        delivery.post("n-1", b"{}", ["hook"])
+        running = asyncio.ensure_future(delivery.run())
+        await until(lambda: len(records) == 2)
+        running.cancel()
+        assert 900 <= queue.notifications()[0].due_at <= 990
+        with pytest.raises(NotDelivered, match="asked for a pause") as held:
+            await sender.post("", f"{origin}/hook", {}, b"{}")
+        assert 0 < held.value.details["retry_after_s"] <= 900
+        assert len(heard) == 1
+        await sender.post("", f"{origin}/other", {}, b"{}")

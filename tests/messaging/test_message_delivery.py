@@ -153,3 +153,27 @@ async def test_cancelling_a_message_cancels_the_attempt_and_serves_the_next() ->
     assert [str(progress.state) for _, progress in world.messages.listed()] == ["done", "cancelled"]
     await world.end()
     world.executor.shutdown()
+
+
+async def test_cancelling_a_message_ends_its_pause_for_those_behind_it() -> None:
+    world, pausing = World(1), asyncio.Event()
+
+    async def send(message: Message, answers: bytes) -> bytes:
+        if message.id == "m-1":
+            raise AgentFailed("busy", retry_after_s=3_600)
+        return b"\xc0"
+
+    async def sleep(pause_s: float) -> None:
+        pausing.set()
+        await asyncio.Event().wait()
+
+    world.delivery._send, world.delivery._sleep = send, sleep
+    for id in ("m-1", "m-2"):
+        world.delivery.write(*world.messages.accept(Message(id, "a/1", "b/1", "do", b"\x80", 0.0)))
+    world.delivery.serve(("a/1", "b/1"))
+    await pausing.wait()
+    world.delivery.cancel("m-1")
+    await asyncio.wait(world.tasks, timeout=10)
+    assert [str(progress.state) for _, progress in world.messages.listed()] == ["done", "cancelled"]
+    await world.end()
+    world.executor.shutdown()

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from aip.errors import AgentFailed, Denied, InputNeeded, InvalidPayload, UnknownCapability, UsageError
 from aip.messaging import ENDED, NEXT, Ahead, Message, Messages, QueueFull, State, addressed, messages
 from aip.messaging.content import UnfitContent
+from aip.notifications import NotDelivered
 from aip.runtime.journal_format import Record
 
 RNG = random.Random(1)
@@ -295,3 +296,53 @@ def test_a_parameter_for_messages_gets_everything_and_a_text_as_one() -> None:
 def test_every_state_but_the_last_ones_can_be_left() -> None:
     assert {State.DONE, State.FAILED, State.REFUSED, State.CANCELLED, State.EXPIRED} == ENDED
     assert msgspec.to_builtins(State.DONE) == "done"
+
+
+OLD, NEW = "3f2a9c01d2e4", "77b0c1d2e3f4"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_one_line"),
+    [
+        (f"ledger@{OLD}/main", f"ledger@{NEW}/main", True),
+        (f"ledger.1a2b3c4d@acme.{OLD}/main", f"ledger.1a2b3c4d@acme.{NEW}/main", True),
+        (f"ledger@{OLD}/main", f"ledger@{OLD}/other", False),
+        (f"ledger@{OLD}/main", f"ledger@acme.{OLD}/main", False),
+        (f"ledger.1a2b3c4d@{OLD}/main", f"ledger.5e6f7a8b@{OLD}/main", False),
+        (f"https://hooks.example/a@{OLD}/b", f"https://hooks.example/a@{NEW}/b", False),
+    ],
+)
+def test_an_upgrade_of_sender_or_recipient_lets_no_message_overtake(
+    first: str, second: str, is_one_line: bool
+) -> None:
+    """Q3, A6′."""
+    for role in ("sender", "recipient"):
+        box = accepted(message("m-1", **{role: first}), message("m-2", **{role: second}))
+        restored = Messages()
+        restored.restore(box.snapshot())
+        for one in (box, restored):
+            heads = [head[0].id for line in one.lines() if (head := one.head(line))]
+            assert heads == (["m-1"] if is_one_line else ["m-1", "m-2"])
+
+
+def test_a_message_to_a_url_is_tried_for_a_day_unless_the_receiver_is_gone() -> None:
+    box = accepted(*(message(id, recipient=f"https://hooks.example/{id}") for id in ("m-1", "m-2")))
+    now = 0.0
+    while (state := fail(box, "m-1", NotDelivered("HTTP 503"), now)) is State.ACCEPTED:
+        now = box.get("m-1")[1].due_at
+    assert state is State.FAILED
+    assert 86_400 <= now < 87_000
+    assert fail(box, "m-2", NotDelivered("HTTP 410", final=True)) is State.FAILED
+
+
+@pytest.mark.parametrize("recipient", ["b/1", "https://hooks.example/"])
+@pytest.mark.parametrize(
+    ("asked", "least_s", "most_s"),
+    [(900, 900, 990), (1e30, 86_400, 95_040), (-5, 0.8, 1.2), ("soon", 0.8, 1.2)],
+)
+def test_no_attempt_comes_earlier_than_the_last_error_has_asked_for(
+    recipient: str, asked: Any, least_s: float, most_s: float
+) -> None:
+    box = accepted(message("m-1", recipient=recipient))
+    assert fail(box, "m-1", AgentFailed("busy", retry_after_s=asked)) is State.ACCEPTED
+    assert least_s <= box.get("m-1")[1].due_at <= most_s
