@@ -129,6 +129,20 @@ def test_an_export_with_personal_values_is_valid(log: Path, typed: Type, tmp_pat
 
 
 @pytest.mark.usefixtures("down")
+def test_a_person_is_erased_under_every_spelling_and_nobody_else(
+    home: Home, log: Path, vault: Vault, typed: Type
+) -> None:
+    writer = writer_of(home)
+    names = ["Ada@Example.org", f"user:{ADA}", f"wei.{ADA}"]
+    notes = [Note(n, T0, "effect.done", "mail/1", personal(name, {"n": n})) for n, name in enumerate(names)]
+    writer.append(Batch("cell-2#1", [vault.sealed(note) for note in notes]))
+    writer.sync()
+    writer.close()
+    assert told(typed("audit", "erase", ADA.upper(), "--yes", "-o", "json"))["entries"] == 8
+    assert [one["of"] for one in values(log, vault) if one] == [f"wei.{ADA}"]
+
+
+@pytest.mark.usefixtures("down")
 def test_a_dry_run_of_erase_changes_nothing(log: Path, vault: Vault, typed: Type) -> None:
     answer = told(typed("audit", "erase", ADA, "--dry-run", "-o", "json"))
     assert answer == {"key": vault.key_id(ADA), "entries": 6, "erased": False}

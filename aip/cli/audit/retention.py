@@ -37,34 +37,39 @@ from .log import AUDIT_LOG, log_of, offline_log, vault_of
 def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
     """Destroy the key of a person's values in the log, so that they can never be read again.
 
-    PERSON is the name that agents gave with the values. All proofs stay valid. Copies elsewhere, such as a backup of the keys
-    or a decrypted export, are not erased. The entry about the erasure names the key, not the person.
+    PERSON is the name that agents gave with the values, in any case and with or without `user:`. All proofs stay valid. Copies
+    elsewhere, such as a backup of the keys or a decrypted export, are not erased. The entry about the erasure names the key,
+    not the person.
     """
     from ...governance.audit.log_writer import count_sealed_with
     from ...governance.audit.segments import lines
 
     session = current_session()
     log = log_of(session, None)
-    key = vault_of(session).key_id(name)
-    if key is None:
+    keys = vault_of(session).spellings(name, lines(log))
+    if not keys:
         raise NotFound(
             "the log has no values of that person", hint="use the name that agents gave with the values"
         )
-    entries = count_sealed_with(lines(log), key)
+    entries = sum(count_sealed_with(lines(log), key) for key in keys.values())
     if not dry_run:
         _confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}?")
         with session.platform_if_any() as platform:
             if platform is not None:
-                platform.ask(AUDIT_LOG, "erase", person=name, by=person(), reason=reason)
+                for spelling in keys:
+                    platform.ask(AUDIT_LOG, "erase", person=spelling, by=person(), reason=reason)
             else:
                 with offline_log(session) as writer:
-                    writer.erase(name, person(), reason, session.clock())
+                    for spelling in keys:
+                        writer.erase(spelling, person(), reason, session.clock())
 
     def render() -> None:
         done = "would be" if dry_run else "were"
-        session.write(f"{text.count(entries, 'record')} {done} erased: key {key}")
+        session.write(f"{text.count(entries, 'record')} {done} erased: key {', '.join(keys.values())}")
 
-    show_value(session, {"key": key, "entries": entries, "erased": not dry_run}, render)
+    first, *others = keys.values()
+    more = {"other_keys": others} if others else {}
+    show_value(session, {"key": first, **more, "entries": entries, "erased": not dry_run}, render)
 
 
 @click.command(

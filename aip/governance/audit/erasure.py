@@ -25,7 +25,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -37,6 +37,7 @@ from ...at_rest import held, opened, sealed
 from ...at_rest.sealing import HomeKeyNeeded
 from ...canonical_json import canonical, from_base64, make_canonical
 from ...errors import Corrupt, InvalidPayload
+from ...ids import person_name
 from ...private_file import shred, write_private
 from ...runtime.audit_note import PERSON_CHARS_MAX, PERSONAL, is_person
 from ...settings import Home
@@ -47,6 +48,7 @@ KEY_BYTES = 32
 NONCE_BYTES = 12
 KEY_ID_BYTES = 16
 _ERASED_KIND = f'"kind":"{ERASED}"'.encode()
+_SEALED = b'"sealed":'
 TICK_NS = 50_000_000  # File systems stamp changes with a clock that ticks every 4 to 10 ms.
 
 
@@ -119,6 +121,21 @@ class Vault:
             raise InvalidPayload(f"a person's name has 1 to {PERSON_CHARS_MAX} characters")
         known = self._keys.of(person)
         return known[0] if known else None
+
+    def spellings(self, person: str, log: Iterable[bytes]) -> dict[str, str]:
+        """The ids of a person's keys, by name. Agents may have written `user:Ada` and `ada`, and each name has its own key."""
+        found = {person: key_id} if (key_id := self.key_id(person)) else {}
+        seen = set(found.values())
+        for line in log:
+            if _SEALED in line and line.endswith(b"\n"):  # Decode only lines that may match.
+                entry = msgspec.json.decode(line)
+                personal = entry["detail"].get(PERSONAL)
+                if isinstance(personal, Mapping) and "sealed" in personal and personal["key"] not in seen:
+                    seen.add(personal["key"])
+                    told = self.opened(entry)
+                    if told is not None and person_name(told["of"]) == person_name(person):
+                        found[told["of"]] = personal["key"]
+        return found
 
     def erase(self, person: str) -> str | None:
         """Destroy the person's key. Returns its id. The caller has to enter `audit.erased` durably before."""
