@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ..errors import UsageError
 from ..ids import key_of
 from .framework import text
 from .framework.command import CommandGroup
@@ -22,9 +23,9 @@ ANY = "any"  # Each memory can list the others.
 
 
 @contextmanager
-def _memory(name: str) -> Iterator[Callable[..., Any]]:
+def _memory(name: str, key: str = "") -> Iterator[Callable[..., Any]]:
     """A function that calls capabilities of a memory. Arguments that were not given are left out."""
-    address = f"memory/{key_of(name)}"
+    address = f"memory/{key or key_of(name)}"
     with current_session().started_platform() as platform:
 
         def call(capability: str, **arguments: Any) -> Any:
@@ -254,35 +255,68 @@ def forget(name: str, ids: tuple[int, ...]) -> None:
 @memory.command(
     "erase",
     examples="""
+    aip memory erase ada@example.org --dry-run
     aip memory erase ada@example.org
     """,
 )
 @click.argument("person")
-def erase(person: str) -> None:
+@click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
+def erase(person: str, dry_run: bool) -> None:
     """Forget a person in all memories of the project, and remove that from disk.
 
-    It covers what is from them, about them, or names them by this id, and their own memory as a whole.
+    It covers their own memory as a whole, and elsewhere what is from them, about them, or unmistakably has their id. Doubtful
+    mentions, such as a number that is their id too, are listed and stay.
     """
+    if not person.strip():
+        raise UsageError("the person is empty", hint="give their id, such as ada@example.org")
     with _memory(ANY) as call:
-        names = [row["name"] for row in call("memories")]
-    gone = {}
-    for name in names:
-        with _memory(name) as call:
-            if count := call("erase", person=person):
-                gone[name] = count
+        memories = call("memories")
+    reports: dict[str, Json] = {}
+    for one in memories:
+        with _memory(one["name"], one["key"]) as call:
+            reports[one["name"]] = call("erase", person=person, dry_run=dry_run, report=True)
+
+    def counts(kind: str) -> dict[str, int]:
+        return {name: report[kind] for name, report in reports.items() if report[kind]}
+
+    def rows(kind: str) -> list[Json]:
+        return [{"memory": name, **row} for name, report in reports.items() for row in report[kind]]
+
     session = current_session()
     left = ["the journals and results of runs", "backups"]
-    value = {"person": person, "erased": gone, "memories": len(names), "not_reached": left}
+    value = {
+        "person": person,
+        "dry_run": dry_run,
+        **{kind: counts(kind) for kind in ("erased", "doubtful")},
+        **{kind: rows(kind) for kind in ("erased_items", "doubtful_items")},
+        "memories": len(memories),
+        "not_reached": left,
+    }
 
     def render() -> None:
-        for name, count in gone.items():
-            session.write(text.line(f"{name}  {count} erased"))
-        session.say(
-            f"memories searched: {len(names)}; not reached: {', '.join(left)}\n"
-            f"next  aip audit erase {person}   for the audit log"
-        )
+        for name, report in reports.items():
+            _write_listed(name, report, "erased", "would be erased" if dry_run else "erased")
+            _write_listed(name, report, "doubtful", "doubtful, kept")
+        if not counts("erased"):
+            session.say(text.line(f"nothing is certainly of {person}"))
+        session.say(f"memories searched: {len(memories)}; not reached: {', '.join(left)}")
+        if counts("doubtful"):
+            session.say("next  aip memory forget MEMORY ID…   for doubtful ones that mean this person")
+        if not dry_run:
+            session.say(text.line(f"next  aip audit erase {person}   for the audit log"))
 
     show_value(session, value, render)
+
+
+def _write_listed(name: str, report: Json, kind: str, words: str) -> None:
+    session, count, rows = current_session(), report[kind], report[f"{kind}_items"]
+    if count:
+        session.write(text.line(f"{name}  {count} {words}"))
+    for row in rows:
+        cells = (str(row["id"]), row.get("person"), row["text"])
+        session.write("  " + "  ".join(text.line(cell) for cell in cells if cell))
+    if 0 < len(rows) < count:
+        session.write(f"  and {count - len(rows)} more")
 
 
 def _pages(call: Callable[..., Any], capability: str, **filters: str | None) -> Iterator[Json]:

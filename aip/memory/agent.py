@@ -23,10 +23,10 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, capability
 from ..errors import InvalidPayload, NotFound
-from ..ids import name_of_key, person_name, project_of
+from ..ids import name_of_key, owner_of_memory, person_name, project_of
 from ..runtime.journal import JournalFailed
 from ..settings import Home
-from .contents import NAME_CHARS_MAX, Contents
+from .contents import NAME_CHARS_MAX, Contents, Erasure
 from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
 from .items import Found, Item, Query, Relation
 from .store import MemoryStore, folder_of, folders, size_of
@@ -36,6 +36,8 @@ HISTORY_MAX = 1_000  # With texts of 16 KiB that is more than a message takes, s
 RELATIONS_MAX = 1_000
 ANSWER_BYTES_MAX = 4 * 2**20  # The texts of one answer. Further ones are asked for with `after`.
 QUERY_CHARS_MAX = 4_000  # A longer question is a document: ask for its paragraphs.
+LISTED_MAX = 1_000  # Of each list in the report of an erasure. The numbers count all.
+LISTED_CHARS_MAX = 200  # Of a text there: `item` has the rest.
 
 
 class Remembered(TypedDict):
@@ -89,7 +91,25 @@ class Stored(TypedDict):
     """A memory on disk."""
 
     name: str
+    key: str  # Of its address.
     size_bytes: int
+
+
+class Listed(TypedDict):
+    """An item or a relation in the report of an erasure."""
+
+    id: int
+    text: str
+    person: NotRequired[str]
+
+
+class Erased(TypedDict):
+    """The report of an erasure."""
+
+    erased: int
+    doubtful: int  # These may mean the person, and stay.
+    erased_items: list[Listed]  # Of a dry run only.
+    doubtful_items: list[Listed]
 
 
 class Memory(Agent):
@@ -100,12 +120,21 @@ class Memory(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._home, self._address = Home.find(), ctx.agent
         self._store = await asyncio.to_thread(MemoryStore, folder_of(self._home, ctx.agent), _index)
+        self._has_news = True
         self._embedding = asyncio.ensure_future(self._embed())
 
     async def _embed(self) -> None:
         """Make the vectors of all items. Until an item has one, it is found by its words."""
-        while await asyncio.to_thread(self._store.embed):
-            continue
+        while self._has_news:  # Items may come between the last batch and its return to the loop.
+            self._has_news = False
+            while await asyncio.to_thread(self._store.embed):
+                continue
+
+    def _embed_news(self) -> None:
+        """Have the vectors made that the index left for later."""
+        self._has_news = True
+        if self._embedding.done():
+            self._embedding = asyncio.ensure_future(self._embed())
 
     async def on_stop(self, ctx: Context) -> None:
         self._embedding.cancel()
@@ -121,6 +150,7 @@ class Memory(Agent):
     async def on_failure(self, ctx: Context, error: Exception) -> None:
         if isinstance(error, JournalFailed):
             await asyncio.to_thread(self._store.reopen)
+            self._embed_news()
 
     @capability
     async def remember(
@@ -156,6 +186,8 @@ class Memory(Agent):
         old = [replaces] if isinstance(replaces, int) else replaces or ()
         texts = [text] if isinstance(text, str) else text
         ids = await asyncio.to_thread(self._store.remember, texts, like, old)
+        if len(texts) > 1:  # A single text gets its vector at once, or with those that wait.
+            self._embed_news()
         return ids[0] if isinstance(text, str) else ids
 
     @capability
@@ -282,14 +314,32 @@ class Memory(Agent):
         return await asyncio.to_thread(self._store.forget, ids)
 
     @capability
-    async def erase(self, person: str) -> int:
-        """Forget everything from, about or naming a person, and remove it from disk. Their own memory goes as a whole."""
-        if not person.strip() or len(person) > NAME_CHARS_MAX:
-            raise InvalidPayload("whom? The person is empty or longer than a name")
-        whom = person_name(person)
-        if person_name(name_of_key(self._address.partition("/")[2])) == whom:
-            return await asyncio.to_thread(self._store.clear)
-        return await asyncio.to_thread(self._store.erase, whom)
+    async def erase(
+        self, person: str, ctx: Context, dry_run: bool = False, report: bool = False
+    ) -> int | Erased:
+        """Forget what is from or about a person or unmistakably names them, and remove it from disk. Returns how much went.
+
+        Their own memory goes as a whole. `dry_run` changes nothing. `report` also lists doubtful mentions, which stay.
+        """
+        if len(person) > NAME_CHARS_MAX:
+            raise InvalidPayload(f"the person has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
+        name = name_of_key(self._address.partition("/")[2])
+        erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
+        return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
+
+    async def _report(self, erasure: Erasure, ctx: Context, is_dry: bool) -> Erased:
+        gone, doubtful = erasure.gone if is_dry else [], erasure.doubtful
+        owner = owner_of_memory(self._address) if project_of(self._address) else ""
+        if owner and owner != person_name(ctx.principal.id):
+            # An administrator may erase here, and not read. Even the number of doubtful items would tell which words occur.
+            gone, doubtful = [], []
+        await _pass_on(ctx, [*gone[:LISTED_MAX], *doubtful[:LISTED_MAX]])
+        return {
+            "erased": len(erasure.gone),
+            "doubtful": len(doubtful),
+            "erased_items": [_listed(one) for one in gone[:LISTED_MAX]],
+            "doubtful_items": [_listed(one) for one in doubtful[:LISTED_MAX]],
+        }
 
     @capability
     async def about(self) -> About:
@@ -334,7 +384,10 @@ async def _pass_on(ctx: Context, found: Sequence[Item | Relation]) -> None:
 
 
 def _stored(home: Home, project: str) -> list[Stored]:
-    found = [Stored(name=name_of_key(path.name), size_bytes=size_of(path)) for path in folders(home, project)]
+    found = [
+        Stored(name=name_of_key(path.name), key=path.name, size_bytes=size_of(path))
+        for path in folders(home, project)
+    ]
     return sorted(found, key=lambda one: one["name"])
 
 
@@ -382,6 +435,13 @@ def _remembered(item: Item) -> Remembered:
     fields["at"] = _moment(fields.pop("at_s"))
     shown: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
     return shown
+
+
+def _listed(one: Item | Relation) -> Listed:
+    if isinstance(one, Item):
+        listed: Listed = _known({"id": one.id, "text": one.text[:LISTED_CHARS_MAX], "person": one.person})
+        return listed
+    return {"id": one.id, "text": f"{one.subject} · {one.relation} · {one.object}"[:LISTED_CHARS_MAX]}
 
 
 def _hit(item: Item, found: Found) -> Hit:

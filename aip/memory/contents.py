@@ -8,6 +8,7 @@ knows what it had acknowledged, and nothing else.
                 with `replaces`            → the older item stays for the history, and is no longer current
     relate      the same statement again   → the relation that is there
     forget      ids                        → gone, with the relations and summaries that were made of them
+    erase       a person                   → the same for what is certainly theirs or names them (`persons.py`)
 
 Two texts are the same if they have the same words in the same order, from the same person. Case, spaces and a full stop at the
 end do not count. Texts that are merely alike are never merged: "500 EUR" is not "5000 EUR".
@@ -19,11 +20,11 @@ pinned. What was summarised may go, and its summary stays.
 from __future__ import annotations
 
 import heapq
-import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from hashlib import blake2b
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,6 +32,7 @@ from ..errors import AIPError, Corrupt, InvalidPayload, NotFound
 from ..runtime.journal_format import FIRST
 from ..runtime.journal_format import Record as JournalRecord
 from .items import Item, Relation
+from .persons import KIND, Match, Person
 
 ITEMS_MAX = 250_000  # About 200 MB with their indexes. More belongs into several memories.
 RELATIONS_MAX = 250_000
@@ -68,6 +70,14 @@ class ForgottenRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """Ids of items and relations."""
 
     ids: list[int]
+
+
+class Erasure(NamedTuple):
+    """What the erasure of a person takes, and what it leaves although that may mean them."""
+
+    gone: list[Item | Relation]
+    doubtful: list[Item | Relation]
+    is_whole: bool = False  # The memory is the person's own.
 
 
 Record = ItemsRecord | RelationRecord | ForgottenRecord
@@ -202,31 +212,38 @@ class Contents:
             self._check_id(id)
         return self._forget({id for id in ids if id in self.items or id in self.relations})
 
-    def decide_erase(self, person: str) -> list[Record]:
-        """Forget everything that is from or about a person, or that names them by this id."""
-        if not person.strip():
-            raise InvalidPayload("whom? The person is empty")
-        named = re.compile(rf"(?<!\w){re.escape(person.strip())}(?!\w)", re.IGNORECASE)
-        found = {
-            item.id
-            for item in self.items.values()
-            if any(map(named.search, (item.text, item.person, item.speaker, item.session)))
-        }
-        found |= {
-            relation.id
-            for relation in self.relations.values()
-            if named.search(relation.subject) or named.search(relation.object)
-        }
-        return self._forget(found)
+    def decide_erase(self, id: str, name: str = "") -> Erasure:
+        """Find what is from or about a person, or unmistakably names them. `name` is that of this memory."""
+        person = Person(id)
+        if not person:
+            raise InvalidPayload("the person is empty", hint="give their id, such as ada@example.org")
+        every: dict[int, Item | Relation] = {**self.items, **self.relations}
+        is_namesake = person.has_id(name)
+        if is_namesake and self._is_own(person, id, name):
+            return Erasure(list(every.values()), [], is_whole=True)
+        matches = {item.id: person.in_item(item) for item in self.items.values()}
+        matches |= {relation.id: person.in_relation(relation) for relation in self.relations.values()}
+        gone = self._with_derived({one for one, match in matches.items() if match is Match.CERTAIN})
+        doubtful = [one for one, match in matches.items() if (match or is_namesake) and one not in gone]
+        return Erasure([every[one] for one in sorted(gone)], [every[one] for one in sorted(doubtful)])
+
+    def _is_own(self, person: Person, id: str, name: str) -> bool:
+        """Whether a memory with the person's name is theirs. A plain name, such as `support`, may be that of a shared one."""
+        if name.startswith(KIND) or "@" in name:
+            return True
+        persons = {item.person for item in self.items.values()} - {""}
+        # The memory `ada` may know its one person as `ada@example.org`.
+        return all(map(person.has_id, persons)) or (len(persons) == 1 and not id.strip().startswith(KIND))
 
     def _forget(self, ids: set[int]) -> list[Record]:
-        if not ids:
-            return []
+        return [ForgottenRecord(sorted(self._with_derived(ids)))] if ids else []
+
+    def _with_derived(self, ids: set[int]) -> set[int]:
+        """The ids with those of the summaries and relations that were made of them."""
         for item in self.items.values():  # In order of ids: a summary comes after its sources.
             if not ids.isdisjoint(item.sources):
                 ids.add(item.id)
-        ids |= {relation.id for relation in self.relations.values() if relation.source in ids}
-        return [ForgottenRecord(sorted(ids))]
+        return ids | {relation.id for relation in self.relations.values() if relation.source in ids}
 
     def _check_id(self, id: int) -> None:
         if not 0 < id <= self.last_id:

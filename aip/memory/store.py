@@ -32,7 +32,16 @@ from ..runtime.journal import DiskFull, Journal
 from ..runtime.replicated_journal import open_journal, wait_for_majority
 from ..runtime.state_journal import replay
 from ..settings import Home
-from .contents import FORM, RECORD_KIND, Contents, ForgottenRecord, ItemsRecord, Record, RelationRecord
+from .contents import (
+    FORM,
+    RECORD_KIND,
+    Contents,
+    Erasure,
+    ForgottenRecord,
+    ItemsRecord,
+    Record,
+    RelationRecord,
+)
 from .contents import encode_record as encode
 from .items import Found, Item, Query, Relation
 
@@ -169,22 +178,29 @@ class MemoryStore:
         with self._changing():
             return self._forget(self.contents.decide_forget(ids))
 
-    def erase(self, person: str) -> int:
-        """Forget a person, and leave no byte of that on disk. A retry completes an erasure that failed."""
+    def erase(self, person: str, name: str = "", *, dry_run: bool = False) -> Erasure:
+        """Forget a person, and leave no byte of that on disk. A retry completes an erasure that failed.
+
+        `name` is that of this memory: the person's own goes with its folder.
+        """
         with self._changing():
-            gone = self._forget(self.contents.decide_erase(person))
+            erasure = self.contents.decide_erase(person, name)
+            if dry_run:
+                return erasure
+            if erasure.is_whole:
+                self._clear()
+                return erasure
+            if erasure.gone:
+                self._write([ForgottenRecord([one.id for one in erasure.gone])])
             if self._journal is not None:
                 self._compact(self._journal)
-            return gone
+            return erasure
 
     def clear(self) -> int:
         """Forget everything, and remove the folder."""
         with self._changing():
             gone = len(self.contents.items) + len(self.contents.relations)
-            self._end()
-            if self._folder.is_dir():
-                shutil.rmtree(self._folder)
-            self._load()
+            self._clear()
             return gone
 
     def read(self, choose: Callable[[Contents], list[Item]]) -> list[Item]:
@@ -247,6 +263,12 @@ class MemoryStore:
                 self.index.remove(record.ids)
                 for id in record.ids:
                     self.index.unrelate(id)
+
+    def _clear(self) -> None:
+        self._end()
+        if self._folder.is_dir():
+            shutil.rmtree(self._folder)
+        self._load()
 
     def _compact(self, journal: Journal) -> None:
         journal.compact(self.contents.snapshot())

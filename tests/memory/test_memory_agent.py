@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -195,6 +196,18 @@ async def test_an_erased_person_is_in_no_file(home: Path) -> None:
         files = [path for path in (home / "memory").rglob("*") if path.is_file()]
         assert not any(b"stamps" in path.read_bytes() or "ada" in str(path) for path in files)
         assert await p.call("memory/ada=40example.org", "remember", text="hello again") == 1
+
+
+async def test_many_texts_at_once_get_their_vectors_and_so_do_later_ones() -> None:
+    async with platform() as p:
+        await p.call("memory/m", "remember", text="My car is red")
+        await p.call("memory/m", "remember", text=[f"shelf {n} is empty" for n in range(600)])
+        await p.call("memory/m", "remember", text="I am allergic to nuts")
+        async with asyncio.timeout(60):
+            for query in ("food allergy", "shelf 0"):
+                while "meaning" not in (await p.call("memory/m", "recall", query=query))[0]["reasons"]:
+                    await asyncio.sleep(0.01)
+        assert "nuts" in (await p.call("memory/m", "recall", query="food allergy"))[0]["text"]
 
 
 async def test_a_name_is_needed_where_one_was_meant() -> None:

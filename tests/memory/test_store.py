@@ -97,8 +97,8 @@ def test_an_erased_person_leaves_no_byte(tmp_path: Path) -> None:
     store.remember([f"Write to ADA@example.org about {secret}", "Bob likes adapters"], item("bob"))
     store.relate(Relation(0, ada, "has", secret, 1.0))
     assert secret.encode() in bytes_below(folder)
-    assert store.erase(ada) == 4
-    assert store.erase(ada) == 0
+    assert len(store.erase(ada).gone) == 4
+    assert store.erase(ada).gone == []
     left = bytes_below(folder).lower()
     assert secret.encode() not in left
     assert b"ada@" not in left
@@ -244,7 +244,7 @@ class NaiveMemory(RuleBasedStateMachine):
     @rule(person=st.sampled_from(["ada", "bob"]))
     def erase(self, person: str) -> None:
         gone = {id for id, (whose, _) in self.known.items() if whose == person}
-        assert self.store.erase(person) == len(gone)
+        assert {one.id for one in self.store.erase(person).gone} == gone
         self.known = {id: one for id, one in self.known.items() if id not in gone}
         self.replaced -= gone
 
