@@ -14,13 +14,15 @@ public paths of the documentation and of mounts (`mount.py`), which one address 
 **Tokens** (RFC 7519) are verified by PyJWT, with the keys of the issuer and key id that they name. Only asymmetric signatures
 are taken, so that a verifier cannot sign. A token needs a subject, an audience and an expiry. Keys are fetched again when a
 token names an unknown one, at most every `AGAIN_S`, so that a flood of made-up key ids asks the issuer nothing more than that.
+While the keys cannot be read, a token that needs them gets 503 and not 401, on which a client would discard it and log in again.
 
 **Certificates** were verified by the TLS handshake before a request is read. The first of these names counts: the subject's
 common name, an email address, a URI or a DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
 
 **Rates** are counted here (`rate_limits.py`). **Refusals** go to the audit log, summed up so that a client that tries on and on
 does not fill it: refusals of the same kind to the same client become one entry every `TELL_EVERY_S`, with their number; of more
-than `NAMED_MAX` different ones the rest share an entry. So a replica adds about one entry a second at most.
+than `NAMED_MAX` different ones the rest share an entry, which counts them by person. So a replica adds about one entry a second
+at most. An entry names the person wherever the request has proven one, also by a key that has ended.
 """
 
 from __future__ import annotations
@@ -29,19 +31,21 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import httpx2
 import jwt
+import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from aip.actors.runs.spec import Submitter
 
-from ..errors import AIPError, Denied, UsageError
+from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import id_of, is_key, proven
 from .listen import CLIENT_CERTIFICATE
@@ -54,9 +58,11 @@ OPEN_PATHS = frozenset({"/v1/health", "/v1/ready", KEY_SET, DISCOVERY})
 REST_SCOPES = ("runs", "agents", "status", "kill")  # Of `/v1`; `protocols.SCOPES` has those of all mounts.
 
 TOKENS_MAX = 10_000  # Tokens that were accepted, by their signatures: no more is kept of them.
-ALGORITHMS = ("RS256", "ES256", "EdDSA")
+RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+ALGORITHMS = (*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA")
 KEY_TYPES = frozenset({"RSA", "EC", "OKP"})  # Not `oct`: a shared secret would let its reader sign.
 AGAIN_S = 30.0
+RETRY_S = 5.0  # After the keys could not be read.
 FRESH_S = 600.0  # A key that its issuer took back is believed so long at most.
 FETCH_S = 5.0
 JWKS_BYTES_MAX = 2**20
@@ -67,6 +73,7 @@ REFUSED = "gateway.refused"
 TELL_EVERY_S = 10.0
 NAMED_MAX = 9
 OTHERS = "others"
+PERSONS_MAX = 100  # In the entry of the others, which has to fit the limit of an entry.
 
 Note = Callable[[str, str, Mapping[str, Any]], None]
 
@@ -181,7 +188,7 @@ class AuthMiddleware:
 
     async def _admit(self, headers: Headers, address: str, certified: str) -> Caller:
         """The caller, if it may send a request now. Notes a refusal."""
-        name = project = ""
+        name = project = person = ""
         try:
             credential = bearer_of(headers)
             name = id_of(credential) if is_key(credential) else ""
@@ -194,10 +201,12 @@ class AuthMiddleware:
             except KeyRefused:
                 self._unauthenticated.failed(address, known, time.monotonic())
                 raise
-            name, project = caller.name, caller.project.name
+            name, project, person = caller.name, caller.project.name, caller.person
             self._callers.count(name, time.monotonic())
         except AIPError as error:
-            self._refusals.add(Refusal(error.code, address, name, project))
+            self._refusals.add(
+                Refusal(error.code, address, name, project, person or error.details.get("person", ""))
+            )
             raise
         return caller
 
@@ -228,12 +237,15 @@ class AuthMiddleware:
             found = [one for one in found if one.name == wanted]
         if not found:
             raise NotAllowed(
-                f"{person} is no member of {wanted or 'any project'}", hint="ask the platform's owner"
+                f"{person} is no member of {wanted or 'any project'}",
+                hint="ask the platform's owner",
+                person=person,
             )
         if len(found) > 1:
             raise UsageError(
                 f"{person} is a member of {len(found)} projects",
                 hint=f"send AIP-Project: {found[0].name}",
+                person=person,
             )
         return Caller(person, found[0], found[0].members[person], attributes=attributes)
 
@@ -281,14 +293,14 @@ class Tokens:
         self._issuers = {one.issuer: KeySet(one) for one in issuers}
 
     async def person(self, text: str) -> str:
-        """`user:SUBJECT` of a valid token. Raises `KeyRefused`."""
+        """`user:NAME` of a valid token. Raises `KeyRefused`, and `PlatformUnavailable` without the issuer's keys."""
         try:
             head = jwt.get_unverified_header(text)
             issuer = jwt.decode(text, options={"verify_signature": False}).get("iss")
             keys = self._issuers.get(issuer) if isinstance(issuer, str) else None
             if keys is None:
                 raise KeyRefused("the token's issuer is not trusted here")
-            key = await keys.key(str(head.get("kid", "")))
+            key = await keys.key(str(head.get("kid", "")), str(head.get("alg", "")))
             claims = jwt.decode(
                 text,
                 key,
@@ -300,7 +312,15 @@ class Tokens:
             )
         except jwt.PyJWTError as error:
             raise KeyRefused(f"the token is invalid: {error}") from None
-        return f"user:{claims['sub']}"
+        claim = keys.issuer.person
+        if not isinstance(name := claims.get(claim), str) or not name:
+            raise KeyRefused(
+                f"the token has no claim `{claim}` that names a person",
+                hint="have the issuer add it, or change `person` of the issuer in gateway.yaml",
+            )
+        if claim == "email" and claims.get("email_verified") in (False, "false"):
+            raise KeyRefused("the token's issuer has not verified its email address", hint="verify it there")
+        return f"user:{name}"
 
     def attributes(self, text: str) -> dict[str, Any]:
         """The person's attributes: the claims that gateway.yaml names for the issuer. Call it after `person`, which verifies."""
@@ -325,31 +345,40 @@ class KeySet:
 
     def __init__(self, issuer: Issuer) -> None:
         self.issuer = issuer
-        self._keys: dict[str, jwt.PyJWK] = {}
-        self._read_at = float("-inf")
+        self._keys: dict[str, dict[str, jwt.PyJWK]] = {}  # By their ids, then by algorithm.
+        self._read_at = self._tried_at = float("-inf")
+        self._failure = ""  # Of the last attempt to read them.
         self._reading = asyncio.Lock()
 
-    async def key(self, name: str) -> jwt.PyJWK:
-        age_s = time.monotonic() - self._read_at
-        if age_s > FRESH_S or (name not in self._keys and age_s > AGAIN_S):
+    async def key(self, name: str, algorithm: str) -> jwt.PyJWK:
+        """Raises `KeyRefused`, and `PlatformUnavailable` where only keys that cannot be read could tell."""
+        if not self._has(name):
             async with self._reading:
-                if time.monotonic() - self._read_at >= age_s:  # Not read by another request meanwhile.
+                pause_s = RETRY_S if self._failure else AGAIN_S
+                if not self._has(name) and time.monotonic() - self._tried_at > pause_s:
                     await self._read()
-        if name not in self._keys:
-            raise KeyRefused("the token names a key that its issuer does not have")
-        return self._keys[name]
+        if self._has(name):
+            if algorithm not in self._keys[name]:
+                raise KeyRefused(f"the token's key is not for the algorithm {algorithm[:20]!r}")
+            return self._keys[name][algorithm]
+        if self._failure:
+            raise PlatformUnavailable(
+                f"the keys of {self.issuer.issuer} cannot be read: {self._failure}",
+                hint="try again with the same token; the platform's owner can check jwks_file or jwks_url in gateway.yaml",
+                retry_after_s=RETRY_S,
+            )
+        raise KeyRefused("the token names a key that its issuer does not have")
+
+    def _has(self, name: str) -> bool:
+        return name in self._keys and time.monotonic() - self._read_at <= FRESH_S
 
     async def _read(self) -> None:
-        self._read_at = time.monotonic()
         try:
-            data = await self._fetch()
-            found = jwt.PyJWKSet.from_json(data.decode()).keys
-        except (OSError, httpx2.HTTPError, ValueError, jwt.PyJWTError) as error:
-            raise KeyRefused(
-                f"the keys of {self.issuer.issuer} cannot be read: {type(error).__name__}",
-                hint="see jwks_file and jwks_url in gateway.yaml",
-            ) from error
-        self._keys = {one.key_id or "": one for one in found if one.key_type in KEY_TYPES}
+            self._keys = _keys_in(await self._fetch())
+            self._read_at, self._failure = time.monotonic(), ""
+        except (OSError, httpx2.HTTPError, ValueError, msgspec.DecodeError) as error:
+            self._failure = type(error).__name__
+        self._tried_at = time.monotonic()
 
     async def _fetch(self) -> bytes:
         if self.issuer.jwks_file is not None:
@@ -368,6 +397,26 @@ class KeySet:
             return data
 
 
+class _PublishedKeys(msgspec.Struct):
+    keys: list[Any]
+
+
+def _keys_in(data: bytes) -> dict[str, dict[str, jwt.PyJWK]]:
+    """The usable keys of a key set. An RSA key that names no algorithm serves each (RFC 7517, 4.4). Raises `ValueError`."""
+    found: dict[str, dict[str, jwt.PyJWK]] = {}
+    for one in msgspec.json.decode(data, type=_PublishedKeys).keys:
+        if isinstance(one, dict) and str(one.get("kty")) in KEY_TYPES:
+            is_open = one["kty"] == "RSA" and not one.get("alg")
+            with suppress(jwt.PyJWTError):  # Such as a key for encryption.
+                keys = [jwt.PyJWK(one, algorithm) for algorithm in (RSA_ALGORITHMS if is_open else (None,))]
+                found.setdefault(str(one.get("kid") or ""), {}).update(
+                    {key.algorithm_name: key for key in keys}
+                )
+    if not found:
+        raise ValueError("a key set without a key for signatures")
+    return found
+
+
 # Refusals ------------------------------------------------------------------------------------------------------------------
 
 
@@ -378,6 +427,7 @@ class Refusal(NamedTuple):
     address: str
     name: str = ""
     project: str = ""
+    person: str = ""
 
 
 def refusal_of(scope: Scope, error: BaseException) -> Refusal | None:
@@ -385,7 +435,7 @@ def refusal_of(scope: Scope, error: BaseException) -> Refusal | None:
     if not isinstance(error, NotAllowed | QuotaExceeded) or "caller" not in scope["state"]:
         return None
     caller: Caller = scope["state"]["caller"]
-    return Refusal(error.code, client_address(scope), caller.name, caller.project.name)
+    return Refusal(error.code, client_address(scope), caller.name, caller.project.name, caller.person)
 
 
 class Refusals:
@@ -393,24 +443,28 @@ class Refusals:
 
     def __init__(self) -> None:
         self._counts: Counter[Refusal] = Counter()
-        self._others = 0
+        self._others: Counter[str] = Counter()  # By person; "" where none is known.
 
     def add(self, refusal: Refusal) -> None:
         if refusal in self._counts or len(self._counts) < NAMED_MAX:
             self._counts[refusal] += 1
         else:
-            self._others += 1
+            has_room = refusal.person in self._others or len(self._others) < PERSONS_MAX
+            self._others[refusal.person if has_room else ""] += 1
 
     def report(self, note: Note) -> None:
         """Note the refusals since the last report."""
         counts, self._counts = self._counts, Counter()
-        others, self._others = self._others, 0
+        others, self._others = self._others, Counter()
         for refusal, count in counts.items():
             detail: dict[str, Any] = {"code": refusal.code, "address": refusal.address, "count": count}
+            if refusal.person:
+                detail["person"] = refusal.person
             if refusal.project:
                 detail["project"] = refusal.project
             if refusal.project not in ("", DEFAULT):
                 detail["tenant"] = refusal.project
             note(REFUSED, refusal.name or refusal.address, detail)
         if others:
-            note(REFUSED, OTHERS, {"count": others})
+            persons = {person: count for person, count in others.items() if person}
+            note(REFUSED, OTHERS, {"count": others.total(), **({"persons": persons} if persons else {})})

@@ -1,7 +1,8 @@
 """Protected-resource metadata (RFC 9728): tells a client that has no key where it gets a token for a mounted protocol.
 
 It is published if gateway.yaml names an issuer. A 401 then names the document, which names the issuers; the client logs in at one
-of them, and asks for a token for `resource`, which has to be the `audience` of the issuer in gateway.yaml.
+of them, and asks for a token for `resource`, which has to be an `audience` of the issuer in gateway.yaml. It asks for the `scope`
+of the 401 (RFC 6750, 3): those of the first issuer, which is the one that clients choose.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ WELL_KNOWN = "/.well-known/oauth-protected-resource"
 class ResourceMetadata:
     def __init__(self, mounts: Sequence[Mount], chosen: GatewaySettings) -> None:
         self._issuers = [one.issuer for one in chosen.issuers]
+        self._scopes = list(dict.fromkeys(scope for one in chosen.issuers for scope in one.scopes))
+        self._asked = " ".join(chosen.issuers[0].scopes) if chosen.issuers else ""
         self._url = chosen.url
         self._mounts = mounts if self._issuers else ()
 
@@ -38,6 +41,7 @@ class ResourceMetadata:
             {
                 "resource": self._base(request) + path,
                 "authorization_servers": self._issuers,
+                **({"scopes_supported": self._scopes} if self._scopes else {}),
                 "bearer_methods_supported": ["header"],
                 "resource_name": "Agent Infrastructure Platform",
             }
@@ -47,7 +51,8 @@ class ResourceMetadata:
         """The value of `WWW-Authenticate` for a request without a valid key."""
         if mount not in self._mounts:
             return "Bearer"
-        return f'Bearer resource_metadata="{self._base(request)}{WELL_KNOWN}{mount.path}"'
+        scope = f', scope="{self._asked}"' if self._asked else ""
+        return f'Bearer resource_metadata="{self._base(request)}{WELL_KNOWN}{mount.path}"{scope}'
 
     def _base(self, request: Request) -> str:
         return self._url or str(request.base_url).rstrip("/")

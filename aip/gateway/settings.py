@@ -11,7 +11,15 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 import yaml
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationError,
+    model_validator,
+)
 
 from ..errors import UsageError
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
@@ -21,6 +29,7 @@ FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # Each replica builds it.
 FILE_BYTES_MAX = 2**20
 ATTRIBUTES_MAX = 32  # They travel with every message that a call causes.
+LISTED_MAX = 32  # Audiences, and scopes, of one issuer. The scopes are sent in a header.
 PUBLIC_MAX = 1_000  # Types that strangers see. Each has paths of its own in every replica.
 
 
@@ -37,7 +46,17 @@ class Issuer(_Section):
     """A trusted issuer of tokens. Its keys are read from a file or a URL (RFC 7517)."""
 
     issuer: Annotated[str, Field(min_length=1)]
-    audience: Annotated[str, Field(min_length=1)]
+    # A token has to be for one of these. Clients that log in by themselves ask for the URL of their protocol.
+    audience: Annotated[
+        tuple[Annotated[str, Field(min_length=1)], ...],
+        Field(min_length=1, max_length=LISTED_MAX),
+        BeforeValidator(lambda given: [given] if isinstance(given, str) else given),
+    ]
+    # Those that clients ask the issuer for (RFC 6749, 3.3). Rights come from the person's role, not from them.
+    scopes: Annotated[
+        tuple[Annotated[str, Field(pattern=r"^[!#-\[\]-~]{1,300}$")], ...], Field(max_length=LISTED_MAX)
+    ] = ()
+    person: Annotated[str, Field(min_length=1)] = "sub"  # The claim that names the person.
     jwks_file: Path | None = None
     # Only https: who can change the answer can sign as anybody.
     jwks_url: Annotated[str | None, Field(pattern=r"^https://")] = None

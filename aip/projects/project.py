@@ -245,7 +245,7 @@ def proven(text: str, keys: dict[str, AccessKey], now: float) -> AccessKey:
         raise KeyRefused("this key is not known here")
     for one in (known, keys.get(known.parent) if known.parent else known):
         if one is None or one.state(now) != "good":
-            raise KeyRefused(f"the key {name} is {one.state(now) if one else 'revoked'}")
+            raise KeyRefused(f"the key {name} is {one.state(now) if one else 'revoked'}", person=known.person)
     return known
 
 

@@ -172,7 +172,10 @@ async def test_who_is_refused_is_told_by_name_or_address_and_summed_up(home: Hom
             await http.get("/v1/about", headers={"Authorization": authorization})
     refusals.report(lambda *entry: entries.append(entry))
     by_key = {"code": "refused.key", "address": "192.0.2.1", "count": 2}
-    assert entries == [("gateway.refused", name, by_key), ("gateway.refused", "192.0.2.1", by_key)]
+    assert entries == [
+        ("gateway.refused", name, {**by_key, "person": "user:ada"}),
+        ("gateway.refused", "192.0.2.1", by_key),
+    ]
     assert shown.split("_", 2)[2] not in str(entries)
 
 
@@ -203,6 +206,7 @@ async def test_a_role_or_a_quota_that_is_short_is_told_and_what_others_refuse_is
         return
     ((kind, subject, detail),) = entries
     assert (kind, subject, detail["tenant"]) == ("gateway.refused", name, "acme")
+    assert detail["person"] == "user:ada"
     assert detail["code"] == code == ("refused.role" if error is None else "refused.quota")
 
 
@@ -217,11 +221,22 @@ def test_a_flood_of_refusals_is_a_few_entries() -> None:
     assert len(entries) == NAMED_MAX + 1
 
 
+def test_a_flood_of_refusals_hides_no_person() -> None:
+    refusals, entries = Refusals(), []
+    for number in range(1_000):
+        refusals.add(Refusal("refused.key", f"192.0.2.{number}"))
+    refusals.add(Refusal("refused.role", "192.0.2.1", "k1", DEFAULT, "user:ada"))
+    refusals.report(lambda *entry: entries.append(entry))
+    assert entries[-1][2]["persons"] == {"user:ada": 1}
+
+
 # Tokens ---------------------------------------------------------------------------------------------------------------
 
 KEYS: dict[str, Any] = {
     "RS256": rsa.generate_private_key(65537, 2048),
     "ES256": ec.generate_private_key(ec.SECP256R1()),
+    "PS256": rsa.generate_private_key(65537, 2048),
+    "ES384": ec.generate_private_key(ec.SECP384R1()),
     "EdDSA": ed25519.Ed25519PrivateKey.generate(),
 }
 
@@ -287,6 +302,60 @@ async def test_a_token_that_does_not_hold_is_refused(tokens: Tokens) -> None:
     ):
         with pytest.raises(KeyRefused):
             await tokens.person(wrong)
+
+
+def issuing(folder: Path, *keys: dict[str, Any], **settings: Any) -> Tokens:
+    """Tokens of an issuer with these keys; without any, its file is missing."""
+    if keys:
+        (folder / "jwks.json").write_text(json.dumps({"keys": keys}))
+    return Tokens(
+        [Issuer(**{"issuer": ISSUER, "audience": AUDIENCE, "jwks_file": folder / "jwks.json", **settings})]
+    )
+
+
+async def test_an_rsa_key_serves_the_algorithm_that_it_names_or_without_one_each(tmp_path: Path) -> None:
+    signed = token("PS256")
+    assert await issuing(tmp_path, {**jwk("PS256"), "alg": None}).person(signed) == "user:ada"
+    with pytest.raises(KeyRefused, match="not for the algorithm"):
+        await issuing(tmp_path, {**jwk("PS256"), "alg": "RS256"}).person(signed)
+
+
+async def test_a_token_may_be_for_any_audience_of_its_issuer(tmp_path: Path) -> None:
+    urls = ["https://agents.example.com/mcp", "https://agents.example.com/a2a"]
+    tokens = issuing(tmp_path, jwk("ES256"), audience=urls)
+    assert [await tokens.person(token(aud=one)) for one in urls] == ["user:ada"] * 2
+    with pytest.raises(KeyRefused):
+        await tokens.person(token(aud="https://agents.example.com"))
+
+
+async def test_the_issuer_s_entry_names_the_claim_of_the_person(tmp_path: Path) -> None:
+    tokens = issuing(tmp_path, jwk("ES256"), person="email")
+    assert await tokens.person(token(email="ada@example.org")) == "user:ada@example.org"
+    for wrong in (
+        token(),
+        token(email=""),
+        token(email=7),
+        token(email="ada@example.org", email_verified=False),
+    ):
+        with pytest.raises(KeyRefused, match="email"):
+            await tokens.person(wrong)
+
+
+async def test_a_token_is_not_refused_while_its_issuer_s_keys_cannot_be_read(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokens = issuing(tmp_path)
+    async with client(home, tokens) as http:
+        for _ in range(2):
+            answer = await http.get("/v1/about", headers={"Authorization": f"Bearer {token()}"})
+            assert (answer.status_code, answer.headers["retry-after"]) == (503, "5")
+    monkeypatch.setattr("aip.gateway.auth.RETRY_S", -1.0)
+    for broken in ("", "[]", '{"keys": []}', '{"keys": [1, {"kty": []}, {"kty": "RSA"}]}'):
+        (tmp_path / "jwks.json").write_text(broken)
+        with pytest.raises(AIPError, match="cannot be read"):
+            await tokens.person(token())
+    issuing(tmp_path, jwk("ES256"))
+    assert await tokens.person(token()) == "user:ada"
 
 
 async def test_attributes_come_from_the_claims_that_the_issuer_s_entry_names(tokens: Tokens) -> None:
