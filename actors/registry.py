@@ -317,7 +317,8 @@ class Registry(Process):
             self._membership = found
         return found
 
-    async def _all_types(self) -> list[dict[str, Any]]:
+    async def _all_types(self, schemas: bool = False) -> list[dict[str, Any]]:
+        """`schemas`: with the description of each capability, which is far longer than the rest."""
         membership = await self._names()
         live: dict[str, int] = {}
         for lease in self._leases.values():
@@ -333,6 +334,7 @@ class Registry(Process):
                 "capabilities": sorted(known.manifest["capabilities"]),
                 "names": membership.names.get(known.name, ()),
                 "contained": known.pool in membership.contained,
+                **({"schemas": known.manifest["capabilities"]} if schemas else {}),
             }
             for known in self._types.values()
         ]

@@ -12,7 +12,7 @@ The command line and the gateway are written against these interfaces.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -325,10 +325,32 @@ def answering(
         try:
             return call(key, given)
         except InputNeeded as needed:
-            from ..runtime.question import questions_in  # Few agents ask.
-
-            questions = questions_in(needed)
-            if on_question is None or not questions:
-                raise
-            given |= {one.id: on_question(one) for one in questions}
+            given |= _answers_to(needed, on_question)
             key = needed.details["idempotency_key"]
+
+
+def answering_parts(
+    stream: Callable[[str, Mapping[str, Any]], Iterator[Any]],
+    on_question: OnQuestion | None,
+    key: str,
+    answers: Mapping[str, Any] | None,
+) -> Generator[Any, None, None]:
+    """As `answering`, for a stream. After a question the agent begins again, and so do its parts."""
+    given = dict(answers or {})
+    while True:
+        try:
+            yield from stream(key, given)
+            return
+        except InputNeeded as needed:
+            given |= _answers_to(needed, on_question)
+            key = needed.details["idempotency_key"]
+
+
+def _answers_to(needed: InputNeeded, on_question: OnQuestion | None) -> dict[str, Any]:
+    """The answers by the questions' ids. Raises `needed` if they cannot be asked."""
+    from ..runtime.question import questions_in  # Few agents ask.
+
+    questions = questions_in(needed)
+    if on_question is None or not questions:
+        raise needed
+    return {one.id: on_question(one) for one in questions}

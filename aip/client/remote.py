@@ -5,7 +5,7 @@
 
 An error that the platform raised is raised here as the same class, with the same code, hint and details. A request that gets no
 answer raises `GatewayUnreachable`. Requests that can be repeated (reads, and submissions, which have an idempotency key) are
-retried first. A stream that breaks continues where it broke.
+retried first. A stream of a run that breaks continues where it broke.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import secrets
 import time
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self
@@ -27,13 +27,15 @@ from ..deployment.build import read_plan
 from ..errors import AIPError, ErrorRecord, Unavailable, Undelivered, from_record
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime.batcher import REQUESTS_MAX
-from .interface import Json, OnQuestion, Place, PlatformAPI, Sent, answering
+from .interface import Json, OnQuestion, Place, PlatformAPI, Sent, answering, answering_parts
 
 CONNECT_S = 10.0
 ANSWER_S = 150.0  # Before a submission is answered, the plan's code is imported in a sandbox.
 SILENCE_S = 45.0  # A stream sends a heartbeat every 15 s.
 AGAIN_S = 20.0
 PAUSE_S = 0.5
+EVENTS = "text/event-stream"
+PART_BYTES_MAX = 64 * 2**20  # A part has 8 MiB, and JSON may write a byte as six.
 PORTION_BYTES = 2**20  # Of messages that are sent together. A gateway takes 8 MiB, or what its owner has set.
 
 
@@ -136,8 +138,8 @@ class RemotePlatform(PlatformAPI):
         except AIPError:
             return False
 
-    def types(self) -> list[Json]:
-        found: list[Json] = self._get("/types")
+    def types(self, *, schemas: bool = False) -> list[Json]:
+        found: list[Json] = self._get("/types", schemas=schemas)
         return found
 
     def councils(self) -> list[Json]:
@@ -223,25 +225,44 @@ class RemotePlatform(PlatformAPI):
         answers: Mapping[str, Any] | None = None,
         on_question: OnQuestion | None = None,
     ) -> Any:
-        if ":" in target.partition("/")[0]:
-            raise Unavailable(
-                f"{target} is code on this machine, and a call cannot send code to a gateway",
-                hint="submit a plan that uses it, with isolation: container",
-            )
-        path = f"/agents/{_path(target)}/{capability}"
-
         def once(key: str, given: Mapping[str, Any]) -> Any:
-            body = {"arguments": arguments or {}, "answers": given} if given else arguments or {}
-            return self._request(
-                "POST",
-                f"{path}/answers" if given else path,
-                params={"timeout_s": max(1, round(timeout_s))},
-                headers={"Idempotency-Key": key} if key else {},
-                content=msgspec.json.encode(body),
-                timeout=timeout_s + CONNECT_S,
-            )
+            path, sent = _call_request(target, capability, arguments or {}, timeout_s, key, given)
+            return self._request("POST", path, **sent)
 
         return answering(once, on_question, idempotency_key, answers)
+
+    def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: Json | None = None,
+        *,
+        timeout_s: float = 60.0,
+        idempotency_key: str = "",
+        answers: Mapping[str, Any] | None = None,
+        on_question: OnQuestion | None = None,
+    ) -> Generator[Any, None, None]:
+        def once(key: str, given: Mapping[str, Any]) -> Iterator[Any]:
+            path, sent = _call_request(target, capability, arguments or {}, timeout_s, key, given)
+            sent["headers"]["Accept"] = EVENTS
+            try:
+                with self._http.stream("POST", path, **sent) as answer:
+                    if not answer.headers.get("content-type", "").startswith(EVENTS):
+                        answer.read()
+                        yield _value(answer)
+                        return
+                    for event in httpx2.EventSource(answer, PART_BYTES_MAX):
+                        if event.event == "end":
+                            return
+                        value = msgspec.json.decode(event.data)
+                        if event.event == "problem":
+                            raise _error(value)
+                        yield value
+            except httpx2.TransportError as error:
+                raise self._unreachable(error) from error
+            raise GatewayUnreachable(f"{self.place.url} has closed the stream before its end")
+
+        return answering_parts(once, on_question, idempotency_key, answers)
 
     # Messages -------------------------------------------------------------------------------------------------------
 
@@ -493,6 +514,25 @@ def _works_locally(what: str) -> Unavailable:
     return Unavailable(
         f"{what} works only on the platform's own machine", hint="run it there, with --context local"
     )
+
+
+def _call_request(
+    target: str, capability: str, arguments: Json, timeout_s: float, key: str, answers: Mapping[str, Any]
+) -> tuple[str, Json]:
+    """The path of a call, and the other arguments of its request."""
+    if ":" in target.partition("/")[0]:
+        raise Unavailable(
+            f"{target} is code on this machine, and a call cannot send code to a gateway",
+            hint="submit a plan that uses it, with isolation: container",
+        )
+    return f"/agents/{_path(target)}/{capability}{'/answers' if answers else ''}", {
+        "params": {"timeout_s": max(1, round(timeout_s))},
+        "headers": {"Idempotency-Key": key} if key else {},
+        "content": msgspec.json.encode(
+            {"arguments": arguments, "answers": answers} if answers else arguments
+        ),
+        "timeout": timeout_s + CONNECT_S,
+    }
 
 
 def _path(address: str) -> str:
