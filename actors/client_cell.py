@@ -165,6 +165,7 @@ class ClientCell:
             guard=Guard(self._kill_check, [PrincipalCheck(self._credentials, self._kill_check.credential)]),
             clock=time.time,
             rng=random.Random(os.urandom(16)),
+            credentials=self._credentials,
             wake=self._wake,
             limits=self._limits,
         )
@@ -219,10 +220,16 @@ class ClientCell:
         *,
         person: Claims | None = None,
         may: Sequence[str] = (),
+        answers: Mapping[str, Any] | bytes | None = None,
         **fields: Any,
     ) -> AsyncGenerator[Any, None]:
-        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call."""
+        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call.
+
+        `answers` may be encoded already.
+        """
         fields |= self._credential(person, may, timeout_s)
+        if answers:
+            fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
         for move in range(MOVES_MAX + 1):
             envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, fields)
             try:
@@ -230,6 +237,9 @@ class ClientCell:
                     async for part in parts:
                         yield codec.decode(part)
                 return
+            except InputNeeded as needed:
+                needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
+                raise
             except Upgraded as moved:  # An agent that has moved sends no part.
                 if move == MOVES_MAX:
                     raise

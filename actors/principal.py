@@ -15,6 +15,9 @@ sender's cell and again in the recipient's:
 The credential of the message proves the person (`aip/runtime/credential.py`). It must be issued by this platform for the
 message's project, be neither expired nor revoked by a kill order, and allow the capability. The policy decides what the
 person's roles permit.
+
+A person's conversation (`aip/runtime/conversations.py`) takes messages for that person only, whatever the policy says. Admins and
+the platform's owner may `erase` its memory.
 """
 
 from __future__ import annotations
@@ -22,13 +25,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from aip.errors import Denied, Killed
-from aip.ids import KEY, TYPE, base_type, name_in_plan, plain_type, project_of
+from aip.ids import KEY, TYPE, base_type, is_well_known, name_in_plan, plain_type, project_of
+from aip.runtime.conversations import conversation_owner, owner_name
 from aip.runtime.credential import CredentialInvalid, Credentials
 from aip.runtime.envelope import Envelope
 
 RESERVED = "aip."
 OPEN = frozenset({"aip.start", "aip.describe"})
 PERSONS = frozenset({"run", "client"})  # Senders that act for a person.
+ERASE, ADMIN = "erase", "admin"
 KNOWN_MAX = 100_000  # Addresses that were found to be well-formed, with their projects.
 
 Void = Callable[[Envelope, int], Killed | None]  # Whether a kill order revoked credentials of an epoch.
@@ -38,6 +43,13 @@ class OtherProject(Denied):
     """An agent of one project cannot reach those of another."""
 
     code = "refused.project"
+
+
+class OtherPerson(Denied):
+    """A person's conversation answers nobody else."""
+
+    code = "refused.person"
+    default_hint = "begin a conversation of your own, or call an agent that the project shares"
 
 
 class PrincipalCheck:
@@ -66,7 +78,26 @@ class PrincipalCheck:
             return refusal
         if envelope.capability.startswith(RESERVED) and envelope.capability not in OPEN:
             return Denied(f"{envelope.capability} is not for agents to call")
-        return self._unproven(envelope, now) if envelope.credential else None
+        if envelope.credential and (unproven := self._unproven(envelope, now)) is not None:
+            return unproven
+        owner = conversation_owner(recipient)
+        if owner and not self._may_reach(envelope, owner):
+            return OtherPerson(f"{recipient} belongs to another person")
+        return None
+
+    def _may_reach(self, envelope: Envelope, owner: str) -> bool:
+        """Whether a message with a valid credential, or with none, may reach a conversation of `owner`."""
+        claims = self._credentials.of(envelope).claims
+        if owner == owner_name(claims.person):
+            return True
+        if not envelope.credential and owner == conversation_owner(envelope.sender):
+            return True  # `on_start` and `on_stop` have no credential.
+        return (
+            envelope.capability == ERASE
+            and is_well_known(envelope.recipient)
+            and envelope.sender.partition("/")[0] in PERSONS
+            and (ADMIN in claims.roles or claims.person == self._credentials.owner)
+        )
 
     def _unproven(self, envelope: Envelope, now: float) -> Denied | Killed | None:
         """The reason why the credential of this message is invalid, if it is."""

@@ -33,7 +33,8 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from aip.at_rest.lines import LineWriter
-from aip.runtime.context_propagation import OutputStream, catch_programs, inherit
+from aip.runtime.context_propagation import OutputStream, callers_of, catch_programs, inherit
+from aip.runtime.conversations import conversation_owner
 from aip.runtime.ports import Clock
 from aip.runtime.turn import CURRENT
 from aip.stored_runs import LOG_FILE, OLD_LOG_FILE
@@ -105,6 +106,8 @@ class RunLogs:
             "level": level,
             "text": text[:LINE_CHARS_MAX],
         }
+        if owner := next(filter(None, map(conversation_owner, callers_of(turn))), ""):
+            entry["owner"] = owner  # The line may tell what was said in that person's conversation.
         with self._lock:  # Another thread may reuse the descriptor for another run.
             file = self._open(run)
             if file.size_bytes > LOG_BYTES_MAX // 2:

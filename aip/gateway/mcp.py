@@ -5,7 +5,8 @@ caller.
 
 **Versions.** A request of 2026-07-28 stands alone, so any replica answers it. Older versions begin with a handshake, after which
 the client sends the id of its session. `replicas.py` passes such a request on to the replica that has the session, and so the
-answers to questions of agents. A session belongs to the caller who began it.
+answers to questions of agents. A session belongs to the caller who began it. It is kept for a day without requests,
+because several clients do not begin a new one. Beyond `SESSIONS_MAX` the caller with the most idle sessions loses the oldest.
 
 **Calls without news.** The SDK's transport runs a request in two tasks beside its own, so that progress and log lines can precede
 the answer. Most requests ask for neither, and are handled at once (`_wants_news`).
@@ -16,8 +17,10 @@ id, with the status of the same error in `/v1`; `data` has AIP's code and hint.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +34,7 @@ from aip.actors.name_resolution import unknown
 from aip.actors.platform_keys import request_state_key
 
 from ..errors import UsageError, to_record
+from ..ids import ANY
 from ..projects import Role
 from ..runtime.caller_log import LogReader
 from ..settings import DEFAULT_LIMITS, VERSION
@@ -39,7 +43,7 @@ from .disconnect import while_connected
 from .late_answer import LateAnswer
 from .mount import Mount, again
 from .problem import problem_response
-from .service import allowed
+from .service import allowed, unnamed_agent
 
 if TYPE_CHECKING:
     from mcp.server.streamable_http_manager import StreamableHTTPSessionManager
@@ -51,7 +55,8 @@ if TYPE_CHECKING:
 PATH, SCOPE = "/mcp", "mcp"
 SESSION = "mcp-session-id"
 SESSIONS_MAX = 2_000  # Of older clients in one replica: each takes some 40 KiB.
-SESSION_IDLE_S = 600.0  # Some clients leave without a word. One that comes back later begins a new session.
+SESSIONS_OPENING_MAX = 100  # Beyond those, until idle ones have made room.
+SESSION_IDLE_S = 86_400.0  # Some clients leave without a word; others come back after a night.
 INVALID_REQUEST = -32_600  # JSON-RPC 2.0, section 5.1.
 FORM_HINT = "POST JSON as application/json, and accept application/json and text/event-stream"
 
@@ -91,13 +96,13 @@ class CallersAgents:
         found = (await self._service.offered(self.caller, self._kind)).get(name)
         if found is None:
             raise unknown(name)  # It was removed since the list was made.
-        target, limit_s = f"{found.name}/{key}", self._service.limits.call_s
+        target = unnamed_agent(self.caller, found) if key == ANY else f"{found.name}/{key}"
         return await self._service.call(
             self.caller,
             target,
             capability,
             dict(arguments),
-            limit_s,
+            self._service.limits.call_s,
             answers.key,
             on_progress,
             answers.given,
@@ -134,13 +139,19 @@ async def lifespan(service: Service) -> AsyncIterator[ASGIApp]:
             # The mount has checked both.
             security_settings=TransportSecuritySettings(enable_dns_rebinding_protection=False),
             max_request_body_size=DEFAULT_LIMITS.payload_bytes_max,
-            max_sessions=SESSIONS_MAX,
+            max_sessions=SESSIONS_MAX + SESSIONS_OPENING_MAX,
             session_idle_timeout=SESSION_IDLE_S,
         )
 
     streaming, direct = manager(json_response=False), manager(json_response=True)
     async with streaming.run(), direct.run():
         yield Sessions(streaming, direct, service)
+
+
+@dataclass(slots=True)
+class _Session:
+    caller: Caller
+    requests: int = 0  # Under way, with the stream on which its client listens.
 
 
 class Sessions:
@@ -153,6 +164,7 @@ class Sessions:
         self._streaming = streaming
         self._direct = direct
         self._replicas = service.replicas
+        self._sessions: dict[str, _Session] = {}  # By the SDK's ids, the least recently used first.
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         caller: Caller = scope["state"]["caller"]
@@ -170,6 +182,8 @@ class Sessions:
             if message["type"] == "http.response.start":
                 given = MutableHeaders(scope=message)
                 if SESSION in given:
+                    if not replica and message["status"] < 400:
+                        self._sessions[given[SESSION]] = _Session(caller)
                     given[SESSION] = f"{self._replicas.name}.{given[SESSION]}"
                 if message["status"] >= 400 and given.get("content-type") != "application/json":
                     refused = message  # The SDK's transport says it as plain text, or only by its status.
@@ -192,7 +206,44 @@ class Sessions:
         scope = {**scope, "headers": list(scope["headers"]), "user": _user(caller)}
         if replica:
             MutableHeaders(scope=scope)[SESSION] = session
-        await self._streaming.handle_request(scope, again(body, receive), answer)
+        known = self._sessions.get(session)
+        if known is None or known.caller.name != caller.name:
+            await self._streaming.handle_request(scope, again(body, receive), answer)
+            await self._make_room()
+            return
+        known.requests += 1
+        try:
+            await self._streaming.handle_request(scope, again(body, receive), answer)
+        finally:
+            known.requests -= 1
+            if self._sessions.pop(session, None) and scope["method"] != "DELETE":
+                self._sessions[session] = known
+
+    async def _make_room(self) -> None:
+        """End idle sessions beyond the limit, by the request with which their clients would."""
+
+        async def no_body() -> Message:
+            return {"type": "http.request"}
+
+        async def unheard(message: Message) -> None:
+            pass
+
+        while len(self._sessions) > SESSIONS_MAX:
+            idle = [(id, one.caller) for id, one in self._sessions.items() if not one.requests][:-1]
+            if not idle:  # But the newest one, whose client is about to use it.
+                return
+            counts = Counter(caller.name for _, caller in idle)
+            id, caller = max(idle, key=lambda one: counts[one[1].name])
+            del self._sessions[id]
+            headers = [(SESSION.encode(), id.encode())]
+            scope = {
+                "type": "http",
+                "method": "DELETE",
+                "path": PATH,
+                "headers": headers,
+                "user": _user(caller),
+            }
+            await self._streaming.handle_request(scope, no_body, unheard)
 
 
 class _Meta(msgspec.Struct):

@@ -1,28 +1,37 @@
 """Requests of `/v1` as their handlers read them: caller, body and parameters. Answers as JSON and as streams.
 
-A stream (`follow=true`, and a run's `watch`) has Server-Sent Events: one JSON value each, with an id where the stream can be
-resumed (`Last-Event-ID`), a comment while there is nothing to send, and `end` or `problem` as the last event.
+A stream (`follow=true`, a run's `watch`, the parts of an agent's answer) has Server-Sent Events: one JSON value each, with an id
+where the stream can be resumed (`Last-Event-ID`), a comment while there is nothing to send, and `end` or `problem` as the last
+event.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+import asyncio
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 import msgspec
 from pydantic import BaseModel, ConfigDict, ValidationError
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 from ..errors import AIPError, InvalidPayload, UsageError, plain
 from ..projects import Role
 from .auth import Caller
 from .body import read_bytes
+from .disconnect import while_connected
+from .late_answer import HEADERS
 from .openapi import Parameter
 from .problem import Malformed, MediaType, problem_response
 from .service import Service
 
 BEAT_S = 15.0  # Less than any proxy waits for a silent answer.
+EVENTS = "text/event-stream"
+BEAT, END = b": still here\n\n", b"event: end\ndata: {}\n\n"
 
 LISTED_MAX = 10_000
 
@@ -30,6 +39,7 @@ KEY_CHARS_MAX = 1_000  # Stripe takes 255; a UUID has 36.
 
 M = TypeVar("M", bound=BaseModel)
 
+_WEIGHT = re.compile(r";\s*q=([01](?:\.[0-9]{0,3})?)")
 _encode = msgspec.json.Encoder(enc_hook=plain).encode
 
 
@@ -108,21 +118,80 @@ def bool_parameter(request: Request, name: str) -> bool:
 def event_stream(request: Request, found: Iterator[dict[str, Any] | None], key: str = "") -> Response:
     service, headers = service_of(request), {"Cache-Control": "no-store"}
     if request.method == "HEAD":
-        return Response(None, 200, headers, "text/event-stream")
+        return Response(None, 200, headers, EVENTS)
 
     async def lines() -> AsyncIterator[bytes]:
         try:
             async for item in service.follow(found, BEAT_S):
                 if item is None:
-                    yield b": still here\n\n"
+                    yield BEAT
                 else:
                     name = b"id: %d\n" % item[key] if key else b""
                     yield b"%sdata: %s\n\n" % (name, _encode(item))
-            yield b"event: end\ndata: {}\n\n"
+            yield END
         except AIPError as error:
-            yield b"event: problem\ndata: %s\n\n" % problem_response(error).body
+            yield _problem_event(error)
 
-    return StreamingResponse(lines(), media_type="text/event-stream", headers=headers)
+    return StreamingResponse(lines(), media_type=EVENTS, headers=headers)
+
+
+def accepts_events(request: Request) -> bool:
+    """Whether `Accept` names Server-Sent Events, with no less weight than JSON (RFC 9110, 12.5.1)."""
+    weights = {}
+    for one in ",".join(request.headers.getlist("accept")).lower().split(","):
+        weight = _WEIGHT.search(one)
+        weights[one.partition(";")[0].strip()] = float(weight[1]) if weight else 1.0
+    return 0 < weights.get(EVENTS, 0.0) >= weights.get("application/json", 0.0)
+
+
+class PartStream(Response):
+    """The parts of an agent's answer, each as an event. A client that hangs up cancels the call.
+
+    The response begins with the first part, or after `BEAT_S`, so that a refusal or a question has its own status.
+    """
+
+    def __init__(self, parts: AsyncGenerator[Any, None]) -> None:
+        super().__init__()
+        self._parts = parts
+        self._has_begun = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await while_connected(Request(scope, receive), self._send_parts(send))
+            last = END
+        except ClientDisconnect:
+            if not self._has_begun:
+                raise
+            return
+        except AIPError as error:
+            if not self._has_begun:
+                raise
+            last = _problem_event(error)
+        await self._write(send, last, more=False)
+
+    async def _send_parts(self, send: Send) -> None:
+        async with aclosing(self._parts) as parts:
+            while True:
+                coming = asyncio.ensure_future(anext(parts))
+                try:
+                    while not (await asyncio.wait({coming}, timeout=BEAT_S))[0]:
+                        await self._write(send, BEAT)
+                finally:
+                    if coming.cancel():
+                        await asyncio.wait({coming})  # A generator cannot be closed while it runs.
+                if isinstance(coming.exception(), StopAsyncIteration):
+                    return
+                await self._write(send, b"data: %s\n\n" % _encode(coming.result()))
+
+    async def _write(self, send: Send, event: bytes, *, more: bool = True) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+        await send({"type": "http.response.body", "body": event, "more_body": more})
+
+
+def _problem_event(error: AIPError) -> bytes:
+    return b"event: problem\ndata: %s\n\n" % problem_response(error).body
 
 
 async def read_arguments(request: Request) -> dict[str, Any]:

@@ -36,7 +36,10 @@ from .rate_limits import client_address
 from .requests import (
     IDEMPOTENCY_KEY,
     NoDetails,
+    PartStream,
     RequestBody,
+    accepts_events,
+    bool_parameter,
     caller_of,
     float_parameter,
     idempotency_key,
@@ -82,7 +85,8 @@ async def project(request: Request) -> Response:
 
 
 async def types(request: Request) -> Response:
-    return json_response(await service_of(request).types(caller_of(request, "agents", Role.VIEWER)))
+    caller = caller_of(request, "agents", Role.VIEWER)
+    return json_response(await service_of(request).types(caller, schemas=bool_parameter(request, "schemas")))
 
 
 async def reputation(request: Request) -> Response:
@@ -212,8 +216,10 @@ async def _call(request: Request, arguments: dict[str, Any], answers: dict[str, 
     service, caller, path = service_of(request), request.state.caller, request.path_params
     timeout_s = min(int_parameter(request, "timeout_s", 60), service.limits.call_s)
     key = idempotency_key(request)
-    target = f"{path['type']}/{path['key']}"
-    found = service.call(caller, target, path["capability"], arguments, timeout_s, key, answers=answers)
+    target, capability = f"{path['type']}/{path['key']}", path["capability"]
+    if accepts_events(request) and await service.streams(caller, target, capability):
+        return PartStream(service.parts(caller, target, capability, arguments, timeout_s, key, answers))
+    found = service.call(caller, target, capability, arguments, timeout_s, key, answers=answers)
     return json_response(await while_connected(request, found))
 
 
@@ -259,7 +265,7 @@ ROUTES = [
     Operation(
         "/agents/{type}/{key}/{capability}",
         call,
-        "Call an agent with the arguments in the body",
+        "Call an agent with the arguments in the body. Parts come as a list, or with `Accept: text/event-stream` as events",
         methods=["POST"],
         body=ANY_OBJECT,
         parameters=[CALL_TIMEOUT, IDEMPOTENCY_KEY],
@@ -309,7 +315,12 @@ ROUTES = [
             Parameter("format", "csv: as a table"),
         ],
     ),
-    Operation("/types", types, "Types of agents, with their capabilities"),
+    Operation(
+        "/types",
+        types,
+        "Types of agents, with their capabilities",
+        parameters=[Parameter("schemas", "`true`: with what each capability takes and gives", "boolean")],
+    ),
     Operation(
         "/reputation",
         reputation,

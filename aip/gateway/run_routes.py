@@ -203,16 +203,16 @@ async def events(request: Request) -> Response:
 
 
 async def logs(request: Request) -> Response:
-    service = service_of(request)
-    name = await service.owned(caller_of(request, "runs", Role.VIEWER), request.path_params["run"])
+    service, caller = service_of(request), caller_of(request, "runs", Role.VIEWER)
+    name = await service.owned(caller, request.path_params["run"])
     task = request.query_params.get("task") or None
     if bool_parameter(request, "follow"):
-        return event_stream(request, service.platform.logs(name, task, True))
+        return event_stream(request, service.lines(caller, name, task, True))
     if last := int_parameter(request, "last", 0):
-        return json_response(await service.last_lines(name, task, min(last, LISTED_MAX)))
+        return json_response(await service.last_lines(caller, name, task, min(last, LISTED_MAX)))
     return json_response(
         await service.all(
-            service.platform.logs(name, task, False), int_parameter(request, "limit", LISTED_MAX)
+            service.lines(caller, name, task, False), int_parameter(request, "limit", LISTED_MAX)
         )
     )
 

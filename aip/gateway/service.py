@@ -1,7 +1,8 @@
 """The platform for the gateway's routes: one caller at a time, restricted to the caller's project.
 
 A call to an agent is sent from this process as a client cell, under the project's tenant. Everything else is
-`aip.client.Platform`, in threads. A run or an agent of another project gets the same answer as a name that does not exist.
+`aip.client.Platform`, in threads. A run or an agent of another project gets the same answer as a name that does not exist, and
+so does the conversation of another person (`privacy.py`).
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import random
 import tempfile
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -42,7 +44,7 @@ from ..deployment.project_use import stored_by
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
-from ..ids import CALLS, check_address, is_channel, project_account, project_of
+from ..ids import ANY, CALLS, check_address, is_channel, project_account, project_of, type_of
 from ..orchestration.task_detail import TaskValues
 from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
@@ -50,10 +52,12 @@ from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
+from ..runtime.conversations import conversation_key
 from ..runtime.credential import Claims, Credential, attributes_of
 from ..settings import VERSION, Home
 from ..stored_runs import last_logs
 from ..stored_task import stored_drawing, stored_values
+from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .credentials import CredentialExchange, give_once
 from .replicas import Replicas
@@ -93,7 +97,7 @@ class Service:
         self._resolved: dict[tuple[str, str], str] = {}  # By project and name, as long as `_types` is fresh.
         self._ready = (0.0, False)
         self._revision = (float("-inf"), 0)
-        self._records: list[TypeRecord] = []
+        self._records: dict[str, TypeRecord] = {}  # By whole type, the oldest first.
         self._offered: dict[tuple[str, str], Mapping[str, TypeRecord]] = {}  # As of revision `_offered_at`.
         self._offered_at = -1
         self.refusals = Refusals()
@@ -154,22 +158,54 @@ class Service:
         log: LogReader | None = None,
     ) -> Any:
         """Call an agent for the caller. Cancelling this cancels the call at the agent."""
-        tenant = caller.project.tenant
         return await self._cell.call(
-            await self._address(tenant, target),
+            await self._address(caller.project.tenant, target),
             capability,
             arguments,
             timeout_s,
-            person=Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),
-            may=caller.capabilities,
-            tenant=tenant,
-            budget=_payer(caller),
             idempotency_key=key,
             labels=(("person", caller.person),),
             on_progress=on_progress,
             answers=answers,
             log=log,
+            **_on_behalf(caller),
         )
+
+    async def streams(self, caller: Caller, target: str, capability: str) -> bool:
+        """Whether a capability of an agent answers in parts."""
+        kind = type_of(await self._address(caller.project.tenant, target))
+        await self._read_records()
+        if kind not in self._records:  # It may have been deployed within the last second.
+            self._revision = (float("-inf"), 0)
+            await self._read_records()
+        said = self._records[kind].manifest["capabilities"] if kind in self._records else {}
+        return bool(said.get(capability, {}).get("kind") == "stream")
+
+    async def parts(
+        self,
+        caller: Caller,
+        target: str,
+        capability: str,
+        arguments: Json,
+        timeout_s: float,
+        key: str,
+        answers: Mapping[str, Any],
+    ) -> AsyncGenerator[Any, None]:
+        """The parts of an agent's answer as they come. Closing the generator cancels the call at the agent."""
+        with self.stream():
+            parts = self._cell.stream(
+                await self._address(caller.project.tenant, target),
+                capability,
+                arguments,
+                timeout_s,
+                idempotency_key=key,
+                labels=(("person", caller.person),),
+                answers=answers,
+                **_on_behalf(caller),
+            )
+            async with aclosing(parts):
+                async for part in parts:
+                    yield part
 
     async def send_all(
         self, caller: Caller, messages: Iterable[Mapping[str, Any] | AIPError]
@@ -209,8 +245,24 @@ class Service:
         return cast(Json, await self.ask_broker(caller, "retry", id=id, budget=_payer(caller)))
 
     async def ask_broker(self, caller: Caller, method: str, **arguments: Any) -> Any:
-        """Call a method of the broker about messages of the caller's project."""
-        return await self._cell.ask_broker(method, tenant=caller.project.tenant, **arguments)
+        """Call a method of the broker about those messages of the caller's project that the caller may see."""
+        ask = partial(self._cell.ask_broker, tenant=caller.project.tenant)
+        if method == "messages":
+            limit = arguments.pop("limit", None)  # It counts those that the caller sees.
+            return [one for one in await ask(method, **arguments) if privacy.sees_message(caller, one)][
+                :limit
+            ]
+        if method == "subscriptions":
+            return [one for one in await ask(method, **arguments) if privacy.sees_agent(caller, one["to"])]
+        # The broker finds only the messages of a `sender`. A lease proves that the caller has taken the message from a queue.
+        if "id" not in arguments or arguments.get("sender") or method == "settle":
+            return await ask(method, **arguments)
+        message = await ask("message", id=arguments["id"])
+        if privacy.reads_message(caller, message):
+            return message if method == "message" else await ask(method, **arguments)
+        if method in ("message", "cancel") and privacy.sees_message(caller, message):
+            return privacy.without_content(await ask(method, **arguments))
+        raise NotFound(f"there is no message {arguments['id'][:80]!r}", hint="see `aip messages list`")
 
     async def buy(self, caller: Caller, offer: str, arguments: Json, timeout_s: float, key: str) -> Json:
         """Call what another project sells, at the expense of the caller's project. Cancelling this cancels the call."""
@@ -252,8 +304,11 @@ class Service:
         return cast(Json, msgspec.msgpack.decode(asked))
 
     async def address(self, caller: Caller, target: str) -> str:
-        """The whole address of an agent of the caller's project. Raises `NotFound`."""
-        return await self._address(caller.project.tenant, target)
+        """The whole address of an agent of the caller's project that the caller may see. Raises `NotFound`."""
+        address = await self._address(caller.project.tenant, target)
+        if not privacy.sees_agent(caller, address):
+            raise NotFound(f"there is no agent {target}", hint="see `aip agents list`")
+        return address
 
     async def _address(self, tenant: str, target: str) -> str:
         kind, _, key = check_address(target).partition("/")
@@ -305,41 +360,49 @@ class Service:
                 found |= await self._offered_in("", name)
         return found
 
-    async def _offered_in(self, tenant: str, name: str) -> Mapping[str, TypeRecord]:
+    async def _read_records(self) -> None:
         revision = await self.revision()
         if self._offered_at != revision:
-            self._records = _decode_types(await self._cell.ask("registry", "manifests"))
+            found = _decode_types(await self._cell.ask("registry", "manifests"))
+            self._records = {one.name: one for one in found}
             self._offered.clear()
             self._offered_at = revision
+
+    async def _offered_in(self, tenant: str, name: str) -> Mapping[str, TypeRecord]:
+        await self._read_records()
         if (tenant, name) not in self._offered:
             if len(self._offered) >= OFFERED_MAX:
                 self._offered.clear()
-            self._offered[tenant, name] = current_types(self._records, tenant, [name] if name else [])
+            self._offered[tenant, name] = current_types(
+                self._records.values(), tenant, [name] if name else []
+            )
         return self._offered[tenant, name]
 
-    async def types(self, caller: Caller) -> list[Json]:
-        found = await self._in_thread(self.platform.types)
+    async def types(self, caller: Caller, *, schemas: bool = False) -> list[Json]:
+        found = msgspec.msgpack.decode(await self._cell.ask("registry", "types", schemas=schemas))
         return [one for one in found if project_of(one["type"]) == caller.project.tenant]
 
     async def reputations(self, caller: Caller) -> list[Json]:
-        return await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
+        found = await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
+        return [one for one in found if privacy.sees_agent(caller, one["agent"])]
 
     async def reputation(self, caller: Caller, agent: str) -> Json:
         tenant = caller.project.tenant
-        known = await (self._address(tenant, agent) if "/" in agent else self._resolve(tenant, agent))
+        known = await (self.address(caller, agent) if "/" in agent else self._resolve(tenant, agent))
         return await self._in_thread(self.platform.reputation, known, caller.person)
 
     async def agents(self, caller: Caller, run: str | None) -> list[Json]:
         if run:
             await self.owned(caller, run)
         found = await self._in_thread(self.platform.agents, run)
-        return [one for one in found if project_of(one["address"]) == caller.project.tenant]
+        of_project = [one for one in found if project_of(one["address"]) == caller.project.tenant]
+        return [one for one in of_project if privacy.sees_agent(caller, one["address"])]
 
     async def agent(self, caller: Caller, address: str) -> Json:
-        return await self._in_thread(self.platform.agent, await self._address(caller.project.tenant, address))
+        return await self._in_thread(self.platform.agent, await self.address(caller, address))
 
     async def card(self, caller: Caller, address: str) -> Json:
-        return await self._in_thread(self.platform.card, await self._address(caller.project.tenant, address))
+        return await self._in_thread(self.platform.card, await self.address(caller, address))
 
     # The registry of agents -------------------------------------------------------------------------------------------
 
@@ -493,8 +556,14 @@ class Service:
             stored = stored_by(self.home, caller.project.tenant)
             check_stored(caller.project.name, caller.project.quota, stored)
 
-    async def last_lines(self, run: str, task: str | None, most: int) -> list[Json]:
-        return await self._in_thread(last_logs, self.home, run, task, most)
+    def lines(self, caller: Caller, run: str, task: str | None, follow: bool) -> Iterator[Json]:
+        """The lines of a run's log that the caller may read."""
+        return (one for one in self.platform.logs(run, task, follow) if privacy.reads_line(caller, one))
+
+    async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[Json]:
+        """Of the last lines of a run's log, those that the caller may read."""
+        found = await self._in_thread(last_logs, self.home, run, task, most)
+        return [one for one in found if privacy.reads_line(caller, one)]
 
     # Streams ------------------------------------------------------------------------------------------------------
 
@@ -580,11 +649,21 @@ class Service:
         return {**plain, "use": {**use, **stored}}
 
 
+def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
+    """The agent of a type for a client that names none: the caller's own if it keeps a conversation, else the shared one."""
+    is_personal = found.manifest.get("keeps_conversation")
+    return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
+
+
 def _sender(caller: Caller) -> dict[str, Any]:
-    """The fields of the caller's messages that name the person, their rights, and the account that pays."""
+    """The fields of the caller's messages for the broker."""
+    return {"by": caller.person, **_on_behalf(caller)}
+
+
+def _on_behalf(caller: Caller) -> dict[str, Any]:
+    """The fields of the caller's calls that name the person, their rights, and the account that pays."""
     tenant = caller.project.tenant
     return {
-        "by": caller.person,
         "person": Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),
         "may": caller.capabilities,
         "tenant": tenant,

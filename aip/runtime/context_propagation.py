@@ -108,7 +108,7 @@ class _PooledWork:
 
     def __reduce__(self) -> tuple[Any, ...]:
         turn = self._value
-        names = turn and _Names(turn.run, turn.agent, dict(turn.labels))
+        names = turn and _Names(turn.run, turn.agent, dict(turn.labels), callers_of(turn))
         return _unpickled, (names, self._function)
 
 
@@ -119,6 +119,12 @@ class _Names:
     run: str
     agent: str
     labels: Mapping[str, str]
+    callers: tuple[str, ...]
+
+
+def callers_of(turn: Any) -> tuple[str, ...]:
+    """The sender of a turn's message and the agents that wait for it, also in a process that works for the turn."""
+    return turn.callers if isinstance(turn, _Names) else (turn.envelope.sender, *turn.envelope.chain)
 
 
 def _unpickled(names: _Names | None, function: Callable[..., Any]) -> _PooledWork:

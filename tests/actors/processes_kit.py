@@ -147,6 +147,11 @@ class Waiter(aip.Agent):
         finally:
             self.stopped.append(name)
 
+    @aip.capability
+    async def courses(self, ctx: aip.Context) -> AsyncIterator[str]:
+        yield "bread"
+        yield await ctx.question("And then?")
+
 
 class Talker(aip.Agent):
     """Talks with people, as they say."""

@@ -160,9 +160,7 @@ async def test_a_client_that_hangs_up_cancels_its_call(
 async def test_a_client_without_a_key_is_told_where_to_log_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    issuer = (
-        "issuers: [{issuer: https://id.example.com, audience: aip, jwks_url: https://id.example.com/jwks}]"
-    )
+    issuer = "issuers: [{issuer: https://id.example.com, audience: aip, scopes: [api://aip/use, email], jwks_url: https://id.example.com/jwks}]"
     for settings, count in (("", 0), (issuer, 1)):
         async with (
             two_replicas(tmp_path / str(count), monkeypatch, settings) as (made, (url, _), _headers),
@@ -174,8 +172,37 @@ async def test_a_client_without_a_key_is_told_where_to_log_in(
             scheme, _, told = refused.headers["www-authenticate"].partition(" resource_metadata=")
             assert (scheme, bool(told)) == ("Bearer", bool(count))
             if told:
-                document = (await http.get(told.strip('"'))).json()
+                place, _, scope = told.partition(", scope=")
+                document = (await http.get(place.strip('"'))).json()
+                assert (scope, document["scopes_supported"]) == (
+                    '"api://aip/use email"',
+                    ["api://aip/use", "email"],
+                )
                 assert document["resource"] == url
                 assert document["authorization_servers"] == ["https://id.example.com"]
             limited = await http.post(url, json={}, headers=key(made, scopes=("runs",)))
             assert (limited.status_code, limited.json()["error"]["data"]["code"]) == (403, "refused.role")
+
+
+async def test_a_new_session_ends_the_longest_idle_one_of_the_caller_with_the_most(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.gateway.mcp.SESSIONS_MAX", 3)
+    async with (
+        two_replicas(tmp_path, monkeypatch) as (made, (url, _), ada),
+        httpx2.AsyncClient(headers=ACCEPT, timeout=30) as http,
+    ):
+
+        async def begin(headers: dict[str, str]) -> dict[str, str]:
+            body = {"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": INITIALIZE}
+            begun = await http.post(url, json=body, headers=headers)
+            return {**headers, "Mcp-Session-Id": begun.headers["mcp-session-id"]}
+
+        async def ping(session: dict[str, str]) -> int:
+            body = {"jsonrpc": "2.0", "id": 2, "method": "ping"}
+            return (await http.post(url, json=body, headers=session)).status_code
+
+        eves, used, idle = await begin(key(made)), await begin(ada), await begin(ada)
+        assert await ping(used) == 200
+        new = await begin(ada)
+        assert [await ping(one) for one in (new, eves, used, idle)] == [200, 200, 200, 404]

@@ -1,0 +1,43 @@
+"""The view that a caller has of other people's conversations (`aip/runtime/conversations.py`).
+
+    the owner             sees the agent, the messages to and from it, and its log lines
+    an admin              sees that the agent and its messages exist, and can cancel these; never what was said
+    other members         see nothing: the answer is that for a name that does not exist
+
+The guard refuses calls. `Service` passes all that it reads for a caller through these functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..projects import Role
+from ..runtime.conversations import conversation_owner, is_of_another, owner_name
+from .auth import Caller
+
+Json = dict[str, Any]
+
+_NO_CONTENT: Json = {"arguments": None, "said": [], "answer": None, "error": None}
+
+
+def sees_agent(caller: Caller, address: str) -> bool:
+    return caller.role is Role.ADMIN or not is_of_another(address, caller.person)
+
+
+def sees_message(caller: Caller, message: Mapping[str, Any]) -> bool:
+    return caller.role is Role.ADMIN or reads_message(caller, message)
+
+
+def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
+    return not any(is_of_another(message[end], caller.person) for end in ("sender", "recipient"))
+
+
+def without_content(message: Json) -> Json:
+    return {**message, **_NO_CONTENT}
+
+
+def reads_line(caller: Caller, line: Mapping[str, Any]) -> bool:
+    """Whether the caller may read a line of a run's log. Agents that work for a conversation name its `owner` in theirs."""
+    owner = line.get("owner") or conversation_owner(line.get("agent", ""))
+    return not owner or owner == owner_name(caller.person)
