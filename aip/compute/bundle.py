@@ -7,7 +7,8 @@ A bundle has every file below the folder except hidden ones, caches, virtual env
 covers paths and contents in sorted order, so the same code has the same digest wherever it lies.
 
 Bundles are not sealed, and go to other nodes and gateways. So they also leave out AIP's own secrets that lie beside a plan:
-homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other keys may be those of the agents.
+homes, the shares and replicas of nodes, and people's signing keys and recovery shares. Other private keys may be those of the
+agents: they are copied, with a warning that names them.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import shutil
 import tempfile
 import zipfile
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 from ..errors import InvalidPayload, UsageError
@@ -29,6 +31,8 @@ from ..settings import DEFAULT_LIMITS, Home, Limits
 
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 FILES_MAX = 20_000
+KEYS_NAMED_MAX = 10  # In one warning.
+WARNINGS_MAX = 100  # The latest ones are not repeated: one command may pack a folder several times.
 # A folder with such a file is a virtual environment, a home, or the shares of a node.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
 # Where the plan lies in the home itself.
@@ -69,6 +73,28 @@ def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
             hint=f"the largest file is {largest} ({size >> 20} MiB); keep data outside and pass its path as an input",
         )
     return sorted(path for _, path in found)
+
+
+def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
+    """`files_of`, for a bundle that leaves its folder. Logs a warning if private keys are among them."""
+    from .private_keys import private_keys
+
+    files = files_of(folder, limits)
+    if keys := private_keys(folder, files):
+        more = f" and {len(keys) - KEYS_NAMED_MAX} more" if len(keys) > KEYS_NAMED_MAX else ""
+        _warn_once(
+            f"warning: private keys are copied with the code of {str(folder)!r}, unencrypted and to every node: "
+            f"{', '.join(repr(str(key)) for key in keys[:KEYS_NAMED_MAX])}{more}\n"
+            "  move them out of the folder, or begin their names with a dot; `aip secret set` stores a key for agents"
+        )
+    return files
+
+
+@lru_cache(WARNINGS_MAX)
+def _warn_once(message: str) -> None:
+    import logging
+
+    logging.getLogger("aip.bundle").warning(message)  # On stderr, unless the program has set up its logging.
 
 
 def _walk(folder: Path, home: Path) -> Iterator[Path]:
@@ -117,7 +143,7 @@ def digest_of(folder: Path, files: list[Path]) -> str:
 def pack(folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS) -> tuple[str, Path]:
     """Digest and place of the bundle of `folder` in `store`; copied once, whole or not at all."""
     root = folder.resolve()
-    files = files_of(root, limits)
+    files = files_to_copy(root, limits)
     digest = digest_of(root, files)
     place = store / digest
     if not place.is_dir():
@@ -159,7 +185,7 @@ def packed(folder: Path) -> bytes:
     """The bundle of a folder as a zip file."""
     data = io.BytesIO()
     with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED) as archive:
-        for path in files_of(folder):
+        for path in files_to_copy(folder):
             archive.writestr(zipfile.ZipInfo(path.as_posix(), _FIXED), (folder / path).read_bytes())
     return data.getvalue()
 

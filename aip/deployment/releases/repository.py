@@ -8,7 +8,6 @@ A publication is in force with the last file that it writes, `timestamp.json`. O
 
 from __future__ import annotations
 
-import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -38,6 +37,7 @@ from tuf.api.serialization.json import JSONSerializer
 
 from ...at_rest import held
 from ...compute.bundle import NO_CODE, digest_of, files_of, packed, unpack
+from ...compute.private_keys import private_keys
 from ...errors import Denied, NotFound, UsageError
 from ...private_file import write_private
 from . import (
@@ -57,9 +57,6 @@ PUBLISHED_FOR = timedelta(days=30)
 SIGNED_FOR_MAX = timedelta(days=3_660)  # Ten years. Nobody comes back to what is signed for longer.
 CLOCKS_DIFFER = timedelta(days=1)  # Between the machines of two signers.
 METADATA_BYTES_MAX = 512_000  # The limit of clients for a root; the other files are smaller.
-# In the first line, or at the end of a later one: code that only mentions the words is no key.
-PRIVATE_KEY = re.compile(rb"\A.{0,100}PRIVATE KEY-----|PRIVATE KEY-----\r?\n")
-KEY_WITHIN_BYTES = 4_096  # A PEM file may have text before its key.
 
 Json = dict[str, Any]
 
@@ -397,12 +394,10 @@ class Repository:
         files = files_of(code)
         if not any(file.suffix not in NO_CODE for file in files):
             raise UsageError(f"there is no code in {code}")
-        for file in files:
-            with (code / file).open("rb") as opened:
-                if PRIVATE_KEY.search(opened.read(KEY_WITHIN_BYTES)):
-                    raise UsageError(
-                        f"{file} is a private key, and would be published", hint="move it elsewhere"
-                    )
+        if keys := private_keys(code, files):
+            raise UsageError(
+                f"{keys[0]} is a private key or has one, and would be published", hint="move it elsewhere"
+            )
         archive = packed(code)
         if len(archive) > ARCHIVE_BYTES_MAX:
             raise ReleaseTooLarge(f"the code takes {len(archive)} bytes, the limit is {ARCHIVE_BYTES_MAX}")

@@ -1,0 +1,88 @@
+"""A private key beside a plan is recognised in its usual forms, and named when it is copied."""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    pkcs12,
+)
+from jwt.algorithms import ECAlgorithm
+
+from aip.compute.bundle import files_of, pack, packed
+from aip.compute.private_keys import has_private_key, private_keys
+from aip.deployment.build import AIP_FOLDER
+
+EC, ED = ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate()
+RSA = rsa.generate_private_key(65_537, 2_048)
+PLAIN, LOCKED = NoEncryption(), BestAvailableEncryption(b"a passphrase")
+PEM = ED.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, PLAIN)
+PUBLIC = EC.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+KEYS = {
+    "PKCS #8": PEM,
+    "encrypted": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, LOCKED),
+    "RSA with headers": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, LOCKED),
+    "OpenSSH": ED.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, PLAIN),
+    "PGP's armour": PEM.replace(b"PRIVATE KEY-----\n", b"PGP PRIVATE KEY BLOCK-----\nVersion: 2\n\n"),
+    "behind a long chain": PUBLIC * 1_000 + PEM,
+    "service account": json.dumps({"type": "service_account", "private_key": PEM.decode()}).encode(),
+    "escaped slashes": json.dumps(PEM.decode()).replace("/", "\\/").encode(),
+    "indented, from Windows": b"key: |\r\n  " + PEM.replace(b"\n", b"\r\n  "),
+    "UTF-16": PEM.decode().encode("utf-16"),
+    "kubeconfig": b"client-key-data: " + base64.b64encode(PEM),
+    "JWK": ECAlgorithm.to_jwk(EC).encode(),
+    "DER": ED.private_bytes(Encoding.DER, PrivateFormat.PKCS8, PLAIN),
+    "DER of RSA": RSA.private_bytes(Encoding.DER, PrivateFormat.TraditionalOpenSSL, PLAIN),
+    "DER of EC": EC.private_bytes(Encoding.DER, PrivateFormat.TraditionalOpenSSL, PLAIN),
+    "PKCS #12": pkcs12.serialize_key_and_certificates(b"k", EC, None, None, LOCKED),
+}
+
+
+@pytest.mark.parametrize("form", KEYS)
+def test_a_private_key_is_recognised(form: str) -> None:
+    assert has_private_key(KEYS[form])
+
+
+def test_public_keys_code_and_noise_are_none() -> None:
+    rng = random.Random(1)
+    others = [
+        b"",
+        PUBLIC,
+        base64.b64encode(PUBLIC),
+        EC.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
+        ECAlgorithm.to_jwk(EC.public_key()).encode(),
+        b'if text.startswith("-----BEGIN PRIVATE KEY-----"):\n    return True\n',
+        b"-----BEGIN PRIVATE KEY-----\n...\n-----END PRIVATE KEY-----\n" + PUBLIC,
+        *(rng.randbytes(rng.randrange(2_000)) for _ in range(200)),
+    ]
+    assert not [data for data in others if has_private_key(data)]
+    assert private_keys(AIP_FOLDER, files_of(AIP_FOLDER)) == []
+
+
+def test_a_key_of_the_agents_is_copied_and_named_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("here", "sent"):
+        (tmp_path / name / "tls").mkdir(parents=True)
+        (tmp_path / name / ".hidden.pem").write_bytes(PEM)
+        (tmp_path / name / "public.pem").write_bytes(PUBLIC)
+    pack(tmp_path / "here", tmp_path / "code")
+    assert not caplog.messages
+    for name in ("here", "sent"):
+        (tmp_path / name / "tls" / "client.key").write_bytes(PEM)
+    for _ in range(2):
+        _, place = pack(tmp_path / "here", tmp_path / "code")
+    packed(tmp_path / "sent")
+    assert (place / "tls" / "client.key").read_bytes() == PEM
+    assert len(caplog.messages) == 2
+    assert all("'tls/client.key'" in one and ".pem" not in one for one in caplog.messages)
