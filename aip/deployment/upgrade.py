@@ -18,7 +18,7 @@ again from the plan's folder (semantics A6″). Finished tasks stay finished, an
 their effects. It refuses, before anything changes, if
 
     an attempt is running under the old code,
-    a task that has yet to run is gone from the plan's file,
+    the plan's file was edited, except for comments, its description and the removal of finished tasks,
     `aip plan check` would find a problem in the plan with the new code, or
     a capability that has yet to be called takes other arguments than before.
 """
@@ -37,8 +37,10 @@ from aip.actors.runs.spec import RunSpec, read_spec, renamed
 
 from ..errors import NotFound, PlatformUnavailable, UsageError
 from ..ids import base_type, project_of, project_of_pool
+from ..json_schema import same
 from ..orchestration.graph import edges, order
 from ..orchestration.parse import Problem, parse
+from ..orchestration.parse.document import read
 from ..orchestration.plan import Isolation, Plan
 from ..orchestration.run_lifecycle import RunState, TaskState
 from ..projects import ProjectStore
@@ -52,6 +54,7 @@ START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
 WATCHED_SHARE = 10  # Percent, if only a watch is asked for.
 IDLE_GONE_S = 1.0  # Idle agents have moved by then; those that are left are in a turn.
+EDITS_NAMED_MAX = 10  # In one error.
 ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 # Of a JSON Schema: they do not change what is valid.
 ANNOTATIONS = ("title", "description", "default", "examples")
@@ -379,7 +382,7 @@ def with_current_code(
         )
     plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
     remaining = _remaining_tasks(view["tasks"], plan, retried)
-    _check_tasks_exist(remaining, plan, folder / Path(spec.plan_file).name)
+    _refuse_edits(remaining, plan, spec.plan_source, folder / Path(spec.plan_file).name)
     new = prepare(home, spec.plan_source, spec.plan_file, folder, None, density=density)
     if problems := list(_changed_arguments(remaining, spec.manifests(), new.manifests())):
         raise invalid(spec.plan_file, problems)
@@ -412,16 +415,43 @@ def _has_ended(task: Json | None) -> bool:
     return task is not None and TaskState(task["state"]).terminal
 
 
-def _check_tasks_exist(remaining: Mapping[str, Json], plan: Plan, file: Path) -> None:
+def _refuse_edits(remaining: Mapping[str, Json], plan: Plan, submitted: bytes, file: Path) -> None:
+    """Raise `UsageError` if the plan's file has edits, which the run would ignore."""
     if not file.is_file():
         raise UsageError(f"the plan {file} is gone", hint="restore it, or submit another plan")
-    current = parse(read_plan(file), str(file), DEFAULT_LIMITS)
+    source = read_plan(file)
+    current = parse(source, str(file), DEFAULT_LIMITS)
     gone = [name for name in remaining if name in plan.tasks and name not in current.tasks]
     if gone:
         raise UsageError(
             f"{file.name} lacks tasks that have yet to run: {', '.join(gone)}",
             hint="a run keeps its plan: restore the tasks, or submit the plan as it is now",
         )
+    old, new = (read(text, str(file), DEFAULT_LIMITS).plain() for text in (submitted, source))
+    for name, task in plan.tasks.items():
+        if name not in current.tasks and task.compensate is None:
+            del old["tasks"][name]  # It has finished, and has nothing to undo.
+    edits = [key for key in _edited_keys(old, new) if key != "metadata.description"]
+    if edits:
+        more = f" and {len(edits) - EDITS_NAMED_MAX} more" if len(edits) > EDITS_NAMED_MAX else ""
+        budget = (
+            "; `aip resume --budget` changes its budget"
+            if any(key.startswith("limits") for key in edits)
+            else ""
+        )
+        raise UsageError(
+            f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
+            hint=f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
+        )
+
+
+def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
+    """The paths of the keys that were added, removed or changed. Values are left out: they may be confidential."""
+    for key in {**old, **new}:
+        if isinstance(old.get(key), dict) and isinstance(new.get(key), dict):
+            yield from _edited_keys(old[key], new[key], f"{prefix}{key}.")
+        elif key not in old or key not in new or not same(old[key], new[key]):
+            yield prefix + key
 
 
 def _changed_arguments(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -129,7 +130,36 @@ def test_a_task_that_is_gone_is_named(run: Submitted) -> None:
     run.edit(PLAN.replace("  write:", "  send:"), "plan.yaml")
     with pytest.raises(UsageError, match=r"plan\.yaml lacks tasks that have yet to run: write"):
         run.given("write")
+    run.edit(PLAN.partition("  write:")[0], "plan.yaml")
     assert run.given(write="succeeded") is not None, "it has run"
+
+
+@pytest.mark.parametrize(
+    ("edited", "named"),
+    [
+        (PLAN.replace('"${{ tasks.read.output }}"', "hello"), "tasks.write.with.text$"),
+        (
+            PLAN.replace("isolation: process", "config: {tone: dry}"),
+            "agents.writer.isolation, agents.writer.config$",
+        ),
+        (PLAN + "  again: {agent: reader, capability: read}", "tasks.again$"),
+        (PLAN + "limits: {budget: {tokens: 5}}", "submitted: limits$"),
+    ],
+)
+def test_an_edit_of_the_plan_is_refused_by_its_key(run: Submitted, edited: str, named: str) -> None:
+    run.edit(edited, "plan.yaml")
+    for again in ("write", ""):
+        with pytest.raises(UsageError) as caught:
+            run.given(again)
+        assert re.search(named, caught.value.message)
+
+
+def test_comments_and_the_description_are_no_edits(run: Submitted) -> None:
+    run.edit(
+        "# Mended.\n" + PLAN.replace("{name: letters}", "\n  name: letters\n  description: Writes."),
+        "plan.yaml",
+    )
+    assert run.given("write") is not None
 
 
 def test_a_task_that_cannot_be_retried_changes_nothing(run: Submitted) -> None:
