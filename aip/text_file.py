@@ -95,6 +95,15 @@ def stray_in(lines: Sequence[str], number: int) -> Stray | None:
     return stray(lines[number - 1]) if 0 < number <= len(lines) else None
 
 
+def quoted_kind(text: str) -> type | None:
+    """The type that a text would have without its quotes, if that is a number or a boolean."""
+    if re.fullmatch(r"[-+]?[0-9]+", text):
+        return int
+    if re.fullmatch(r"[-+]?[0-9]*\.[0-9]+", text):
+        return float
+    return bool if text in ("true", "false") else None
+
+
 def nearest(name: str, known: Iterable[str]) -> str:
     """The question "did you mean `topic`?", or "" if no known name is similar."""
     found = difflib.get_close_matches(name[:64], list(known)[:1_000], n=1, cutoff=0.6)

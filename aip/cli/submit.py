@@ -111,6 +111,7 @@ def submit(
     """
     from ..governance.audit import log_path
     from ..orchestration.parse import resolve_inputs
+    from ..orchestration.parse.check import unused_keys
 
     session = current_session()
     if detach and folder is not None:
@@ -118,7 +119,16 @@ def submit(
             "--detach and --files exclude each other: the run has no files yet",
             hint="write them later: aip run files RUN --to DIR",
         )
-    resolved = resolve_inputs(parse_file(plan), collect_inputs(inputs), Path.cwd())
+    if chaos is not None and (detach or address):
+        raise UsageError(
+            "--chaos needs a run that is followed on this machine", hint="leave out --detach and --address"
+        )
+    parsed = parse_file(plan)
+    if unused := unused_keys(parsed):
+        session.say(
+            "\n".join(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}" for one in unused)
+        )
+    resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
     values = {name: value for name, value in resolved.items() if value is not None}  # None: use the default.
     options: Json = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if address:
@@ -179,11 +189,11 @@ def start_job(address: str, token: str, plan: Path, submission: Json) -> Job:
     from aip.actors.launch.ray_job import Job
     from aip.actors.launch.record import versions_here
 
-    from ..compute.bundle import digest_of, files_of
+    from ..compute.bundle import digest_of, files_to_copy
     from . import on_head
 
     folder = plan.absolute().parent
-    files = files_of(folder)
+    files = files_to_copy(folder)
     with tempfile.TemporaryDirectory(prefix="aip-submit-") as scratch:
         root = Path(scratch)
         # In a subfolder, so that no module of the plan is imported instead of one of AIP's.

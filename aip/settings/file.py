@@ -30,7 +30,7 @@ import yaml
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from ..errors import UsageError
-from ..text_file import NotText, decoded, nearest, stray_in
+from ..text_file import NotText, decoded, nearest, quoted_kind, stray_in
 from . import Home
 
 FILE = "aip.yaml"
@@ -52,6 +52,12 @@ SECTIONS: Mapping[str, str] = {
 }
 # Sections that used to be files of their own: kill.yaml, …
 ONCE_FILES = frozenset({"kill", "notify", "audit"})
+# By pydantic's error: what a setting takes, and the types that give it.
+_PLAIN: Mapping[str, tuple[str, tuple[type, ...]]] = {
+    "int_type": ("a whole number", (int,)),
+    "float_type": ("a number", (int, float)),
+    "bool_type": ("true or false", (bool,)),
+}
 KeyPath = tuple[str | int, ...]
 Place = tuple[int, int]  # Line and column, from 1.
 M = TypeVar("M", bound="Section")
@@ -292,6 +298,11 @@ def _problem(document: Document, name: str, shape: Shape, error: Any) -> Problem
     place, schema = document.where(path), shape.at(inner)
     if kind in ("model_type", "dict_type"):
         return Problem(place, f"`{dotted}` must be a map")
+    if kind in _PLAIN and isinstance(error["input"], str):
+        wanted, types = _PLAIN[kind]
+        limits = f" ({bounds(schema)})" if bounds(schema) else ""
+        hint = "remove the quotes around it" if quoted_kind(error["input"]) in types else ""
+        return Problem(place, f"`{dotted}` is a text, and must be {wanted}{limits}", hint)
     if range_ := bounds(schema):
         # Only numbers are quoted: a text may be a secret in the wrong place.
         is_number = isinstance(error["input"], int | float) and not isinstance(error["input"], bool)

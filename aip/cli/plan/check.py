@@ -101,11 +101,11 @@ def check(path: Path, no_code: bool) -> None:
     """
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
-    from ...orchestration.parse.check import cautions, unknown_connectors
+    from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
 
     session = current_session()
     plan = parse_file(path) if no_code else check_file(path, session.client)
-    warnings = [*cautions(plan)]
+    warnings = [*unused_keys(plan), *cautions(plan)]
     if any(agent.effects for agent in plan.agents.values()):
         from ..effects import configured_connectors
 

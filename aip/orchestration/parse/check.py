@@ -2,6 +2,7 @@
 
     check                  problems: capabilities, arguments, configs, and fields that are read from results
     unknown_connectors     grants of connectors that the platform does not have
+    unused_keys            warnings: keys that have no effect as they stand
     cautions               warnings: a plan with one runs, but seldom does what its author meant
 
 A manifest is what an agent's code declares, as plain data: {"capabilities": {name: {"input": schema, "output": schema}}}, and, if
@@ -32,13 +33,21 @@ from typing import Any
 
 from ...ids import capability_name
 from ...json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
-from ...text_file import nearest
+from ...text_file import nearest, quoted_kind
 from ..expression import Expression, Template
-from ..plan import BID, AgentSpec, Compensation, Market, Plan, Position, TaskSpec, When
+from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, Plan, Position, TaskSpec, When
 from .agents import ANY_TOOL, TOOL_SERVER
 from .problem import PROBLEMS_MAX, Problem, quoted
 
 MODELS = "models."  # Before the names of a plan's models.
+# The units that AIP itself charges, by their spellings without `_` and a plural's `s`.
+_MEANT_UNITS = {
+    **dict.fromkeys(("token", "maxtoken", "totaltoken"), "tokens"),
+    **dict.fromkeys(("toolcall", "maxtoolcall"), "tool_calls"),
+    **dict.fromkeys(("dollar", "usd", "usdmicro", "maxusd", "costusd"), "usd"),
+    "message": "messages",
+    "credit": "credits",
+}
 SHOWN_MAX = 10  # Names in a suggestion.
 COVERED_MAX = 200  # Tasks that the search for what an `if` covers looks at; beyond that the warning is given.
 
@@ -116,6 +125,7 @@ class _Check:
         for path, message in violations(dict(agent.config), schema):
             where = ".".join(map(str, ("config", *path)))
             hint = nearest(str(path[-1]), _properties(schema)) if message == "is not known" and path else ""
+            hint = hint or _unquote_hint(agent.config, path, message)
             yield _problem("check.config", agent.position, f"agents.{agent.name}.{where} {message}", hint)
         model = agent.config.get("sampling") if agent.use == TOOL_SERVER else None
         if model and f"{MODELS}{model}" not in self._plan.agents:
@@ -173,9 +183,10 @@ class _Check:
             yield _problem("check.capability", task.position, message, hint)
             return
         schema = capabilities[task.capability].get("input", True)
-        for path, message in violations(task.arguments.known(UNKNOWN), schema):
+        arguments = task.arguments.known(UNKNOWN)
+        for path, message in violations(arguments, schema):
             where = ".".join(map(str, path))
-            known, hint = _properties(schema), ""
+            known, hint = _properties(schema), _unquote_hint(arguments, path, message)
             if message == "is not known":
                 hint = nearest(where, known) or f"it takes {', '.join(known) or 'no arguments'}"
             message = f"{task.name}: argument {quoted(where)} of {task.capability} {message}"
@@ -271,6 +282,49 @@ def _listed(names: Collection[str]) -> str:
 
 def _problem(code: str, place: Position, message: str, hint: str = "") -> Problem:
     return Problem(code, place.file, place.line, place.column, message, hint)
+
+
+def _unquote_hint(document: Any, path: tuple[str | int, ...], message: str) -> str:
+    """The cure for a number or a boolean that was written in quotes."""
+    if not re.match("is a text, not (integer|number|boolean)", message):
+        return ""
+    for step in path:
+        document = document[step]
+    return "remove the quotes around it" if isinstance(document, str) and quoted_kind(document) else ""
+
+
+# Keys without effect
+
+
+def unused_keys(plan: Plan) -> list[Problem]:
+    """Warnings about keys that have no effect. They are no errors, because stored runs and schedules may have them."""
+    return list(islice(_unused_keys(plan), PROBLEMS_MAX))
+
+
+def _unused_keys(plan: Plan) -> Iterator[Problem]:
+    for agent in plan.agents.values():
+        if agent.density not in (None, 1) and agent.isolation is Isolation.PROCESS:
+            message = f"agents.{agent.name}.density has no effect with isolation: process"
+            yield _problem("check.unused", agent.position, message, "remove one of the two")
+    places = [one.position for one in plan.tasks.values()] + [one.position for one in plan.agents.values()]
+    if places:
+        yield from _misspelt_units(plan.limits.budget, "limits.budget", Position(places[0].file, 1, 1))
+    for task in plan.tasks.values():
+        yield from _misspelt_units(task.budget, f"tasks.{task.name}.budget", task.position)
+        if task.gate is not None and task.gate.default == "approve" and task.gate.expires_s is None:
+            message = f"tasks.{task.name}.gate.default has no effect without `expires`: the gate waits for an answer"
+            yield _problem(
+                "check.unused", task.position, message, "add expires, such as 24h, or remove default"
+            )
+
+
+def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> Iterator[Problem]:
+    """Any unit is allowed, so a limit of `token` would leave `tokens` unlimited."""
+    for unit in budget:
+        meant = _MEANT_UNITS.get(unit.replace("_", "").removesuffix("s"), unit)
+        if unit not in (meant, USD_MICRO):
+            message = f"{what}.{unit} limits only what agents spend under this very name"
+            yield _problem("check.unused", place, message, f"did you mean `{meant}`?")
 
 
 # Null results

@@ -15,7 +15,7 @@ from typing import Any
 
 from ...errors import UsageError
 from ...json_schema import violations
-from ...text_file import nearest
+from ...text_file import nearest, quoted_kind
 from ..plan import InputSpec, Plan
 from .document import Node
 from .problem import quoted
@@ -53,7 +53,9 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
     if "default" in found and not any(problem.line >= place[0] for problem in reader.problems):
         for path, message in violations(default, schema):
             where = ".".join(map(str, (found.what, "default", *path)))
-            reader.problem("plan.default", found["default"], f"{where} {message}")
+            is_quoted = not path and isinstance(default, str) and quoted_kind(default)
+            hint = "remove the quotes around it" if is_quoted and message.startswith("is a text") else ""
+            reader.problem("plan.default", found["default"], f"{where} {message}", hint)
     return InputSpec(name, schema, required, default, reader.position(place))
 
 
@@ -159,17 +161,32 @@ def _value(spec: InputSpec, value: Any, is_given: bool, base: Path | None) -> An
         return None
     kind = spec.schema.get("type")
     if is_given and isinstance(value, str) and kind != "string":
+        if not value.strip():
+            raise UsageError(f"input {quoted(spec.name)} is empty", hint=_expected(spec), input=spec.name)
         value = _parsed(spec, value, str(kind))
     for path, message in violations(value, spec.schema):
         where = ".".join(map(str, (spec.name, *path)))
         raise UsageError(f"input {quoted(where)} {message}", hint=_expected(spec), input=spec.name)
-    if spec.schema.get("format") == "path" and isinstance(value, str) and base is not None:
+    return value if base is None else _with_absolute_paths(value, spec.schema, base)
+
+
+def _with_absolute_paths(value: Any, schema: Any, base: Path) -> Any:
+    """The value with each text of `format: path` made absolute, in lists and maps too."""
+    if not isinstance(schema, Mapping):
+        return value
+    if isinstance(value, list):
+        return [_with_absolute_paths(item, schema.get("items"), base) for item in value]
+    if isinstance(value, dict):
+        known, other = schema.get("properties", {}), schema.get("additionalProperties")
+        return {key: _with_absolute_paths(one, known.get(key, other), base) for key, one in value.items()}
+    if schema.get("format") == "path" and isinstance(value, str):
         return str(base / Path(value).expanduser())
     return value
 
 
 def _parsed(spec: InputSpec, text: str, kind: str) -> Any:
     """A text of the command line as a value of the input's type."""
+    text = text.rstrip("\r\n")  # That of a file ends with its line.
     with contextlib.suppress(ValueError):  # The error below names the input and its type.
         match kind:
             case "integer" if _INTEGER.match(text):

@@ -9,7 +9,7 @@ from typing import Any
 
 from ...amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
 from ...settings import Limits
-from ...text_file import nearest
+from ...text_file import nearest, quoted_kind
 from ..budget import AMOUNT_MAX
 from ..cel import ExpressionInvalid
 from ..expression import Expression, Reference, Template, split
@@ -93,6 +93,8 @@ class Reader:
         if not right:
             is_scalar = not isinstance(node.value, dict | list)
             hint = "put it in quotes if you mean a text" if str in kinds and is_scalar else ""
+            if node.style and isinstance(node.value, str) and quoted_kind(node.value) in kinds:
+                hint = "remove the quotes around it"
             self.problem("plan.type", node, f"{what} is {node.kind}, not {wanted}", hint)
         return right
 
