@@ -59,6 +59,11 @@ def conversation_owner(address: str) -> str:
     return found[1] if found else ""
 
 
+def is_of(address: str, person: str) -> bool:
+    """Whether an agent belongs to this person."""
+    return conversation_owner(address) == owner_name(person)
+
+
 def is_of_another(address: str, person: str) -> bool:
     """Whether an agent belongs to somebody else than this person."""
     owner = conversation_owner(address)

@@ -135,6 +135,15 @@ class StateJournal:
                 self._snapshot_at = at.index + self._snapshot_records
                 self._snapshot_bytes = len(data)
 
+    async def compact(self) -> None:
+        """Keep the present state alone, durably: what it has erased is gone from the folder. Raises `DiskFull`."""
+        assert self._state is not None
+        async with self._is_taking_snapshot:
+            data = self._state.snapshot()
+            self.journal.compact(data)
+            self._snapshot_at = self.journal.last_index + self._snapshot_records
+            self._snapshot_bytes, self._behind_bytes = len(data), 0
+
     async def close(self, *, snapshot: bool = False) -> None:
         """Sync, and let go of the folder. With a `snapshot` the next start replays nothing."""
         await self._commit.synced()
