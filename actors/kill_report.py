@@ -21,7 +21,7 @@ from aip.governance.audit.entry_fields import effects_in_doubt
 from aip.governance.audit.segments import entries, log_path, read, sealed_segments
 from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
 from aip.governance.kill.nodes import NodeReports, node_states
-from aip.governance.kill.orders import names_of
+from aip.governance.kill.orders import capability_targets, names_of
 from aip.ids import plain_type, type_of
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import ProjectStore
@@ -149,7 +149,7 @@ def _names(home: Home) -> Iterator[Collection[str] | None]:
         yield {
             *names_of(known.name),
             f"pool:{known.pool}",
-            *map("capability:{}".format, _domains(known.manifest)),
+            *(one for name in known.manifest["capabilities"] for one in capability_targets(known.name, name)),
         }
     yield [f"node:{node.name}" for node in NodeReports(home.state / "kill").nodes()]
     yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
@@ -160,13 +160,6 @@ def _names(home: Home) -> Iterator[Collection[str] | None]:
                 yield _of_run(read_spec(home, folder.name))
     if len(runs) > RUNS_MAX:
         yield None
-
-
-def _domains(manifest: dict[str, dict[str, object]]) -> Iterator[str]:
-    for name in manifest["capabilities"]:
-        while name:
-            yield name
-            name = name.rpartition(".")[0]
 
 
 def _has_ended(folder: Path) -> bool:

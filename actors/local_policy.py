@@ -414,7 +414,7 @@ class LocalPolicy:
             attempt = dict(envelope.labels).get("attempt", "")
             approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
         credential = self.credentials.of(envelope)
-        if not credential.allows(("effects",), proposal.connector, by_agent=True):
+        if not credential.allows_connector(proposal.connector):
             why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
             return Ruling(False, (why,), self.revision, id)
         # All that the input is made of, as the guard's `facts`.

@@ -51,6 +51,7 @@ from .errors import (
     UnknownCapability,
     UsageError,
 )
+from .spelling import normal_name
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint; models choose badly among far fewer.
 NAME_CHARS_MAX = 64  # The limit of OpenAI's endpoint for a function's name.
@@ -126,13 +127,22 @@ def chosen(reference: Reference, description: Mapping[str, Any] | None) -> list[
     if not named:
         names = [name for name, said in whole.items() if not said.get("named_only")]
     else:
-        names = [named] if named in whole else [name for name in whole if name.startswith(f"{named}.")]
+        names = _meant(named, whole)
     if named and not names:
         raise UnknownCapability(
             f"tools: {reference.agent} has no capability {named!r} that answers at once",
             hint=f"it has: {', '.join(sorted(whole)) or 'none'}",
         )
     return [(reference.agent, name, whole[name]) for name in names]
+
+
+def _meant(named: str, known: Mapping[str, Any]) -> list[str]:
+    """The capability of this name; else the only one that it is a spelling of; else those of this domain."""
+    if named in known:
+        return [named]
+    normal = normal_name(named)
+    same = [name for name in known if normal_name(name) == normal]
+    return same if len(same) == 1 else [name for name in known if normal_name(name).startswith(f"{normal}.")]
 
 
 def offered(found: Iterable[Found]) -> dict[str, Tool]:

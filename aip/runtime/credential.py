@@ -34,6 +34,7 @@ from typing import Any
 import msgspec
 
 from ..errors import Denied, UsageError
+from ..spelling import identity, normal_name
 from .envelope import Envelope
 
 CREDENTIAL_BYTES_MAX = 16 * 2**10  # Travels with every message that the call causes.
@@ -84,10 +85,14 @@ class Credential(msgspec.Struct, frozen=True):
     may: tuple[frozenset[str], ...] = ()
 
     def allows(self, names: Iterable[str], capability: str, *, by_agent: bool) -> bool:
-        """Whether all conditions on such a message name this capability of an agent that has these names."""
-        asked = [f"{name}.{capability}" for name in names]
+        """Whether all conditions on such a message name this capability, in any spelling, of an agent that has these names."""
+        agents = tuple(names)
         limits = self.may if by_agent else self.call
-        return all(any(is_named(one, patterns) for one in asked) for patterns in limits)
+        return all(any(_names_tool(agent, capability, patterns) for agent in agents) for patterns in limits)
+
+    def allows_connector(self, connector: str) -> bool:
+        """Whether all conditions on agents name this connector, which has one spelling."""
+        return all(is_named(f"effects.{connector}", patterns) for patterns in self.may)
 
 
 NOBODY = Credential(Claims("user:nobody"))  # As Unix calls the account without rights.
@@ -256,6 +261,19 @@ def _read(sealed: _Sealed) -> Credential:
             )
         limits[word].append(frozenset(patterns))
     return Credential(claims, tuple(limits[CALL]), tuple(limits[MAY]))
+
+
+@lru_cache(CACHED_MAX)
+def _names_tool(agent: str, capability: str, patterns: frozenset[str]) -> bool:
+    if is_named(f"{agent}.{capability}", patterns):
+        return True
+    own = [one.removeprefix(f"{agent}.") for one in patterns if one.startswith(f"{agent}.")]
+    return any(
+        normal_name(capability).startswith(f"{normal_name(one.removesuffix('.*'))}.")
+        if one.endswith(".*")
+        else identity(one) == identity(capability)
+        for one in own
+    )
 
 
 def is_named(asked: str, patterns: frozenset[str]) -> bool:

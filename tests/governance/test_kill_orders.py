@@ -74,6 +74,7 @@ def test_an_order_on_a_place_reaches_what_is_looked_at_there():
         ("type:status", "status"),
         ("tenant:acme", "tenant:acme"),
         ("capability:net.fetch", "capability:net.fetch"),
+        ("capability:createIssue", "capability:create_issue"),
         ("node:node-0", "node:node-0"),
     ],
 )
@@ -83,7 +84,7 @@ def test_a_target_can_be_written_by_its_kind(written, meant):
 
 @pytest.mark.parametrize(
     "target",
-    ["tenant:", "capability:Net", "planet:earth", "pool:a b", "plan:", "plan:Q4", f"plan:{RUN}", "type:"],
+    ["tenant:", "capability:get*", "planet:earth", "pool:a b", "plan:", "plan:Q4", f"plan:{RUN}", "type:"],
 )
 def test_a_kind_without_a_proper_name_is_no_target(target):
     with pytest.raises(UsageError):

@@ -238,11 +238,13 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
 def message_fields(message: Envelope) -> Json:
     """The recorded fields of a message that have a value."""
+    from ...spelling import spelled
+
     fields = {
         "id": message.id,
         "sender": message.sender,
         "recipient": message.recipient,
-        "capability": message.capability,
+        **spelled(message.capability),
         "person": message.credential,
         "payload_sha256": message.payload.hex(),
         "run": message.run,

@@ -108,7 +108,10 @@ def _raise(session: Session, target: str, level: str, rate: float, reason: str, 
         order = switch.kill(target, reason, level, rate, local=local)
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
-    if order["near"] is not None:
+    if order["near"] is not None and target.startswith("capability:"):
+        # The tools of outside servers are in no file.
+        state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
+    elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"
     show_value(session, order, lambda: session.say(text.line(f"{target}: {state}")))
     if order["near"]:

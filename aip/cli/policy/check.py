@@ -95,8 +95,10 @@ class LoadedPolicy:
         import msgspec
 
         from ...governance.policy.engine import decide
+        from ...governance.policy.spellings import decide_tool
 
-        decision: dict[str, Any] = msgspec.to_builtins(decide(self.engine, document, id=id))
+        found = decide_tool(self.bundle, document, lambda one: decide(self.engine, one, id=id))
+        decision: dict[str, Any] = msgspec.to_builtins(found)
         return decision
 
 

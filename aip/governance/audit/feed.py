@@ -19,6 +19,7 @@ import msgspec
 from ...errors import AIPError, PlatformUnavailable
 from ...runtime.credential import person_of
 from ...runtime.envelope import Envelope, record
+from ...spelling import normal_name, spelled
 from . import Batch, Note
 from .merkle_tree import merkle_root
 
@@ -83,6 +84,8 @@ class AuditFeed:
 
     def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
         self._number += 1
+        if kind == "message.refused" and "capability" in detail:
+            detail = {**detail, **spelled(detail["capability"])}
         if self.on_note is not None:
             self.on_note(kind, subject, detail)
         if len(self._notes) >= NOTES_MAX:
@@ -160,7 +163,7 @@ class AuditFeed:
                     attempt,
                     envelope.sender,
                     envelope.recipient,
-                    envelope.capability,
+                    normal_name(envelope.capability),
                     started,
                     ended,
                     code,

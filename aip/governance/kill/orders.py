@@ -11,7 +11,7 @@ An order names a target:
     node:NAME            what lives on one node
     pool:NAME            the agents of one pool of cells
     tenant:NAME          what is done for one tenant
-    capability:NAME      messages that ask for this capability, or for one in the domain NAME
+    capability:NAME      messages that ask for this capability in any spelling, or for one in the domain NAME
     plan:NAME            every run of the plans of that name, active or submitted later, with all that they start
     run/ID               one run of a plan, with what it started
     NAME                 all agents of a type, whatever their code and configuration; or a plan's agents of that name, with its
@@ -42,15 +42,18 @@ from functools import lru_cache, total_ordering
 import msgspec
 
 from ...errors import Denied, UsageError
-from ...ids import CAPABILITY, KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
+from ...ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
 from ...runtime.envelope import Envelope
+from ...spelling import identity, normal_name, shortened
 
 PLATFORM = "platform"
 DRILL = "aip-drill"  # A reserved name without agents, for drills.
 PLAN = "plan:"
+CAPABILITY = "capability:"
 OWNER = "default"  # The home's own project. Its messages name no tenant.
 _PLAN = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")  # As plans are named.
-TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": CAPABILITY, "plan": _PLAN}
+_TOOL = re.compile(r"[./:-]*\w[\w./:-]{0,255}\Z")  # As servers name tools. No pattern, no list.
+TARGET_KINDS = {"node": KEY, "pool": KEY, "tenant": KEY, "capability": _TOOL, "plan": _PLAN}
 _SAME = {"agent": "", "type": "", "run": "run/"}  # Accepted prefixes that a target does not need.
 _KNOWN_ADDRESSES = 8_192  # Cached names of addresses, since a cell asks for the same ones again and again.
 TARGET_HINT = "platform, node:NAME, pool:NAME, tenant:NAME, capability:NAME, plan:NAME, run/ID, an agent's address, or its name"
@@ -157,7 +160,7 @@ def check_target(target: str) -> str:
     if kind == "plan" and RUN.match(name):
         raise UsageError(f"{name} is a run, not a plan", hint=f"run/{name}")
     if colon and kind in TARGET_KINDS and TARGET_KINDS[kind].match(name):
-        return target
+        return CAPABILITY + normal_name(name) if kind == "capability" else target
     if target == PLATFORM or TYPE.match(target):
         return target
     kind, slash, key = target.partition("/")
@@ -187,15 +190,19 @@ def names(envelope: Envelope) -> list[str]:
     for address in dict.fromkeys((envelope.recipient, envelope.sender, *envelope.chain)):
         found += names_of(address)
     found.append(f"tenant:{envelope.tenant or OWNER}")
-    found += _domains(envelope.capability)
+    found += capability_targets(envelope.recipient.partition("/")[0], envelope.capability)
     return found
 
 
 @lru_cache(_KNOWN_ADDRESSES)
-def _domains(capability: str) -> tuple[str, ...]:
-    """The targets that cover a capability: itself and each domain that it is in."""
-    parts = capability.split(".")
-    return tuple(f"capability:{'.'.join(parts[:count])}" for count in range(len(parts), 0, -1))
+def capability_targets(kind: str, capability: str) -> tuple[str, ...]:
+    """The targets that cover a capability of a type: itself, its domains, and the names that `aip mcp` may publish it under."""
+    # As it is sent, too: stored orders may have a name such as `from_`, which is not its own normal form.
+    spellings = (normal_name(capability).split("."), capability.split("."))
+    found = [".".join(parts[:count]) for parts in spellings for count in range(len(parts), 0, -1)]
+    for published in (capability, f"{plain_type(kind)}_{capability}"):
+        found += (identity(published), identity(shortened(published)))
+    return tuple(CAPABILITY + name for name in dict.fromkeys(found))
 
 
 class KillOrder(msgspec.Struct, frozen=True):
@@ -280,6 +287,16 @@ class KillOrders:
             self.standing.pop(order.target, None)
         else:
             self.standing[order.target] = left
+
+    def standing_on(self, target: str) -> KillOrder | None:
+        """The order that a person means by a target; for a capability, also one that was raised under another spelling."""
+        if target in self.standing or not target.startswith(CAPABILITY):
+            return self.standing.get(target)
+        meant = identity(target.removeprefix(CAPABILITY))
+        for known, order in self.standing.items():
+            if known.startswith(CAPABILITY) and identity(known.removeprefix(CAPABILITY)) == meant:
+                return order
+        return None
 
     @property
     def ending(self) -> dict[str, KillOrder]:

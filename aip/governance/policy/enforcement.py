@@ -30,6 +30,7 @@ from .decision import Decision, Reason, denial, is_fault
 from .decision_cache import DecisionCache
 from .engine import PolicyEngine, decide
 from .input import Input
+from .spellings import decide_tool
 
 REASONS_SHOWN = 3  # In the message of the error; all of them are in its details.
 PASSED_MAX = 16_384  # Facts kept: pairs of types times what they ask of each other, at some 500 bytes each.
@@ -42,6 +43,7 @@ class _Active(threading.local):
 
     def __init__(self, engine: PolicyEngine, bundle: Bundle) -> None:
         self.engine = engine
+        self.bundle = bundle
         self.cache = DecisionCache(bundle)
 
 
@@ -88,6 +90,10 @@ class ActivePolicy:
         active = self._active
         if active is None:
             return denial("no policy is in force", id=id, engine="none")
+        return decide_tool(active.bundle, input, lambda one: self._decide_as_spelled(active, one, id))
+
+    @staticmethod
+    def _decide_as_spelled(active: _Active, input: Input | dict[str, Any], id: str) -> Decision:
         if not isinstance(input, Input):
             return decide(active.engine, input, id=id)
         cache = active.cache

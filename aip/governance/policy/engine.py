@@ -48,6 +48,7 @@ from .decision import (
     encode_input,
     read_decision,
 )
+from .spellings import with_all_spellings
 
 REGORUS_PACKAGE = "gordon-to-regorus"
 REGOCPP_PACKAGE = "regopy"
@@ -122,7 +123,7 @@ class _Engine:
     def load(self, bundle: Bundle) -> None:
         if self._bundle is not None:
             raise PolicyError("this engine serves a bundle already: make another and swap it in")
-        self._data = json.dumps(bundle.data)
+        self._data = json.dumps(with_all_spellings(bundle))
         self._build(bundle)
         self._bundle = bundle
 

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from ...secret import is_reference
+from ...spelling import normal_name
 from .untrusted import ALL, NAME_CHARS_MAX, RESULT_BYTES_MAX, TOOLS_MAX
 
 SECRET = re.compile(
@@ -93,15 +94,16 @@ class ServerConfig(BaseModel):
             raise ValueError("`headers` and `login` are for a `url`; a `command` takes `env`")
         if self.login and not is_reference(self.login):
             raise ValueError("`login` is the name of a secret: write secret:NAME")
+        allowed = {ALL, *map(normal_name, self.allow)}
         if ALL not in self.allow and (
-            idle := [name for name in self.effects if name not in (*self.allow, ALL)]
+            idle := [one for one in self.effects if normal_name(one) not in allowed]
         ):
             raise ValueError(f"`effects` names {idle[0]}, which `allow` does not")
         return self
 
-    def has_effects(self, tool: str) -> bool:
-        """Whether a call of it is an effect."""
-        return tool in self.effects or ALL in self.effects
+    def has_effects(self, tool: str, own_name: Callable[[str], str] = str) -> bool:
+        """Whether a call of it is an effect. `own_name` has the server's name for a spelling."""
+        return ALL in self.effects or tool in map(own_name, self.effects)
 
     @property
     def argv(self) -> list[str]:

@@ -123,7 +123,9 @@ class ToolServer(Agent):
             raise InvalidPayload(
                 f"{self.config.name}.{tool.name} takes {'; '.join(problems)}", problems=problems
             )
-        if self.config.has_effects(tool.name) and not isinstance(tool, Reading):
+        if self.config.has_effects(tool.name, connection.catalogue.own_name) and not isinstance(
+            tool, Reading
+        ):
             return await self._effect(connection, tool, arguments, ctx)
         return await self._call_tool(connection, tool, arguments, ctx)
 

@@ -16,8 +16,9 @@ takes all others with it. `Listings` looks at each tool alone, before the SDK se
     anything else that breaks the protocol             the tool is left out, with its reason in `unusable`
 
 **Names.** A tool has the name that its server gave it, and a *capability* name in AIP's one vocabulary (lower case, digits, `_`):
-`createIssue` is `create_issue`, `get-sum` is `get_sum`. Both work in calls; where two tools would share a capability name, only
-their own names do. A call of a tool that was left out gets the reason as its error.
+`createIssue` is `create_issue`, `get-sum` is `get_sum`. Every spelling works in calls, `allow` and `effects`; where two tools of
+the server share one, only their own names do, whichever of them is allowed. A call of a tool that was left out gets the reason
+as its error.
 
 **Results.**
 
@@ -62,6 +63,7 @@ from pydantic import ValidationError
 from ... import json_schema
 from ...errors import AgentFailed, InvalidPayload, UnknownCapability, UserError
 from ...ids import capability_name
+from ...spelling import normal_name
 
 TOOLS_MAX = 512  # A language model loses its way far below this; a server that offers more floods.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
@@ -265,14 +267,19 @@ class Catalogue:
 
     server: str
     tools: dict[str, Tool]  # By the server's names.
-    aliases: dict[str, Tool]  # By capability name, where it is one tool's only.
+    aliases: dict[str, str]  # The server's names by their normal form, where that is one tool's only.
     unusable: dict[str, str]  # Why a tool was left out.
     refused: frozenset[str]  # Tools that exist and are not allowed.
     whole: bool = True  # Whether the listing ended before TOOLS_MAX.
 
+    def own_name(self, name: str) -> str:
+        """The server's name for the tool that is spelled so; `name` itself if there is not exactly one."""
+        return self.aliases.get(normal_name(name), name)
+
     def find(self, name: str) -> Tool:
-        """The tool of this name or capability name. Raises `UnknownCapability` that lists the tools there are."""
-        tool = self.tools.get(name) or self.aliases.get(name)
+        """The tool of this name in any spelling. Raises `UnknownCapability` that lists the tools there are."""
+        name = self.own_name(name)
+        tool = self.tools.get(name)
         if tool is not None:
             return tool
         if name in self.unusable:
@@ -295,7 +302,7 @@ class Catalogue:
         One that exists and cannot be used takes nothing from the others: `find` tells its callers why.
         """
         known = self.tools.keys() | self.unusable.keys() | {ALL}
-        if absent := [name for name in names if name not in known]:
+        if absent := [name for name in names if self.own_name(name) not in known]:
             there = self.tools if field != "allow" else self.tools.keys() | self.refused
             rest = "" if self.whole else f" (only the first {TOOLS_MAX} were looked at)"
             raise ToolServerUnusable(
@@ -307,7 +314,7 @@ class Catalogue:
     def described(self) -> dict[str, Any]:
         """The answer to `aip.describe`."""
         own = {
-            tool.capability if tool.capability in self.aliases else tool.name: tool
+            tool.capability if self.own_name(tool.capability) == tool.name else tool.name: tool
             for tool in self.tools.values()
         }
         return {
@@ -329,7 +336,9 @@ def build_catalogue(
 
     `others`: what the server does beside its tools, under names that none of these can have.
     """
-    permitted = None if ALL in allow else frozenset(allow)
+    records, others = list(records), list(others)
+    aliases = _aliases([*(one.name for one in records), *(one.name for one in others), *unusable])
+    permitted = None if ALL in allow else {aliases.get(normal_name(name), name) for name in allow}
     tools: dict[str, Tool] = {}
     left_out = dict(unusable)
     refused: set[str] = set()
@@ -354,7 +363,7 @@ def build_catalogue(
                 tools[record.name] = _tool(record)
             except ToolSchemaUnusable as reason:
                 left_out[shown] = f"its schema is refused: {reason}"
-    return Catalogue(server, tools, _aliases(tools), left_out, frozenset(refused), whole)
+    return Catalogue(server, tools, aliases, left_out, frozenset(refused), whole)
 
 
 def _tool(record: types.Tool) -> Tool:
@@ -367,15 +376,11 @@ def _tool(record: types.Tool) -> Tool:
     return Tool(record.name, capability_name(record.name), doc, takes, gives, annotations)
 
 
-def _aliases(tools: dict[str, Tool]) -> dict[str, Tool]:
-    by_name: dict[str, list[Tool]] = {}
-    for tool in tools.values():
-        by_name.setdefault(tool.capability, []).append(tool)
-    return {
-        name: same[0]
-        for name, same in by_name.items()
-        if len(same) == 1 and (name not in tools or same[0].name == name)
-    }
+def _aliases(names: Iterable[str]) -> dict[str, str]:
+    by_form: dict[str, set[str]] = {}
+    for name in filter(_NAME.match, names):
+        by_form.setdefault(normal_name(name), set()).add(name)
+    return {form: same.pop() for form, same in by_form.items() if len(same) == 1}
 
 
 def _shown(names: Iterable[str]) -> str:

@@ -84,6 +84,21 @@ def test_two_tools_never_share_a_name() -> None:
     assert set(twins.described()["capabilities"]) == {"get-sum", "getSum"}
 
 
+def test_allow_takes_any_spelling_of_a_tool() -> None:
+    found = listed("get-sum", "createIssue", allow=("getSum",))
+    found.require("allow", ["getSum"])
+    assert found.find("get_sum").name == "get-sum"
+    with pytest.raises(UnknownCapability, match="'createIssue' of x is not allowed"):
+        found.find("create_issue")
+
+
+def test_the_name_of_a_tool_that_is_not_allowed_never_calls_its_twin() -> None:
+    found = listed("get-sum", "get_sum", allow=("get-sum",))
+    assert list(found.described()["capabilities"]) == ["get-sum"]
+    with pytest.raises(UnknownCapability, match="is not allowed"):
+        found.find("get_sum")
+
+
 def test_of_tools_with_one_name_the_first_counts() -> None:
     records = [ToolRecord(name="a", description=words, input_schema=OBJECT) for words in ("first", "second")]
     assert build_catalogue("x", records, ["*"]).find("a").doc == "first"
