@@ -22,6 +22,7 @@ from aip.governance.kill.operations import raise_order
 from aip.projects import ProjectStore, Role
 from aip.projects.project import mint
 from aip.protocols.acp import runs
+from aip.protocols.acp.server import stream_events
 from aip.runtime.batcher import REQUESTS_MAX
 
 A2A_STATES = {
@@ -82,6 +83,34 @@ async def settled(gateway: Gateway, id: str, *statuses: str) -> Any:
         while (found := await get(gateway, f"/runs/{id}"))["status"] not in statuses:
             await asyncio.sleep(0.01)
     return found
+
+
+async def test_a_stream_has_the_parts_that_came_before_its_client() -> None:
+    working = {
+        "message": runs.message_id("019b7000-0000-7000-8000-000000000001"),
+        "recipient": "talker/ada",
+        "conversation": "",
+        "state": "working",
+        "error": None,
+        "accepted_at": 1.0,
+        "ended_at": 0.0,
+    }
+
+    class Late:
+        async def watch(self, id: str) -> Any:
+            return {**working, "parts": ["one ", "two "], "number": 2}
+
+        async def updates(self, id: str, after: int) -> Any:
+            done = {**working, "state": "done", "answer": "one two three"}
+            return [
+                {"number": 3, "message": None, "text": "", "part": "three"},
+                {"number": 4, "message": done},
+            ]
+
+    host: Any = Late()
+    events = [one async for one in stream_events(host, "") if one]
+    assert [one["part"]["content"] for one in events if "part" in one] == ["one ", "two ", "three"]
+    assert [one["type"] for one in events].count("message.created") == 1
 
 
 async def test_the_run_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

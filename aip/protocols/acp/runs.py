@@ -12,7 +12,7 @@ ACP's ids of runs are UUIDs. `run_id` writes the id of a message as one (version
 `message_id` reads it back.
 
     part of ACP                                          part of AIP (docs/tools.md)
-    text/plain                                           text
+    text without a name                                  text, with `mime` unless it is text/plain
     application/json                                     data
     image/*, audio/* in base64                           image, audio
     any other content                                    blob; resource, if it is text with a name
@@ -27,6 +27,7 @@ import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import groupby
 from typing import Any
 
 from ...errors import InvalidPayload, NotFound
@@ -128,18 +129,10 @@ def read_input(messages: Sequence[Json], conversation: str) -> dict[str, Any]:
 
 
 def _joined(parts: Sequence[Json]) -> Iterator[dict[str, Any]]:
-    """The parts of a message. Neighbouring texts are pieces of one, as clients of ACP send them."""
-    text: list[str] = []
-    for part in map(read_part, parts):
-        if part["type"] == "text":
-            text.append(part["text"])
-            continue
-        if text:
-            yield {"type": "text", "text": "".join(text)}
-            text.clear()
-        yield part
-    if text:
-        yield {"type": "text", "text": "".join(text)}
+    """The parts of a message. Neighbouring texts of one media type are pieces of one, as clients of ACP send them."""
+    for (kind, _), group in groupby(map(read_part, parts), lambda part: (part["type"], part.get("mime"))):
+        same = list(group)
+        yield from [{**same[0], "text": "".join(part["text"] for part in same)}] if kind == "text" else same
 
 
 def read_part(part: Json) -> dict[str, Any]:
@@ -148,6 +141,9 @@ def read_part(part: Json) -> dict[str, Any]:
     if part.get("content_url"):
         return {"type": "link", "uri": str(part["content_url"]), "name": name, "mime": mime}
     content = part.get("content") or ""
+    file = {"uri": name, "mime": mime} | (
+        {"name": name} if "/" in name else {}
+    )  # A URI gives only its end back.
     if part.get("content_encoding") == "base64":
         try:
             base64.b64decode(content, validate=True)
@@ -156,17 +152,15 @@ def read_part(part: Json) -> dict[str, Any]:
         kind = mime.partition("/")[0]
         if kind in ("image", "audio") and not name:
             return {"type": kind, "mime": mime, "data": content}
-        return {"type": "blob", "uri": name, "mime": mime, "data": content}
+        return {"type": "blob", **file, "data": content}
     if mime == JSON and not name:
         try:
             return {"type": "data", "data": json.loads(content)}
         except (ValueError, RecursionError):
             raise InvalidPayload("a part of the type application/json is not JSON") from None
-    return (
-        {"type": "resource", "uri": name, "mime": mime, "text": content}
-        if name
-        else {"type": "text", "text": content}
-    )
+    if name:
+        return {"type": "resource", **file, "text": content}
+    return {"type": "text", "text": content} | ({"mime": mime} if mime != TEXT else {})
 
 
 def output_of(answer: Any, agent: str) -> list[dict[str, Any]]:
@@ -220,12 +214,11 @@ def write_part(part: Any) -> dict[str, Any]:
     named = {"name": name} if name else {}
     mime = str(part.get("mime") or "")
     match part["type"]:
-        case "text":
-            return {"content_type": TEXT, "content": part["text"]}
-        case "resource":
+        case "text" | "resource":
             return {**named, "content_type": mime or TEXT, "content": part["text"]}
         case "data":
-            return {"content_type": JSON, "content": json.dumps(as_json(part["data"]), ensure_ascii=False)}
+            content = json.dumps(as_json(part["data"]), ensure_ascii=False)
+            return {**named, "content_type": mime or JSON, "content": content}
         case "link":
             return {**named, "content_type": mime or OCTETS, "content_url": part["uri"]}
     return {**named, **_encoded(mime or OCTETS, part["data"])}

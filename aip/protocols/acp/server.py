@@ -278,7 +278,12 @@ async def stream_events(host: Host, id: str) -> AsyncIterator[dict[str, Any] | N
     run, number = run_of(message), message["number"]
     for event in events_of(message):
         yield event
-    is_open = False  # Whether a message has begun whose parts come one by one.
+    # Whether a message has begun whose parts come one by one. The agent may have been faster than this watcher.
+    is_open = bool(message["parts"]) and run["status"] not in SETTLED
+    if is_open:
+        yield {"type": "message.created", "message": said_by(run["agent_name"], [])}
+        for part in (part for piece in message["parts"] for part in parts_of(piece)):
+            yield {"type": "message.part", "part": write_part(part)}
     while run["status"] not in SETTLED:
         if not (updates := await host.updates(id, number)):
             yield None
