@@ -11,6 +11,9 @@ dispatchers, and to the messages of the caller.
 **Cards** have the URL of gateway.yaml, else the address that the request was sent to. The platform signs a card only for an
 address that is its own, because a request could name any other.
 
+**Versions.** A request that names no version is of 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often read the card without naming one,
+so that card has the members of both versions, and two signatures: of all that is sent, and of the members of 1.0.
+
 **Types of content.** Answers of HTTP+JSON are `application/a2a+json` for clients that send or accept it. Others, such as those of
 A2A 1.0.0, get `application/json`.
 """
@@ -20,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -31,7 +35,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Match, Route
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from aip.actors.client_cell import sender_of
 from aip.actors.name_resolution import unknown
@@ -39,7 +43,8 @@ from aip.actors.name_resolution import unknown
 from ..errors import NotFound
 from ..ids import base_type, key_of
 from ..projects import Role
-from ..protocols.a2a.card import PATH, SCOPE, WELL_KNOWN, agent_card, sign_card
+from ..protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, agent_card, sign_card
+from ..protocols.a2a.integers import protected_body, restored_body
 from .auth import Caller
 from .disconnect import while_connected
 from .mount import OWN_NAMES, Mount
@@ -57,6 +62,9 @@ A2A_JSON, JSON = "application/a2a+json", "application/json"
 KEY_CHARS = 32  # Of a conversation's hash: 128 bits.
 PERSON_CHARS_MAX = 64  # Of the person's name in an agent's key, for people who read it.
 VERSION_HEADER = "A2A-Version"
+EVENT_DATA = re.compile(
+    rb"^(data: ?)([^\r\n]+)", re.MULTILINE
+)  # The SDK writes the JSON of an event on one line.
 
 Json = dict[str, Any]
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -162,13 +170,21 @@ def place_of(request: Request, url: str) -> Place:
 
 
 async def card_of(
-    service: Service, name: str, found: TypeRecord, place: Place, caller: Caller | None = None
+    service: Service,
+    name: str,
+    found: TypeRecord,
+    place: Place,
+    caller: Caller | None = None,
+    spoken: str = VERSION,
 ) -> Json:
+    from ..protocols.a2a.legacy import card_for_both
+
     manifest = found.manifest if caller is None else allowed(caller, found)
     version = found.name.rpartition("@")[2].rpartition(".")[2]
     card = agent_card(name, manifest, place.url, version=version)
+    sent, readings = (card_for_both(card), [card]) if spoken == LEGACY else (card, [])
     # In a thread: nodes may hold the key.
-    return await asyncio.to_thread(sign_card, card, service.issuer.key) if place.is_known else card
+    return await asyncio.to_thread(sign_card, sent, service.issuer.key, *readings) if place.is_known else sent
 
 
 def card_response(request: Request, card: Mapping[str, Any], deployed_at: float) -> Response:
@@ -179,7 +195,7 @@ def card_response(request: Request, card: Mapping[str, Any], deployed_at: float)
         "ETag": tag,
         "Last-Modified": formatdate(deployed_at, usegmt=True),
         "Cache-Control": f"max-age={CARD_S}",
-        "Vary": "Authorization, Host",
+        "Vary": f"Authorization, Host, {VERSION_HEADER}",
     }
     if tag in request.headers.get("if-none-match", ""):
         return Response(status_code=304, headers=headers)
@@ -216,6 +232,39 @@ class ErrorResponse(Response):
         await super().__call__(scope, receive, send)
 
 
+class ProtectedRequest(Request):
+    """A request for the SDK, whose long integers protobuf cannot round."""
+
+    async def body(self) -> bytes:
+        return protected_body(await super().body())
+
+
+async def send_restored(response: Response, scope: Scope, receive: Receive, send: Send) -> None:
+    """Send a response of the SDK with its whole numbers as integers. A stream writes each event at once."""
+
+    async def send_event(message: Message) -> None:
+        if body := message.get("body"):
+            message = {**message, "body": EVENT_DATA.sub(lambda at: at[1] + restored_body(at[2]), body)}
+        await send(message)
+
+    if response.media_type == "text/event-stream":
+        await response(scope, receive, send_event)
+        return
+    if response.body:
+        response.body = restored_body(bytes(response.body))
+        response.headers["Content-Length"] = str(len(response.body))
+    await response(scope, receive, send)
+
+
+def version_named(request: Request) -> str:
+    """The version in a header or, failing that, a parameter (A2A 1.0, 3.6.1)."""
+    return request.headers.get(VERSION_HEADER) or request.query_params.get(VERSION_HEADER, "")
+
+
+def version_spoken(request: Request) -> str:
+    return LEGACY if version_named(request).partition(".")[0] in ("", "0") else VERSION
+
+
 def split(path: str) -> tuple[str, str]:
     """The type that a path names, and the rest, which is empty or begins with a slash."""
     kind, slash, rest = path.removeprefix(PATH).strip("/").partition("/")
@@ -236,18 +285,19 @@ class AgentApp:
         tasks, builder = Tasks(), context_builder()
         self._service = service
         self._url = url
-        self._rpc: Endpoint = JsonRpcDispatcher(tasks, builder).handle_requests
+        self._rpc: Endpoint = JsonRpcDispatcher(tasks, builder, enable_v0_3_compat=True).handle_requests
         # Without the SDK's mount for tenants: a type has its own path here.
-        self._routes = [one for one in create_rest_routes(tasks, builder) if isinstance(one, Route)]
+        routes = create_rest_routes(tasks, builder, enable_v0_3_compat=True)
+        self._routes = [one for one in routes if isinstance(one, Route)]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request = Request(scope, receive)
+        request = ProtectedRequest(scope, receive)
         await request.body()  # For `while_connected`.
         response = await self._respond(request)
         spoken = f"{request.headers.get('accept')} {request.headers.get('content-type')}"
         if response.media_type == A2A_JSON and A2A_JSON not in spoken:
             response.headers["Content-Type"] = JSON
-        await response(scope, receive, send)
+        await send_restored(response, scope, receive, send)
 
     async def _respond(self, request: Request) -> Response:
         from ..protocols.a2a.server import Call
@@ -267,7 +317,9 @@ class AgentApp:
         check_type(request)
         limit_s = self._service.limits.call_s
         messages = CallersMessages(self._service, caller, kind, place)
-        call = request.state.call = Call(messages, limit_s, time.monotonic, self._service.stream)
+        call = request.state.call = Call(
+            messages, limit_s, time.monotonic, self._service.stream, version_spoken(request)
+        )
         response = await while_connected(request, endpoint(request))
         if call.refusal is not None:
             return ErrorResponse(call.refusal, request_id(request) if not rest else None)
@@ -288,7 +340,7 @@ class AgentApp:
                     "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
                 )
             )
-        card = await card_of(self._service, name, found[name], place, caller)
+        card = await card_of(self._service, name, found[name], place, caller, version_spoken(request))
         return card_response(request, card, found[name].at)
 
     def _endpoint(self, request: Request, rest: str) -> Endpoint:
@@ -333,10 +385,8 @@ def context_builder() -> Any:
 
     class ContextBuilder(ServerCallContextBuilder):
         def build(self, request: Request) -> ServerCallContext:
-            """The call, and the version, which a client may send as a parameter, too (A2A 1.0, 3.6.1)."""
-            version = request.headers.get(VERSION_HEADER) or request.query_params.get(VERSION_HEADER, "")
             return ServerCallContext(
-                state={"call": request.state.call, "headers": {VERSION_HEADER: version}},
+                state={"call": request.state.call, "headers": {VERSION_HEADER: version_named(request)}},
                 requested_extensions=get_requested_extensions(request.headers.getlist("A2A-Extensions")),
             )
 

@@ -13,11 +13,15 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import jwt
 import pytest
 import pytest_asyncio
 from a2a.client import ClientConfig, ClientFactory
+from a2a.client.card_resolver import parse_agent_card
+from a2a.compat.v0_3 import types as legacy
 from a2a.server.routes.jsonrpc_dispatcher import JsonRpcDispatcher
 from a2a.types import GetTaskRequest, Message, Part, SendMessageRequest, TaskState
+from a2a.utils.signing import create_signature_verifier
 from fastapi import FastAPI
 from processes_kit import Processes, Waiter, processes
 from test_webhooks import grant, receiver
@@ -25,10 +29,14 @@ from test_webhooks import grant, receiver
 from aip.actors.broker import NAME, Broker
 from aip.governance.kill import Fence
 from aip.governance.kill.orders import KillOrder
+from aip.identity.did import keys_of
+from aip.identity.proof import verify_jws
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 
 VERSION = {"A2A-Version": "1.0"}
+NO_VERSION = {"A2A-Version": ""}  # As clients of 0.3 send it.
+NUMBERS = {"count": 3, "id": 2**53 + 1, "price": 7.5}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
@@ -427,10 +435,76 @@ async def test_a_key_is_good_for_its_capabilities_and_its_own_tasks(gateway: Gat
     assert (await gateway.http.get("/a2a/talker/tasks", headers=vic)).status_code == 403
 
 
+async def test_whole_numbers_keep_their_type_and_their_digits(gateway: Gateway) -> None:
+    body = {"message": message(parts=[{"data": NUMBERS}], metadata=NUMBERS)}
+    task = (await gateway.rpc("SendMessage", **body))["task"]
+    stored = (await gateway.http.get(f"/v1/messages/{task['id']}")).json()
+    events = [one async for one in gateway.stream("/a2a/talker/message:stream", body)]
+    for found in (
+        task["artifacts"][0]["parts"][0]["data"],
+        task["history"][0]["metadata"],
+        stored["answer"][0]["data"],
+        events[0]["task"]["history"][0]["parts"][0]["data"],
+    ):
+        assert json.dumps(found, sort_keys=True) == json.dumps(NUMBERS)
+    call = {"jsonrpc": "2.0", "id": 2**60 + 1, "method": "GetTask", "params": {"id": task["id"]}}
+    assert (await gateway.http.post("/a2a/talker", json=call)).json()["id"] == call["id"]
+
+
+async def test_a_card_without_a_version_is_read_and_verified_by_clients_of_both(gateway: Gateway) -> None:
+    answer = await gateway.http.get("/.well-known/agent-card.json", headers=NO_VERSION)
+    assert "A2A-Version" in answer.headers["vary"]
+    old = legacy.AgentCard.model_validate(answer.json())
+    assert (old.url, old.protocol_version) == ("http://127.0.0.1/a2a/talker", "0.3")
+    card = answer.json()
+    signature = card.pop("signatures")[0]
+    kid = jwt.get_unverified_header(f"{signature['protected']}..")["kid"]
+    keys: Any = keys_of(kid.partition("#")[0])
+    verify_jws(card, signature, keys)
+    create_signature_verifier(lambda kid, jku: keys[kid], ["EdDSA"])(parse_agent_card(answer.json()))
+
+
+async def test_a_client_of_0_3_is_asked_and_gets_files_and_notifications_in_its_form(
+    gateway: Gateway,
+) -> None:
+    async def rpc(method: str, **params: Any) -> Any:
+        body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+        answer = (await gateway.http.post("/a2a/talker", json=body, headers=NO_VERSION)).json()
+        return answer.get("result") or answer["error"]
+
+    def said(part: dict[str, Any], **more: Any) -> dict[str, Any]:
+        return {"kind": "message", "messageId": "m-1", "role": "user", "parts": [part], **more}
+
+    async with receiver() as (origin, heard):
+        grant(gateway.made.site.home, origin)
+        hook = {"pushNotificationConfig": {"url": origin}}
+        task = await rpc("message/send", message=said({"kind": "text", "text": "ask me"}), configuration=hook)
+        assert task["status"]["state"] == "input-required"
+        task = await rpc("message/send", message=said({"kind": "data", "data": NUMBERS}, taskId=task["id"]))
+        async with asyncio.timeout(30):
+            while not heard or heard[-1][1]["status"]["state"] != "completed":
+                await asyncio.sleep(0.01)
+        for found in (task, heard[-1][1]):
+            data = found["artifacts"][0]["parts"][0]["data"]
+            assert json.dumps(data, sort_keys=True) == json.dumps(NUMBERS)
+        assert {one["kind"] for _, one in heard} == {"task"}
+    named = await gateway.task(parts=[{"text": "x", "filename": "a.csv", "mediaType": "text/csv"}])
+    assert named["artifacts"][0]["parts"] == [{"text": "x", "filename": "a.csv", "mediaType": "text/csv"}]
+    (part,) = (await rpc("tasks/get", id=named["id"]))["artifacts"][0]["parts"]
+    assert part == {"kind": "file", "file": {"bytes": "eA==", "name": "a.csv", "mimeType": "text/csv"}}
+    assert (await rpc("tasks/get", id="m-0"))["code"] == -32001
+    assert (await rpc("agent/getAuthenticatedExtendedCard"))["name"] == "talker"
+
+
+@pytest.mark.parametrize("version", ["1.0", "0.3"])
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
-async def test_the_sdks_client_works_with_both_bindings(gateway: Gateway, binding: str) -> None:
+async def test_the_sdks_client_works_with_both_bindings(gateway: Gateway, binding: str, version: str) -> None:
+    card = (await gateway.http.get("/.well-known/agent-card.json")).json()
+    card["supportedInterfaces"] = [
+        one for one in card["supportedInterfaces"] if one["protocolVersion"] == version
+    ]
     config = ClientConfig(httpx_client=gateway.http, supported_protocol_bindings=[binding])
-    client = await ClientFactory(config).create_from_url("http://127.0.0.1")
+    client = ClientFactory(config).create(parse_agent_card(card))
     said = Message(message_id="m-1", role="ROLE_USER", parts=[Part(text="hello")])
     states = []
     async for event in client.send_message(SendMessageRequest(message=said)):

@@ -1,4 +1,4 @@
-"""A2A, the Agent2Agent protocol, version 1.0."""
+"""A2A, the Agent2Agent protocol, versions 1.0 and 0.3."""
 
 import os
 

@@ -13,7 +13,7 @@ from ...identity.did import did_of, method_of
 from ...identity.proof import SigningKey, sign_jws
 from ...model_tools import DOC_CHARS_MAX
 
-PATH, VERSION = "/a2a", "1.0"
+PATH, VERSION, LEGACY = "/a2a", "1.0", "0.3"
 WELL_KNOWN = "/.well-known/agent-card.json"
 BINDINGS = ("JSONRPC", "HTTP+JSON")  # The first one is preferred.
 SCOPE = "a2a"  # Of keys that are limited to scopes.
@@ -31,7 +31,9 @@ def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str
         "description": _text(manifest.get("doc"), name),
         "version": version,
         "supportedInterfaces": [
-            {"url": place, "protocolBinding": binding, "protocolVersion": VERSION} for binding in BINDINGS
+            {"url": place, "protocolBinding": binding, "protocolVersion": spoken}
+            for spoken in (VERSION, LEGACY)
+            for binding in BINDINGS
         ],
         "capabilities": {"streaming": True, "pushNotifications": True, "extendedAgentCard": True},
         "securitySchemes": {"key": {"httpAuthSecurityScheme": {"scheme": "Bearer"}}},
@@ -42,10 +44,14 @@ def agent_card(name: str, manifest: Mapping[str, Any], url: str, *, version: str
     }
 
 
-def sign_card(card: Mapping[str, Any], key: SigningKey) -> Json:
-    """The card with the signature of a platform, whose `did:key` names the key."""
+def sign_card(card: Mapping[str, Any], key: SigningKey, *readings: Mapping[str, Any]) -> Json:
+    """The card with the signature of a platform, whose `did:key` names the key.
+
+    `readings` get a signature each: they are what is left of the card for clients that drop members before they verify.
+    """
     unsigned = {name: value for name, value in card.items() if name != "signatures"}
-    return {**unsigned, "signatures": [sign_jws(unsigned, key, method_of(did_of(key.public_key())))]}
+    method = method_of(did_of(key.public_key()))
+    return {**unsigned, "signatures": [sign_jws(one, key, method) for one in (unsigned, *readings)]}
 
 
 def _skill(agent: str, name: str, said: Mapping[str, Any]) -> Json:

@@ -9,8 +9,13 @@
     {"type": "link", "uri", "name", "mime"}          url
     any other answer: a text, bytes, a value         text, raw, data
 
-Numbers of data are doubles in A2A. Data that nests deeper than `LEVELS_MAX` is its JSON as a text: protobuf would refuse it, and
-with it the whole task.
+A text or data has `name` and `mime` where its part has a file name or a media type, and each part may have `metadata`. Members
+that AIP's forms do not know are sent as metadata. Whole numbers stay whole (`integers.py`). Data that nests deeper than
+`LEVELS_MAX` is its JSON as a text: protobuf would refuse it, and with it the whole task.
+
+**Chunks.** A server stores an artifact that was streamed as one part for each chunk, and a task does not say that it was. So
+neighbouring texts of one artifact, with the same file name and media type, are read as one text, unless the artifact's metadata
+has `UNCHUNKED`. Artifacts are never joined, nor are the parts of a message.
 """
 
 from __future__ import annotations
@@ -18,39 +23,95 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any, TypeVar
 
 import msgspec
-from a2a.types import Part
+from a2a.types import Artifact, Part
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.struct_pb2 import Struct, Value
 
 from ...errors import InvalidPayload
 from ...message import is_message
 from ...runtime.codec import as_json
+from .card import JSON, TEXT
+from .integers import protected, restored
 
 OCTETS = "application/octet-stream"
 MEDIA = ("image", "audio")
 LEVELS_MAX = 24  # Each takes three of protobuf's 100 levels, and a task and its events some more.
+ANSWER = "answer"  # The id and the name of the artifact of AIP's own tasks.
+UNCHUNKED = "aip.unchunked"
+MEMBERS = ("type", "text", "data", "uri", "name", "mime", "metadata")  # Of AIP's forms.
 V = TypeVar("V", Value, Struct)
 
 
 def read_part(part: Part) -> dict[str, Any]:
     """A part of a message as agents get it. Raises `InvalidPayload` for an empty one."""
+    return _content(part) | ({"metadata": value_of(part.metadata)} if part.metadata.fields else {})
+
+
+def _content(part: Part) -> dict[str, Any]:
+    name, mime = part.filename, part.media_type
     match part.WhichOneof("content"):
         case "text":
-            return {"type": "text", "text": part.text}
+            return {"type": "text", "text": part.text, **_described(name, mime, TEXT)}
         case "data":
-            return {"type": "data", "data": MessageToDict(part.data)}
+            return {"type": "data", "data": value_of(part.data), **_described(name, mime, JSON)}
         case "url":
-            return {"type": "link", "uri": part.url, "name": part.filename, "mime": part.media_type}
+            return {"type": "link", "uri": part.url, "name": name, "mime": mime}
         case "raw":
-            kind = part.media_type.partition("/")[0]
-            said = {"mime": part.media_type or OCTETS, "data": base64.b64encode(part.raw).decode()}
-            if kind in MEDIA and not part.filename:
+            kind = mime.partition("/")[0]
+            said = {"mime": mime or OCTETS, "data": base64.b64encode(part.raw).decode()}
+            if kind in MEDIA and not name:
                 return {"type": kind, **said}
-            return {"type": "blob", "uri": part.filename, **said}
+            return {"type": "blob", "uri": name, **said} | ({"name": name} if "/" in name else {})
     raise InvalidPayload("a part has no content", hint="it has one of: text, raw, url, data")
+
+
+def _described(name: str, mime: str, usual: str) -> dict[str, str]:
+    return ({"name": name} if name else {}) | ({"mime": mime} if mime not in ("", usual) else {})
+
+
+def value_of(value: Value | Struct) -> Any:
+    """A value of protobuf as plain JSON. Raises `InvalidPayload` for numbers that JSON does not have."""
+    try:
+        return restored(MessageToDict(value))
+    except ValueError:
+        raise InvalidPayload("data has NaN or an infinite number", hint="send null or a text") from None
+
+
+def read_message_answer(parts: Sequence[Part]) -> Any:
+    """The value of an answer that is a message: one text, one value, or else a list of parts."""
+    return _plain([read_part(part) for part in parts if part.WhichOneof("content")])
+
+
+def read_artifacts(artifacts: Sequence[Artifact]) -> Any:
+    """The value of a task's artifacts: one text, one value, or else a list of parts, with the names of their artifacts."""
+    found: list[dict[str, Any]] = []
+    for artifact in artifacts:
+        parts = [read_part(part) for part in artifact.parts if part.WhichOneof("content")]
+        is_named = artifact.name and (artifact.name != ANSWER or len(artifacts) > 1)
+        name = {"artifact": artifact.name} if is_named else {}
+        found += [part | name for part in (parts if UNCHUNKED in artifact.metadata else _joined(parts))]
+    return _plain(found)
+
+
+def _joined(parts: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The parts of an artifact, with its chunks as one text. Empty chunks, with which servers begin and end, are left out."""
+    found: list[dict[str, Any]] = []
+    filled = [part for part in parts if part.get("text") != "" or "name" in part] or parts
+    for (kind, *_), group in groupby(filled, lambda part: (part["type"], part.get("name"), part.get("mime"))):
+        same = list(group)
+        found += [{**same[0], "text": "".join(part["text"] for part in same)}] if kind == "text" else same
+    return found
+
+
+def _plain(parts: list[dict[str, Any]]) -> Any:
+    match parts:
+        case [{"type": "text", "text": value} | {"type": "data", "data": value}]:
+            return value
+    return parts or None
 
 
 def parts_of(answer: Any) -> list[Part]:
@@ -78,14 +139,14 @@ def _data(value: Any) -> Part:
     plain = as_json(value)
     data = fitted(plain, Value())
     if data is None:
-        return Part(text=msgspec.json.encode(plain).decode(), media_type="application/json")
+        return Part(text=msgspec.json.encode(plain).decode(), media_type=JSON)
     return Part(data=data)
 
 
 def fitted(plain: Any, into: V) -> V | None:
     """Plain JSON as a value of protobuf; None if it nests deeper than `LEVELS_MAX`."""
     try:
-        return ParseDict(plain, into, max_recursion_depth=2 * LEVELS_MAX + 2)
+        return ParseDict(protected(plain), into, max_recursion_depth=2 * LEVELS_MAX + 2)
     except ParseError:
         return None
 
@@ -94,21 +155,30 @@ def _known(part: Any) -> Part | None:
     """A part in one of AIP's forms; None for any other value."""
     match part:
         case {"type": "text", "text": str(text)}:
-            return Part(text=text)
+            made = Part(text=text)
         case {"type": "data", "data": data}:
-            return _data(data)
+            made = _data(data)
         case {"type": "image" | "audio" | "blob", "data": str() | bytes() as data}:
-            raw = _bytes(data)
-            return (
-                None
-                if raw is None
-                else Part(raw=raw, media_type=_text(part, "mime") or OCTETS, filename=_filename(part))
-            )
+            if (raw := _bytes(data)) is None:
+                return None
+            made = Part(raw=raw, media_type=OCTETS, filename=_filename(part))
         case {"type": "resource", "uri": str(), "text": str(text)}:
-            return Part(text=text, media_type=_text(part, "mime"), filename=_filename(part))
+            made = Part(text=text, filename=_filename(part))
         case {"type": "link", "uri": str(uri)}:
-            return Part(url=uri, media_type=_text(part, "mime"), filename=_text(part, "name"))
-    return None
+            made = Part(url=uri)
+        case _:
+            return None
+    made.filename = _text(part, "name") or made.filename
+    made.media_type = _text(part, "mime") or made.media_type
+    if (more := _metadata(part)) and (metadata := fitted(as_json(more), Struct())) is not None:
+        made.metadata.CopyFrom(metadata)
+    return made
+
+
+def _metadata(part: Mapping[str, Any]) -> dict[str, Any]:
+    others = {name: value for name, value in part.items() if name not in MEMBERS}
+    given = part.get("metadata") or {}
+    return others | (dict(given) if isinstance(given, Mapping) else {"metadata": given})
 
 
 def _bytes(data: str | bytes) -> bytes | None:

@@ -1,4 +1,4 @@
-"""`RemoteAgent`: an outside agent that speaks A2A 1.0, as an agent of a plan.
+"""`RemoteAgent`: an outside agent that speaks A2A 1.0 or 0.3, as an agent of a plan.
 
     agents:
       historian: {use: "a2a://agents.example.com/a2a/historian", config: {headers: {Authorization: "Bearer secret:KEY"}}}
@@ -9,7 +9,11 @@ A call passes guard, policy and budget like any other (`tool_calls: 1`), and bec
     all other arguments          its data
     the capability               `metadata.capability`, which AIP understands; others may ignore it
 
-The answer is the task's artifacts. What the agent asks is a question to the caller. A call that is cancelled cancels the task.
+The answer is the task's artifacts (`parts.py`). What the agent asks is a question to the caller. A call that is cancelled cancels
+the task.
+
+The card is read below the plan's address, else at the root of its host. The one at the root may be of another agent of that host,
+so only its interfaces at or below the plan's address count.
 
 The outside agent is not trusted. Requests go to the address that the plan names and nowhere else, whatever its card says, and
 only to public addresses unless the plan writes the address itself (`aip/governance/effects/destination.py`).
@@ -23,46 +27,39 @@ import contextvars
 import json
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, TypeVar
-from urllib.parse import quote
 
 import msgspec
-from a2a.types import AgentCard, Message, Part, Role, SendMessageRequest, SendMessageResponse, Task, TaskState
-from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
-from google.protobuf.message import Message as Proto
+from a2a.types import AgentCard, Message, Part, Role, Task, TaskState
 from pydantic import BaseModel, ConfigDict, Field
 
 from ... import secret
 from ...agent import Agent, Context
-from ...backoff import Backoff
+from ...backoff import Backoff, retry_after_s
 from ...errors import AgentFailed, AIPError, DeadlineExceeded, Denied, InputDeclined, InputNeeded
 from ...governance.effects.connector import EffectFailed
 from ...governance.effects.destination import Url, named_range, resolve
-from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig
+from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
 from ...governance.effects.vault import Vault
 from ...ids import capability_name
 from ...message import Message as WholeMessage
 from ...model_tools import digest
 from ..mcp.untrusted import clean
-from .card import BINDINGS, VERSION, WELL_KNOWN
-from .parts import parts_of, read_part
+from .card import BINDINGS, LEGACY, VERSION, WELL_KNOWN
+from .interface import JSONRPC, Interface, Request, Unreadable, interfaces_of, read_card
+from .parts import parts_of, read_artifacts, read_message_answer
 
 CARD_BYTES_MAX = 64 * 2**10
 RESULT_BYTES_MAX = 2**20
 TIMEOUT_S = 300.0  # An agent thinks; a tool answers within seconds.
+BODY_S_MAX = 600.0  # The most that `WebConfig` allows for one answer; a call may take longer.
 POLL = Backoff(initial_s=0.05, factor=1.5, max_s=5.0)
 LOST_MAX = 5  # Polls in a row without an answer. One lost answer is no reason to begin a long task anew.
 TEXT_CHARS_MAX = 2_000  # Of an outside agent's text in an error or a question.
 ASKING_MAX = 256  # Calls that wait for a person; the oldest are sent again when their answer comes.
 KEY_CHARS_MAX = 200  # Of the id of a message.
-JSONRPC, HTTP_JSON = BINDINGS
-PATHS = {  # Of HTTP+JSON, by the method of JSON-RPC.
-    "SendMessage": ("POST", "/message:send"),
-    "GetTask": ("GET", "/tasks/{id}"),
-    "CancelTask": ("POST", "/tasks/{id}:cancel"),
-}
-P = TypeVar("P", bound=Proto)
+T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 STATES = {state: name for name, state in TaskState.items()}
 AT_WORK = (TaskState.TASK_STATE_SUBMITTED, TaskState.TASK_STATE_WORKING)
@@ -107,16 +104,15 @@ class RemoteAgent(Agent):
         private = named_range(Url.of(self.config.url).host)
 
         def client(bytes_max: int) -> WebClient:
-            limits = WebConfig(private=private, response_bytes_max=bytes_max, body_s=self.config.timeout_s)
+            body_s = min(self.config.timeout_s, BODY_S_MAX)
+            limits = WebConfig(private=private, response_bytes_max=bytes_max, body_s=body_s)
             return WebClient(limits, self._vault, resolve)
 
         self._client = client(self.config.result_bytes_max)
-        url = f"{self.config.url.rstrip('/')}{WELL_KNOWN}"
-        card = _parsed(await self._exchange(client(CARD_BYTES_MAX), "GET", url), AgentCard())
+        card, self._interface = await self._discover(client(CARD_BYTES_MAX))
         self._doc = clean(card.description, TEXT_CHARS_MAX)
         self._card_skills = {skill.id: clean(skill.description, TEXT_CHARS_MAX) for skill in card.skills}
         self._skills = {capability_name(id): id for id in self._card_skills}
-        self._binding, self._place = self._interface(card)
 
     def describe(self) -> dict[str, Any]:
         """The answer to `aip.describe`."""
@@ -124,7 +120,7 @@ class RemoteAgent(Agent):
             name: {"doc": self._card_skills[id], "input": {}, "output": {}}
             for name, id in self._skills.items()
         }
-        return {"protocol": f"A2A {VERSION}", "doc": self._doc, "capabilities": known}
+        return {"protocol": f"A2A {self._interface.version}", "doc": self._doc, "capabilities": known}
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         timeout_s = min(self.config.timeout_s, ctx.remaining_s)
@@ -145,7 +141,7 @@ class RemoteAgent(Agent):
             metadata = {"capability": self._skills.get(capability, capability)}
             found = await self._send(_parts(arguments), key, metadata=metadata)
         if isinstance(found, Message):
-            return plain(found.parts)
+            return read_message_answer(found.parts)
         for text in answered:  # A turn that begins again asks the same in the same order.
             await ctx.question(text, WholeMessage)
         try:
@@ -163,17 +159,18 @@ class RemoteAgent(Agent):
     async def _follow(self, task: Task, answered: list[str], ctx: Context) -> Any:
         """The answer of a task, when it has one. Questions are added to `answered`."""
         polls = lost = 0
+        asked_s = 0.0  # The pause that the outside agent asked for.
         while True:
             status, text = task.status, _text(task)
             if status.state in AT_WORK:
                 polls += 1
                 if text:
                     await ctx.progress(None, clean(text, TEXT_CHARS_MAX))
-                await asyncio.sleep(POLL.plain_s(polls))
+                await asyncio.sleep(max(POLL.plain_s(polls), asked_s))
                 try:
-                    task, lost = await self._get(task.id), 0
-                except RemoteAgentFailed:
-                    lost += 1
+                    task, lost, asked_s = await self._get(task.id), 0, 0.0
+                except RemoteAgentFailed as error:
+                    lost, asked_s = lost + 1, error.details.get("retry_after_s", 0.0)
                     if lost >= LOST_MAX:
                         raise
             elif status.state == TaskState.TASK_STATE_INPUT_REQUIRED:
@@ -183,11 +180,12 @@ class RemoteAgent(Agent):
                 parts = parts_of(answer.parts)
                 found = await self._send(parts, str(uuid.uuid4()), task.id, task.context_id)
                 if isinstance(found, Message):
-                    return plain(found.parts)
+                    return read_message_answer(found.parts)
                 task, polls = found, 0
             elif status.state == TaskState.TASK_STATE_COMPLETED:
-                parts = [part for artifact in task.artifacts for part in artifact.parts]
-                return plain(parts or status.message.parts)
+                if any(artifact.parts for artifact in task.artifacts):
+                    return read_artifacts(task.artifacts)
+                return read_message_answer(status.message.parts)
             else:
                 raise self._ended(status.state, text)
 
@@ -210,7 +208,7 @@ class RemoteAgent(Agent):
 
         async def cancel() -> None:
             with contextlib.suppress(AIPError):  # It has ended, or does not cancel.
-                await self._request("CancelTask", {"id": id}, id)
+                await self._request(self._interface.cancel(id))
 
         # In a context of its own: the turn's would keep this agent alive.
         task = asyncio.get_running_loop().create_task(cancel(), context=contextvars.Context())
@@ -225,87 +223,135 @@ class RemoteAgent(Agent):
         message = Message(
             message_id=id, task_id=task, context_id=context, role=Role.ROLE_USER, parts=parts, **more
         )
-        request = SendMessageRequest(message=message)
-        request.configuration.return_immediately = True
-        answer = _parsed(await self._request("SendMessage", MessageToDict(request)), SendMessageResponse())
-        match answer.WhichOneof("payload"):
-            case "task":
-                found: Task | Message = answer.task
-            case "message":
-                found = answer.message
-            case _:
-                raise RemoteAgentFailed(f"{self.config.name} answers with neither a task nor a message")
-        return found
+        return self._read(self._interface.read_sent, await self._request(self._interface.send(message)))
 
     async def _get(self, id: str) -> Task:
-        return _parsed(await self._request("GetTask", {"id": id}, id), Task())
+        return self._read(self._interface.read_task, await self._request(self._interface.get(id)))
 
-    async def _request(self, method: str, params: Mapping[str, Any], id: str = "") -> Any:
-        """The result of a method, in JSON. Raises `RemoteAgentFailed`, `RemoteAgentRefused`."""
-        if self._binding == JSONRPC:
-            body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-            answer = await self._exchange(self._client, "POST", self._place, body)
-            if "error" in answer:
-                raise self._refused(answer["error"], 400)
-            return answer.get("result")
-        verb, path = PATHS[method]
-        url = f"{self._place}{path.format(id=quote(id, safe=''))}"
-        return await self._exchange(self._client, verb, url, params if verb == "POST" else None)
+    def _read(self, read: Callable[[Any], T], result: Any) -> T:
+        try:
+            return read(result)
+        except Unreadable as error:
+            raise RemoteAgentFailed(
+                f"{self.config.name} does not answer as A2A says: {clean(error, 300)}", agent=self.config.name
+            ) from None
 
-    async def _exchange(self, client: WebClient, method: str, url: str, body: Any = None) -> dict[str, Any]:
-        headers = {"A2A-Version": VERSION, "Accept": "application/json", "User-Agent": "aip"}
+    async def _request(self, request: Request) -> Any:
+        """The result of a request, in JSON. Raises `RemoteAgentFailed`, `RemoteAgentRefused`."""
+        answer = await self._exchange(self._client, request, self._interface.version)
+        return answer.get("result") if self._interface.binding == JSONRPC else answer
+
+    async def _exchange(self, client: WebClient, request: Request, version: str) -> dict[str, Any]:
+        headers = {"A2A-Version": version, "Accept": "application/json", "User-Agent": "aip"}
         headers |= {name: self._vault.expand(value) for name, value in self.config.headers.items()}
-        if body is not None:
+        body = b"" if request.body is None else _encode(request.body)
+        if body:
             headers["Content-Type"] = "application/json"
         try:
-            exchange = await client.open(Url.of(url), method, headers, b"" if body is None else _encode(body))
+            url = Url.of(request.url)
+            exchange = await client.open(url, request.verb, headers, body)
             try:
                 exchange.commit()
                 answer = await exchange.result()
             finally:
                 await exchange.discard()
-            if not answer["complete"]:
-                raise RemoteAgentFailed(f"{self.config.name}: {answer['problem']}")
-            found = json.loads(answer["body"] or "{}")
-        except (EffectFailed, OSError, ValueError, RecursionError) as error:
+        except (EffectFailed, OSError, ValueError) as error:
             raise RemoteAgentFailed(
-                f"{self.config.name} gave no answer in JSON: {clean(error, 300)}", agent=self.config.name
+                f"{self.config.name} gave no answer: {clean(error, 300)}", agent=self.config.name
             ) from None
-        if answer["status"] >= 400 or not isinstance(found, dict):
-            said = found.get("error") if isinstance(found, dict) else None
-            raise self._refused(said, answer["status"])
+        if not answer["complete"]:
+            raise RemoteAgentFailed(f"{self.config.name}: {answer['problem']}")
+        found = _object_in(answer["body"])
+        if answer["status"] >= 300 or (found or {}).get("error") is not None:
+            raise self._refused(found or {}, answer["status"], answer["headers"], url)
+        if found is None:
+            raise RemoteAgentFailed(
+                f"{self.config.name} gave no answer in JSON (HTTP {answer['status']} from {url.shown})",
+                agent=self.config.name,
+            )
         return found
 
-    def _refused(self, error: Any, status: int) -> AIPError:
-        said = error if isinstance(error, dict) else {}
-        text = clean(said.get("message") or f"HTTP {status}", TEXT_CHARS_MAX)
-        message = f"{self.config.name} refuses: {text}"
-        if status == 429 or status >= 500 or said.get("code") == -32_603:
-            return RemoteAgentFailed(message, agent=self.config.name)
+    def _refused(
+        self, body: Mapping[str, Any], status: int, headers: Mapping[str, str], url: Url
+    ) -> AIPError:
+        # HTTP+JSON of 0.3 has the message at the top.
+        said = body["error"] if isinstance(body.get("error"), dict) else body
+        text = clean(said.get("message") or "no reason given", TEXT_CHARS_MAX)
+        where = f" (HTTP {status} from {url.shown})" if status >= 300 else ""
+        message = f"{self.config.name} refuses: {text}{where}"
+        if is_later(status) or said.get("code") == -32_603:
+            pause_s = retry_after_s(headers.get("retry-after"), time.time())
+            pause: dict[str, Any] = {"retry_after_s": round(pause_s, 3)} if pause_s else {}
+            return RemoteAgentFailed(message, agent=self.config.name, **pause)
         hint = "give it a key under `headers`" if status in (401, 403) else ""
+        if 300 <= status < 400:
+            hint = f"redirects are not followed; this one leads to {clean(headers.get('location', ''), 200)}"
         return RemoteAgentRefused(message, hint=hint, agent=self.config.name)
 
-    def _interface(self, card: AgentCard) -> tuple[str, str]:
-        """The binding, and its URL. Raises `Denied` for a card that leads elsewhere."""
+    # The card -------------------------------------------------------------------------------------------------------
+
+    async def _discover(self, client: WebClient) -> tuple[AgentCard, Interface]:
+        """The agent's card, and the interface to use."""
+
+        async def card_at(place: str) -> AgentCard:
+            request = Request("GET", f"{place}{WELL_KNOWN}")
+            return self._read(read_card, await self._exchange(client, request, VERSION))
+
         own = Url.of(self.config.url)
-        fitting = [
-            one
-            for one in card.supported_interfaces
-            if one.protocol_binding in BINDINGS and one.protocol_version.partition(".")[0] == "1"
-        ]
-        if not fitting:
-            raise RemoteAgentRefused(f"{self.config.name} does not speak A2A {VERSION} over HTTP")
-        for one in fitting:
+        path, root = own.path.rstrip("/"), f"{own.scheme}://{own.authority}"
+        try:
+            card = await card_at(f"{root}{path}")
+        except RemoteAgentRefused as refusal:
+            if not path:
+                raise
             try:
-                place = Url.of(one.url)
-            except ValueError:
-                continue
-            if (place.scheme, place.host, place.port) == (own.scheme, own.host, own.port):
-                return one.protocol_binding, one.url.rstrip("/")
+                card = await card_at(root)
+            except RemoteAgentRefused:
+                raise refusal from None
+            usable = self._usable(card, own)
+            if not (below := [one for one in usable if _is_below(one, path)]):
+                other = f"the card at the host's root is of the agent at {clean(usable[0].url, 200)}"
+                refusal.hint = refusal.hint or f"{other}: name that address if you mean it"
+                raise
+            return card, below[0]
+        return card, self._usable(card, own)[0]
+
+    def _usable(self, card: AgentCard, own: Url) -> list[Interface]:
+        """The interfaces at the plan's host, the best one first. Raises `Denied` for a card that leads elsewhere."""
+        if not (fitting := interfaces_of(card)):
+            named = ", ".join(
+                f"{one.protocol_binding} {one.protocol_version}" for one in card.supported_interfaces
+            )
+            raise RemoteAgentRefused(
+                f"{self.config.name} has no interface that AIP speaks: its card names {clean(named, 200) or 'none'}",
+                hint=f"AIP speaks A2A {VERSION} and {LEGACY}, by {' and '.join(BINDINGS)}",
+            )
+        if usable := [one for one in fitting if _has_origin(one.url, own)]:
+            return usable
         raise Denied(
             f"the card of {self.config.name} leads to another host: {clean(fitting[0].url, 200)}",
             hint="name that host in the plan if you trust it",
         )
+
+
+def _has_origin(url: str, own: Url) -> bool:
+    try:
+        place = Url.of(url)
+    except ValueError:
+        return False
+    return (place.scheme, place.host, place.port) == (own.scheme, own.host, own.port)
+
+
+def _is_below(interface: Interface, path: str) -> bool:
+    return f"{Url.of(interface.url).path.rstrip('/')}/{interface.tenant}/".startswith(f"{path}/")
+
+
+def _object_in(body: str) -> dict[str, Any] | None:
+    try:
+        found = json.loads(body)
+    except (ValueError, RecursionError):
+        return None
+    return found if isinstance(found, dict) else None
 
 
 def _parts(arguments: Mapping[str, Any]) -> list[Part]:
@@ -319,22 +365,3 @@ def _parts(arguments: Mapping[str, Any]) -> list[Part]:
 
 def _text(task: Task) -> str:
     return "\n".join(part.text for part in task.status.message.parts if part.text)
-
-
-def plain(parts: Sequence[Part]) -> Any:
-    """The parts of an answer as a value: a text, data, or else a list of parts."""
-    found = [read_part(part) for part in parts if part.WhichOneof("content")]
-    if found and all(part["type"] == "text" for part in found):
-        return "".join(part["text"] for part in found)
-    if len(found) == 1 and found[0]["type"] == "data":
-        return found[0]["data"]
-    return found or None
-
-
-def _parsed(value: Any, message: P) -> P:
-    """An answer of the outside agent. Raises `RemoteAgentFailed`."""
-    try:
-        ParseDict(value, message, ignore_unknown_fields=True)
-    except (ParseError, TypeError, AttributeError, ValueError, RecursionError) as error:
-        raise RemoteAgentFailed(f"not an answer of A2A {VERSION}: {clean(error, 300)}") from None
-    return message

@@ -1,7 +1,7 @@
-"""AIP's agents for clients of A2A 1.0: the operations of the protocol on the messages of the broker.
+"""AIP's agents for clients of A2A: the operations of the protocol on the messages of the broker.
 
-The SDK speaks both bindings; this is its `RequestHandler`. A task is a message that AIP has promised to deliver, and nothing is
-stored beside it. `Recipient` is the way to the broker, for one client and one type of agents.
+The SDK speaks both bindings, and translates 0.3; this is its `RequestHandler`. A task is a message that AIP has promised to
+deliver, and nothing is stored beside it. `Recipient` is the way to the broker, for one client and one type of agents.
 
 **Conversations.** The context of a message and its sender make the key of the agent, so each conversation has an agent of its
 own, whose checkpoint is its memory. A message without a context begins a new conversation.
@@ -16,7 +16,7 @@ import logging
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from a2a.server.context import ServerCallContext
 from a2a.server.request_handlers.request_handler import RequestHandler, validate_request_params
@@ -48,12 +48,15 @@ from a2a.utils.errors import (
     TaskNotFoundError,
     UnsupportedOperationError,
 )
-from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.json_format import ParseDict
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from ...message import is_message
 from ..questions import answers_in, question_of, questions_in
+from .card import LEGACY, VERSION
 from .errors import internal, named
+from .legacy import with_files
+from .parts import value_of
 from .push import FORM, push_config, webhook_of
 from .tasks import (
     ENDED,
@@ -74,6 +77,7 @@ CAPABILITY = "capability"  # In a message's or a request's metadata.
 
 Json = Mapping[str, Any]
 Event = Task | Message | TaskStatusUpdateEvent | TaskArtifactUpdateEvent
+E = TypeVar("E", bound=Event)
 
 
 class Recipient(Protocol):
@@ -123,13 +127,19 @@ class Call:
         wait_s: float,
         clock: Callable[[], float],
         stream: Callable[[], AbstractContextManager[None]] = nullcontext,
+        version: str = VERSION,
     ) -> None:
         """`stream` counts one while it lasts."""
         self.recipient = recipient
         self.clock = clock
         self.stream = stream
         self.until = clock() + wait_s  # How long a client may wait for a task to end.
+        self.version = version
         self.refusal: AIPError | None = None
+
+    def shown(self, event: E) -> E:
+        """An answer as the client's version can carry it."""
+        return with_files(event) if self.version == LEGACY else event
 
 
 def _call(context: ServerCallContext) -> Call:
@@ -145,14 +155,15 @@ class Tasks(RequestHandler):
         call, chosen = _call(context), params.configuration
         wait = not chosen.return_immediately
         with translated(call, about_task=bool(params.message.task_id)):
-            message = await _accept(params, call.recipient, wait=wait)
+            message = await _accept(params, call, wait=wait)
             while wait and message["state"] not in SETTLED and call.clock() < call.until:
                 message = await call.recipient.settled(message["message"])
         if message["state"] == "done" and is_message(message["answer"]) and not params.message.task_id:
             reply = reply_of(message)
             reply.ClearField("task_id")
-            return reply
-        return task_of(message, chosen.history_length if chosen.HasField("history_length") else None)
+            return call.shown(reply)
+        history = chosen.history_length if chosen.HasField("history_length") else None
+        return call.shown(task_of(message, history))
 
     @validate_request_params
     async def on_message_send_stream(
@@ -160,9 +171,9 @@ class Tasks(RequestHandler):
     ) -> AsyncGenerator[Event]:
         call = _call(context)
         with translated(call, about_task=bool(params.message.task_id)), call.stream():
-            accepted = await _accept(params, call.recipient, wait=False)
+            accepted = await _accept(params, call, wait=False)
             async for event in _events(call.recipient, accepted["message"], ends_with_question=True):
-                yield event
+                yield call.shown(event)
 
     @validate_request_params
     async def on_subscribe_to_task(
@@ -173,14 +184,15 @@ class Tasks(RequestHandler):
             if (await call.recipient.show(params.id))["state"] in ENDED:
                 raise UnsupportedOperationError("The task has ended: get it instead")
             async for event in _events(call.recipient, params.id):
-                yield event
+                yield call.shown(event)
 
     @validate_request_params
     async def on_get_task(self, params: GetTaskRequest, context: ServerCallContext) -> Task | None:
         call = _call(context)
         with translated(call, about_task=True):
             message = await call.recipient.show(params.id)
-        return task_of(message, params.history_length if params.HasField("history_length") else None)
+        history = params.history_length if params.HasField("history_length") else None
+        return call.shown(task_of(message, history))
 
     async def on_list_tasks(self, params: ListTasksRequest, context: ServerCallContext) -> ListTasksResponse:
         call = _call(context)
@@ -217,7 +229,7 @@ class Tasks(RequestHandler):
             if message["state"] in ENDED:
                 raise TaskNotCancelableError(f"The task has ended: it is {message['state']}")
             try:
-                return task_of(await call.recipient.cancel(params.id))
+                return call.shown(task_of(await call.recipient.cancel(params.id)))
             except UsageError as error:  # It has just ended.
                 raise TaskNotCancelableError(error.message) from None
 
@@ -227,6 +239,8 @@ class Tasks(RequestHandler):
         call = _call(context)
         with translated(call):
             card: AgentCard = ParseDict(dict(await call.recipient.card()), AgentCard())
+            if call.version == LEGACY:
+                card.ClearField("signatures")  # They would not hold for the translated card.
             return card
 
     @validate_request_params
@@ -236,7 +250,8 @@ class Tasks(RequestHandler):
         call = _call(context)
         with translated(call, about_task=True):
             return push_config(
-                params.task_id, await call.recipient.add_webhook(params.task_id, webhook_of(params))
+                params.task_id,
+                await call.recipient.add_webhook(params.task_id, webhook_of(params, call.version)),
             )
 
     @validate_request_params
@@ -292,17 +307,17 @@ def translated(call: Call, *, about_task: bool = False) -> Iterator[None]:
         raise internal(call.refusal) from error
 
 
-async def _accept(params: SendMessageRequest, recipient: Recipient, *, wait: bool) -> Json:
+async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json:
     """The message that a request begins or goes on with."""
-    message, chosen = params.message, params.configuration
+    message, chosen, recipient = params.message, params.configuration, call.recipient
     has_webhook = chosen.HasField("task_push_notification_config")
-    webhook = webhook_of(chosen.task_push_notification_config) if has_webhook else None
+    webhook = webhook_of(chosen.task_push_notification_config, call.version) if has_webhook else None
     if message.task_id:
         return await _go_on(message, recipient, webhook, wait=wait)
     if len(message.context_id) > CONTEXT_CHARS_MAX:
         raise InvalidParamsError(f"a contextId has {CONTEXT_CHARS_MAX} characters at most")
     given = read_message(message, message.context_id or str(uuid.uuid4()))
-    named_by = {**MessageToDict(params.metadata), **given["metadata"]}
+    named_by = {**value_of(params.metadata), **given["metadata"]}
     capability = named_by.get(CAPABILITY, "")
     if not isinstance(capability, str):
         raise InvalidPayload(f"metadata.{CAPABILITY} is no text", hint="it is the id of a skill")

@@ -15,19 +15,18 @@ The id is the same.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 from a2a.types import Artifact, Message, Role, Task, TaskState, TaskStatus
-from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from ...message import TYPE, is_message, text_message
 from ...runtime.codec import as_json
 from ..questions import question_of
-from .parts import fitted, parts_of, read_part
+from .parts import ANSWER, UNCHUNKED, fitted, parts_of, read_part, value_of
 
-ANSWER = "answer"  # The id of a task's artifact.
 STATES = {
     "accepted": TaskState.TASK_STATE_SUBMITTED,
     "working": TaskState.TASK_STATE_WORKING,
@@ -97,7 +96,10 @@ def artifact_of(message: Json) -> Artifact | None:
     """The answer of a message that is done."""
     if message["state"] != "done" or is_message(message["answer"]):
         return None
-    return artifact(message["answer"])
+    made = artifact(message["answer"])
+    if made is not None and any(a.HasField("text") and b.HasField("text") for a, b in pairwise(made.parts)):
+        made.metadata[UNCHUNKED] = True  # The broker has joined the chunks of a text already.
+    return made
 
 
 def artifact(*answers: Any) -> Artifact | None:
@@ -129,5 +131,5 @@ def read_message(message: Message, conversation: str) -> dict[str, Any]:
         "parts": [read_part(part) for part in message.parts],
         "id": message.message_id,
         "conversation": conversation,
-        "metadata": MessageToDict(message.metadata),
+        "metadata": value_of(message.metadata),
     }

@@ -25,9 +25,12 @@ from a2a.types import (
     TaskState,
     TaskStatus,
 )
+from google.protobuf.json_format import ParseDict
+from google.protobuf.struct_pb2 import Value
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.routing import Mount
 
 
 @dataclass
@@ -37,8 +40,10 @@ class Outside(AgentExecutor):
     heard: list[Any] = field(default_factory=list)
     headers: list[str] = field(default_factory=list)
     cancelled: list[str] = field(default_factory=list)
+    tenants: list[str] = field(default_factory=list)
     url: str = ""
-    lost: int = 0  # So many of the next requests after the first message are answered with 503.
+    refusal: Response = field(default_factory=lambda: Response(status_code=503))
+    lost: int = 0  # So many of the next requests after the first message get the `refusal`.
 
     async def execute(self, context: RequestContext, event_queue: EventQueue) -> None:
         message = context.message
@@ -47,7 +52,11 @@ class Outside(AgentExecutor):
         self.heard.append(
             (text, [dict(part.data.struct_value) for part in message.parts if part.HasField("data")])
         )
+        self.tenants.append(context.call_context.tenant)
         updater = TaskUpdater(event_queue, str(context.task_id), str(context.context_id))
+        if text == "reply":
+            await event_queue.enqueue_event(updater.new_agent_message([Part(text="4"), Part(text="2 left")]))
+            return
         if context.current_task is None:
             status = TaskStatus(state=TaskState.TASK_STATE_SUBMITTED)
             await event_queue.enqueue_event(
@@ -63,6 +72,15 @@ class Outside(AgentExecutor):
             case "reject":
                 await updater.reject(updater.new_agent_message([Part(text="not for you")]))
                 return
+            case "chunks":
+                for place, chunk in enumerate(["Jane Aus", "ten", ""]):
+                    await updater.add_artifact([Part(text=chunk)], "author", append=place > 0)
+                await updater.complete()
+                return
+            case "count":
+                copies = ParseDict({"copies": 12, "price": 7.5}, Value())
+                await updater.add_artifact([Part(data=copies)], name="stock")
+                await updater.add_artifact([Part(text="shelf 4")], name="place")
             case "think":
                 await updater.start_work()
                 await asyncio.sleep(0.5)
@@ -78,8 +96,10 @@ class Outside(AgentExecutor):
 
 
 @asynccontextmanager
-async def serving(binding: str = "JSONRPC", url: str = "") -> AsyncIterator[Outside]:
-    """`url`: what the card says, if not the server's own."""
+async def serving(
+    binding: str = "JSONRPC", url: str = "", *, version: str = "1.0", tenant: str = "", card_at: str = ""
+) -> AsyncIterator[Outside]:
+    """An agent at `/agent/`. `url`: the host that the card names, if not the server's own. `card_at`: the path of the card."""
     outside = Outside()
     server = uvicorn.Server(uvicorn.Config(Starlette(), port=0, log_level="error", lifespan="off"))
     task = asyncio.create_task(server.serve())
@@ -95,24 +115,29 @@ async def serving(binding: str = "JSONRPC", url: str = "") -> AsyncIterator[Outs
         default_output_modes=["text/plain"],
         supported_interfaces=[
             AgentInterface(
-                url=f"{url or outside.url}/agent", protocol_binding=binding, protocol_version="1.0"
+                url=f"{url or outside.url}/agent/",
+                protocol_binding=binding,
+                protocol_version=version,
+                tenant=tenant,
             )
         ],
         skills=[AgentSkill(id="Find Book", name="find", description="Finds a book", tags=["books"])],
     )
     handler = DefaultRequestHandler(outside, InMemoryTaskStore(), card)
+    is_legacy = version.startswith("0.3")
     routes = (
-        create_jsonrpc_routes(handler, "/agent")
+        create_jsonrpc_routes(handler, "/", enable_v0_3_compat=is_legacy)
         if binding == "JSONRPC"
-        else create_rest_routes(handler, path_prefix="/agent")
+        else create_rest_routes(handler, enable_v0_3_compat=is_legacy)
     )
-    app: Any = Starlette(routes=[*create_agent_card_routes(card), *routes])
+    cards = create_agent_card_routes(card, card_url=f"{card_at}/.well-known/agent-card.json")
+    app: Any = Starlette(routes=[*cards, Mount("/agent", routes=routes)])
 
     async def noted(scope: Any, receive: Any, send: Any) -> None:
         outside.headers.append(Request(scope).headers.get("authorization", ""))
         if outside.lost and outside.heard:
             outside.lost -= 1
-            await Response(status_code=503)(scope, receive, send)
+            await outside.refusal(scope, receive, send)
         else:
             await app(scope, receive, send)
 
