@@ -50,6 +50,7 @@ from .message import MESSAGE_FIELD, Message, text_message
 
 if TYPE_CHECKING:
     from .runtime.question import Question
+    from .runtime.turn_keys import TurnKeys
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -70,6 +71,8 @@ class Turn(Protocol):
     def labels(self) -> Mapping[str, str]: ...
     @property
     def principal(self) -> Principal: ...
+    @property
+    def keys(self) -> TurnKeys: ...
     def remaining_s(self) -> float: ...
     async def call(
         self,
@@ -78,6 +81,13 @@ class Turn(Protocol):
         arguments: Mapping[str, Any],
         timeout_s: float | None,
         key: str,
+    ) -> Any: ...
+    async def call_own(
+        self,
+        capability: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        action: Callable[[], Awaitable[Any]] | None = None,
     ) -> Any: ...
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None: ...
     async def send(self, target: str, message: str | Mapping[str, Any], capability: str) -> str: ...
@@ -187,6 +197,17 @@ class Context:
         `aip.errors`: the agent's own, a refusal, or what went wrong on the way.
         """
         return await self._turn.call(target, capability, arguments or {}, timeout_s, idempotency_key)
+
+    async def call_own(
+        self, capability: str, arguments: Mapping[str, Any] | None = None, *, idempotency_key: str = ""
+    ) -> Any:
+        """Call a capability of this agent itself, within this turn, as the tools of an `LLMAgent` are called.
+
+        Unlike a call of the method, it passes the guard and is charged, limited in time and traced. It has the rest of this
+        turn's time, or the capability's `timeout_s`.
+        """
+        key = idempotency_key or f"{self.idempotency_key}:{self._turn.keys.numbered(capability)}"
+        return await self._turn.call_own(capability, arguments or {}, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send and do not wait for an answer: at most once (docs/semantics.md, D2)."""
@@ -323,11 +344,17 @@ class Context:
         The effect gateway, which alone holds its secrets, asks policy and kill fence and does it (docs/effects.md); whether a
         repeat in doubt may be done again is the connector's to say. With a function (without arguments, sync: run in a thread, or
         async) the agent does it itself.
-        `key` names this piece of work (default: the turn's idempotency key); a recorded effect is not done again.
+
+        `key` names this piece of work; a recorded effect is not done again. Without one, the first effect of a name has the
+        turn's idempotency key, and further ones are numbered in their order.
         """
-        if callable(action):
-            return await self._turn.effect(name, action, key, idempotent, timeout_s)
-        return await self._turn.ask_effect(name, action, key, timeout_s)
+
+        def perform(key: str) -> Awaitable[Any]:
+            if callable(action):
+                return self._turn.effect(name, action, key, idempotent, timeout_s)
+            return self._turn.ask_effect(name, action, key, timeout_s)
+
+        return await (perform(key) if key else self._turn.keys.effect(name, action, perform))
 
     async def spend(self, **amounts: int) -> None:
         """Charge the budget that this turn works under, e.g. `await ctx.spend(tokens=120)`. Raises `BudgetExceeded`."""
@@ -428,6 +455,11 @@ class Context:
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
         return AgentRef(self, f"tools.{name}")
+
+
+def turn_of(ctx: Context) -> Turn:
+    """The turn behind a context, for AIP's own agents, adapters and sandboxes."""
+    return ctx._turn
 
 
 class NarrowedContext(Context):

@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
-from ..agent import Context, capability
+from ..agent import Context, capability, turn_of
 from ..errors import UsageError
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
 from .errors import Misbehaved, StepsExhausted, Table, missing
@@ -111,14 +111,16 @@ class LangGraphAgent(AdaptedAgent):
         from langgraph.types import Command
 
         from .langgraph_model import output_values, plain_values, stream_parts
+        from .langgraph_tools import ToolGuard, task_name
 
         ctx, usage = turn.ctx, UsageMetadataCallbackHandler()
         graph = await self._compiled(turn)
-        name = thread or ctx.idempotency_key
+        name, guard = thread or ctx.idempotency_key, ToolGuard(turn)
+        turn_of(ctx).keys.follow(task_name)
         config: Any = {
             "configurable": {"thread_id": name},
             "recursion_limit": self._steps_max,
-            "callbacks": [usage],
+            "callbacks": [usage, guard],
         }
         before = await graph.aget_state(config)
         begun = self._begun(name, ctx.idempotency_key, before)
@@ -138,6 +140,7 @@ class LangGraphAgent(AdaptedAgent):
                         for part in stream_parts(mode, event) if streamed else ():
                             yield part
         finally:
+            guard.close()
             spent = usage.usage_metadata.values()
             if spent:
                 report.tokens = (
@@ -174,7 +177,7 @@ class LangGraphAgent(AdaptedAgent):
         if self._graph.checkpointer not in (None, True, False):
             return self._graph
         return self._graph.copy(
-            {"checkpointer": ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint)}
+            {"checkpointer": ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint, turn.check)}
         )
 
 

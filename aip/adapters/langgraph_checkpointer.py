@@ -76,13 +76,24 @@ def _size(namespaces: Namespaces) -> int:
 
 
 class ThreadSaver(BaseCheckpointSaver[str]):
-    """LangGraph's checkpointer over `Threads`. `save` makes the agent's checkpoint, `attempt` is the piece of work at hand."""
+    """LangGraph's checkpointer over `Threads`. `save` makes the agent's checkpoint, `attempt` is the piece of work at hand.
 
-    def __init__(self, threads: Threads, attempt: str, save: Callable[[Any], Awaitable[None]]) -> None:
+    `check` raises the error that has ended the turn. A node may have caught it and made a result of its text, which the next
+    attempt must not find: it has to repeat that node.
+    """
+
+    def __init__(
+        self,
+        threads: Threads,
+        attempt: str,
+        save: Callable[[Any], Awaitable[None]],
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
         super().__init__()
         self._threads = threads
         self._attempt = attempt
         self._save = save
+        self._check = check
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         where = config["configurable"]
@@ -125,6 +136,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
+        self._check()
         where = config["configurable"]
         thread, namespace = where["thread_id"], where.get("checkpoint_ns", "")
         namespaces = self._threads.of(thread)
@@ -146,6 +158,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
+        self._check()
         where = config["configurable"]
         record = self._threads.of(where["thread_id"]).get(where.get("checkpoint_ns", ""))
         if record is None or record["id"] != where["checkpoint_id"]:

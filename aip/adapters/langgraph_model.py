@@ -26,6 +26,7 @@ from ..errors import UsageError
 from ..model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
+from .langgraph_tools import OF_AN_AGENT
 from .turn_limits import current_turn_limits
 
 # In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.
@@ -133,6 +134,7 @@ def _tool(tool: Tool) -> BaseTool:
         args_schema={"title": tool.name, "properties": {}, **tool.schema},
         func=use_from_thread,
         coroutine=use,
+        metadata={OF_AN_AGENT: True},
     )
 
 

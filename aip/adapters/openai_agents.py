@@ -13,6 +13,7 @@ Trap: the SDK's import name is `agents`. A module `agents.py` beside a plan shad
 
 from __future__ import annotations
 
+import copy
 import functools
 import importlib
 import importlib.metadata
@@ -25,7 +26,7 @@ from ..errors import UsageError
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class
 from .chat_completions import openai_client
 from .errors import GuardrailTripped, Misbehaved, StepsExhausted, Table, expected, missing
-from .turn_limits import TurnLimits
+from .turn_limits import NotRun, TurnLimits
 
 DISTRIBUTION = "openai-agents"
 
@@ -77,9 +78,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
 
     def _agent(self, turn: TurnLimits) -> Any:
         """The author's agent with this turn's tools added to its own."""
-        return self.framework_agent.clone(
-            tools=[*self.framework_agent.tools, *(_tool(turn, name) for name in turn.tools)]
-        )
+        return _guarded(self.framework_agent, turn, [_tool(turn, name) for name in turn.tools])
 
     def _run_options(self, turn: TurnLimits) -> dict[str, Any]:
         agents = sdk()
@@ -132,15 +131,65 @@ def sdk() -> Any:
     return module
 
 
+def _guarded(agent: Any, turn: TurnLimits, more: Sequence[Any] = ()) -> Any:
+    """A copy of an agent whose function tools pass the guard: its own, its MCP servers', and those behind its handoffs."""
+    agents = sdk()
+
+    def guarded(tools: Sequence[Any]) -> list[Any]:
+        return [_guarded_tool(one, turn) if isinstance(one, agents.FunctionTool) else one for one in tools]
+
+    async def get_mcp_tools(context: Any) -> list[Any]:
+        return guarded(await agent.get_mcp_tools(context))
+
+    def handed_to(target: Any) -> Any:
+        handoff = copy.copy(target) if isinstance(target, agents.Handoff) else agents.handoff(target)
+        invoke = handoff.on_invoke_handoff
+
+        async def on_invoke_handoff(*arguments: Any) -> Any:
+            return _guarded(await invoke(*arguments), turn)
+
+        handoff.on_invoke_handoff = on_invoke_handoff
+        return handoff
+
+    made = agent.clone(tools=[*guarded(agent.tools), *more], handoffs=list(map(handed_to, agent.handoffs)))
+    made.get_mcp_tools = get_mcp_tools
+    return made
+
+
+def _guarded_tool(tool: Any, turn: TurnLimits) -> Any:
+    made = copy.copy(tool)
+    # Within the SDK's handler of errors, which would tell the model of a needed approval or an effect in doubt.
+    is_handled = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
+    holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if is_handled else (made, "on_invoke_tool")
+    invoke = getattr(holder, name)
+
+    @functools.wraps(invoke)
+    async def use(context: Any, arguments: str) -> Any:
+        given = _object(arguments)
+        shown = {"arguments": arguments} if given is None else given
+        try:
+            return await turn.own_tool(tool.name, shown, lambda: invoke(context, arguments))
+        except NotRun as refused:
+            return str(refused)
+
+    setattr(holder, name, use)
+    return made
+
+
+def _object(arguments: str) -> dict[str, Any] | None:
+    try:
+        given = json.loads(arguments or "{}")
+    except ValueError:
+        return None
+    return given if isinstance(given, dict) else None
+
+
 def _tool(turn: TurnLimits, name: str) -> Any:
     tool = turn.tools[name]
 
     async def use(context: Any, arguments: str) -> str:
-        try:
-            given = json.loads(arguments or "{}")
-        except ValueError:
-            given = None
-        if not isinstance(given, dict):
+        given = _object(arguments)
+        if given is None:
             return "error: the arguments must be one JSON object"
         return await turn.call_tool(name, given)
 

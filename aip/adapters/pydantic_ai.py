@@ -11,7 +11,9 @@ pydantic-ai documents them. An agent with `deps_type=aip.Context` gets the turn'
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from ..agent import Context
@@ -19,7 +21,7 @@ from ..errors import UsageError
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class
 from .chat_completions import openai_client
 from .errors import Misbehaved, StepsExhausted, Table, expected, missing
-from .turn_limits import TurnLimits
+from .turn_limits import NotRun, TurnLimits
 
 
 class PydanticAIAgent(AdaptedAgent):
@@ -76,6 +78,7 @@ class PydanticAIAgent(AdaptedAgent):
             "usage": RunUsage(),
             "usage_limits": UsageLimits(request_limit=self._steps_max),
             "toolsets": [FunctionToolset([_tool(turn, name) for name in turn.tools])],
+            "capabilities": [_guard(turn)],
         }
         return {**given, "model": _model(turn)} if turn.model else given
 
@@ -120,6 +123,32 @@ def _model(turn: TurnLimits) -> Any:
     from pydantic_ai.providers.openai import OpenAIProvider
 
     return OpenAIChatModel(turn.model, provider=OpenAIProvider(openai_client=openai_client(turn)))
+
+
+def _guard(turn: TurnLimits) -> Any:
+    """A capability of pydantic-ai that takes the author's own tools and toolsets through the guard."""
+    return _guard_class()(turn)
+
+
+@functools.cache
+def _guard_class() -> Any:
+    from pydantic_ai.capabilities import AbstractCapability
+
+    @dataclass
+    class Guard(AbstractCapability[Any]):
+        turn: TurnLimits
+
+        async def wrap_tool_execute(
+            self, ctx: Any, *, call: Any, tool_def: Any, args: Any, handler: Any
+        ) -> Any:
+            if call.tool_name in self.turn.tools:
+                return await handler(args)
+            try:
+                return await self.turn.own_tool(call.tool_name, args, lambda: handler(args))
+            except NotRun as refused:
+                return str(refused)
+
+    return Guard
 
 
 def _tool(turn: TurnLimits, name: str) -> Any:

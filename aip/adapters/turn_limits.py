@@ -1,8 +1,8 @@
 """Limits of one turn: what a framework may do while it works for an AIP agent, and what ends it.
 
-Everything that leaves a framework passes through `TurnLimits`: its questions to the plan's model (`chat`, `chat_stream`) and its
-calls of other agents (`call_tool`). Each is a message of this agent, so the guard, the budget, the deadline, the audit log and a
-kill order apply to it.
+Everything that leaves a framework passes through `TurnLimits`: its questions to the plan's model (`chat`, `chat_stream`), its
+calls of other agents (`call_tool`), and those of the author's own tools (`own_tool`). Each is a message of this agent, so the
+guard, the budget, the deadline, the audit log and a kill order apply to it.
 
     a call of another agent                                     its model reads
     is answered                                                 the answer
@@ -22,15 +22,18 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections import Counter
-from collections.abc import AsyncGenerator, Coroutine, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any, NoReturn, TypeVar
 
-from ..agent import Context
-from ..errors import AIPError, UsageError
+from ..agent import Context, turn_of
+from ..errors import AIPError, InvalidPayload, UsageError
+from ..ids import capability_name
 from ..model_tools import ENDS_THE_TURN, Pictures, Tool, digest, error_text
+from ..runtime import codec
 from ..runtime.turn import CURRENT
+from ..runtime.turn_keys import Scope
 
 CALL_S_MAX = 3_600.0  # The time limit of a model call in a turn without a deadline.
 
@@ -60,6 +63,31 @@ def current_turn_limits() -> TurnLimits:
     return limits
 
 
+class NotRun(Exception):
+    """A tool of the author was refused or cut off. Its text is for the model."""
+
+    def __init__(self, error: AIPError) -> None:
+        super().__init__(error_text(error))
+        self.error = error
+
+
+def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments of a tool as values of a message, for the guard; other objects as their text."""
+    from pydantic_core import to_jsonable_python
+
+    plain: dict[str, Any] = to_jsonable_python(dict(arguments), serialize_unknown=True, bytes_mode="base64")
+    return plain
+
+
+def _as_record(result: Any) -> list[Any] | None:
+    """The result of a tool as its call's answer: in a list, or None if it cannot be one."""
+    try:
+        codec.encode(result)
+    except InvalidPayload:
+        return None
+    return [result]
+
+
 class TurnLimits:
     """One turn of an adapted agent. `model` is "" where the framework brings its own model."""
 
@@ -74,7 +102,7 @@ class TurnLimits:
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's model.
         self._budget = dict(budget or {})
-        self._calls: Counter[str] = Counter()
+        self._keys = turn_of(ctx).keys
         self._loop = asyncio.get_running_loop()
         self._from_threads: set[concurrent.futures.Future[Any]] = set()
 
@@ -138,10 +166,8 @@ class TurnLimits:
         """Call the capability behind an offered name, and return what the model reads of it."""
         self.check()
         tool = self.tools[name]
-        call_digest = digest(name, arguments)
-        self._calls[call_digest] += 1
         # Equal for the same call of the same task, so that a retry does not repeat effects.
-        key = f"{self.ctx.idempotency_key}:{call_digest}-{self._calls[call_digest]}"
+        key = f"{self.ctx.idempotency_key}:{self._keys.numbered(digest(name, arguments))}"
         try:
             return self.pictures.result_text(
                 await self.ctx.call(tool.agent, tool.capability, arguments, idempotency_key=key)
@@ -150,6 +176,39 @@ class TurnLimits:
             self._end(error)
         except AIPError as error:
             return error_text(error)
+
+    async def own_tool(
+        self, name: str, arguments: Mapping[str, Any], run: Callable[[], Awaitable[Any]]
+    ) -> Any:
+        """Run a tool of the author as a call of this agent, and return its result or raise its exception.
+
+        Raises `NotRun` if the guard refuses it.
+        """
+        self.check()
+        given = _plain(arguments)
+        scope = Scope(self._keys.numbered(digest(name, given)))
+        results: list[Any] = []
+        failures: list[Exception] = []
+
+        async def action() -> list[Any] | None:
+            try:
+                with self._keys.within(scope):
+                    results.append(await run())
+            except Exception as error:
+                failures.append(error)
+                raise
+            return _as_record(results[0])
+
+        key = f"{self.ctx.idempotency_key}:{scope.name}"
+        try:
+            recorded = await turn_of(self.ctx).call_own(capability_name(name), given, key, action)
+        except ENDS_THE_TURN as error:
+            self._end(error)
+        except AIPError as error:
+            if failures:
+                raise failures[0] from failures[0].__cause__
+            raise NotRun(error) from None
+        return (results or recorded)[0]
 
     def check(self) -> None:
         """Raise the error that ended the turn, if there was one."""

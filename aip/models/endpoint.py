@@ -31,9 +31,9 @@ import time
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
-from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any
 
+from ..backoff import retry_after_s
 from . import meter
 from .chat import ANSWER_BYTES_MAX, Answer, Request, StreamedAnswer, read_answer
 from .config import ModelConfig
@@ -304,17 +304,3 @@ def pause_in_headers(headers: Mapping[str, str], now_s: float) -> float | None:
     if math.isfinite(milliseconds):
         return max(0.0, milliseconds / 1_000)
     return retry_after_s(headers.get("retry-after"), now_s)
-
-
-def retry_after_s(header: str | None, now_s: float) -> float | None:
-    """`Retry-After` (RFC 9110, 10.2.3): seconds, or a date. None where it is absent or unreadable."""
-    if not header:
-        return None
-    try:
-        seconds = float(header)
-    except ValueError:
-        try:
-            seconds = parsedate_to_datetime(header).timestamp() - now_s
-        except ValueError:
-            return None
-    return max(0.0, seconds) if seconds < float("inf") else None

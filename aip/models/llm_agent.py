@@ -17,6 +17,7 @@ or as a class, whose own capabilities are tools of its model too:
     class Analyst(aip.LLMAgent):
         instructions = "You answer with numbers."
         model = "writer"
+        temperature = 0.2                                # every key of `config` can be an attribute
 
         @aip.capability
         async def average(self, numbers: list[float]) -> float:
@@ -24,8 +25,8 @@ or as a class, whose own capabilities are tools of its model too:
             return sum(numbers) / len(numbers)
 
 In one ask the agent calls its model, makes the tool calls that the model asks for, and lets it read their results, until the
-model answers or an error ends the ask. Tool calls are messages of this agent, so the guard decides about each. The caller's
-budget pays for each model call, within what is left of the ask's own budget.
+model answers or an error ends the ask. Tool calls are messages of this agent, also those of its own capabilities, so the guard
+decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
 A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
 reads. `AskLimits` checks each of its tool calls before anything is called:
@@ -45,17 +46,16 @@ decide what it can do at all, and no text that it reads changes either.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import zlib
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import msgspec
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from ..agent import Agent, Context, capability
 from ..errors import AgentFailed, AIPError, InvalidPayload, Refused, UsageError
@@ -73,7 +73,6 @@ from ..model_tools import (
     offered,
     result_text,
 )
-from ..runtime import codec
 from . import chat, structured_output
 from .chat import ToolCall
 
@@ -89,6 +88,14 @@ REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory takes.
 QUESTION_CHARS_MAX = 4_000  # The longest question that a memory takes.
 EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields of all turns together (`chat.py`).
 STATE_VERSION = 3  # Version 2 had no extra fields.
+CLASS_SETTINGS = ("steps_max", "max_output_tokens", "temperature", "budget", "memory")
+NOT_SETTINGS = {  # As other frameworks call them.
+    "max_tokens": "max_output_tokens",
+    "max_steps": "steps_max",
+    "max_turns": "steps_max",
+    "system_prompt": "instructions",
+    "output_type": "output",
+}
 Turn = tuple[str, str, dict[str, Any]]  # Question, answer, and the answer's extra fields.
 
 
@@ -140,8 +147,19 @@ class LLMAgent(Agent):
     Config: ClassVar[Any] = LLMConfig
     config: LLMConfig
 
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        _settings_of(cls)  # A wrong one is refused when the plan is checked.
+
     async def on_start(self, ctx: Context) -> None:
-        config, kind = self.config, type(self)
+        kind = type(self)
+        given = self.config.model_fields_set
+        of_class = {name: value for name, value in _settings_of(kind).items() if name not in given}
+        config = self.config = self.config.model_copy(update=of_class)
+        for name in _attributes(kind, NOT_SETTINGS):  # Not refused: the author's own code may read it.
+            ctx.log.warning(
+                "%s.%s is no setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
+            )
         self._instructions = kind.instructions if config.instructions is None else config.instructions
         model = config.model or kind.model
         if not model:
@@ -362,32 +380,34 @@ class LLMAgent(Agent):
 
     async def _call(self, ctx: Context, call: CheckedCall) -> Any:
         assert call.tool is not None
-        if call.tool.agent == "":
-            return await self._call_own(ctx, call.tool.capability, call.arguments)
         key = f"{ctx.idempotency_key}:{call.key}"
+        if call.tool.agent == "":
+            return await ctx.call_own(call.tool.capability, call.arguments, idempotency_key=key)
         return await ctx.call(call.tool.agent, call.tool.capability, call.arguments, idempotency_key=key)
 
-    async def _call_own(self, ctx: Context, name: str, given: Any) -> Any:
-        """A capability of this agent itself, in its own turn: a message to itself would wait for itself."""
-        spec = type(self).capabilities[name]
-        arguments = spec.bind(given)
-        if spec.context_parameter is not None:
-            arguments[spec.context_parameter] = ctx
-        method = getattr(self, spec.method)
-        try:
-            if inspect.iscoroutinefunction(method):
-                result = await method(**arguments)
-            else:
-                result = await asyncio.to_thread(method, **arguments)
-        except AIPError:
-            raise
-        except Exception as error:  # The model reads whatever the author's tool raises.
-            raise AgentFailed(f"{type(error).__name__}: {error}") from error
-        try:
-            # A copy in plain values, as from any other agent.
-            return codec.decode(codec.encode(spec.promised(result)))
-        except InvalidPayload as error:
-            raise AgentFailed(f"its answer cannot be a message: {error.message}") from error
+
+def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
+    """The values that a class has under these names, without methods and properties."""
+    found = {name: getattr(kind, name, None) for name in names}
+    return {
+        name: value
+        for name, value in found.items()
+        if value is not None and not callable(value) and not hasattr(value, "__get__")
+    }
+
+
+def _settings_of(kind: type[LLMAgent]) -> dict[str, Any]:
+    """The settings that a class has as attributes. Raises `UsageError` for wrong ones."""
+    given = _attributes(kind, CLASS_SETTINGS)
+    try:
+        read = LLMConfig.model_validate(given)
+    except ValidationError as error:
+        problem = error.errors(include_url=False)[0]
+        raise UsageError(
+            f"{kind.__name__}.{'.'.join(map(str, problem['loc']))}: {problem['msg']}",
+            hint="write it as in the `config` of a plan (docs/models.md), or give your attribute another name",
+        ) from None
+    return {name: getattr(read, name) for name in given}
 
 
 def with_remembered(prompt: str, hits: Sequence[Mapping[str, Any]]) -> str:

@@ -27,10 +27,10 @@ class LogReader(NamedTuple):
 class _ForCaller(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         turn = CURRENT.get()
-        if turn is not None and 0 < turn.envelope.log_level <= record.levelno:
+        if turn is not None and 0 < (envelope := turn.reported).log_level <= record.levelno:
             text = sendable(record.getMessage()[:LINE_CHARS_MAX])
-            line = Progress(turn.envelope.id, None, text, record.levelno)
-            turn.cell.tasks.call(turn.cell.router.send, turn.envelope.origin, line)
+            line = Progress(envelope.id, None, text, record.levelno)
+            turn.cell.tasks.call(turn.cell.router.send, envelope.origin, line)
         return True
 
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from concurrent.futures import Executor
 from typing import Any
 
@@ -56,6 +56,7 @@ from .frames import FrameReceiver
 from .guard import RULED, Guard
 from .host import Host
 from .mailbox import PASSED_ON
+from .own_call import OwnTurn
 from .peer_identity import PEER
 from .placement import EpochWaiter
 from .ports import (
@@ -72,6 +73,7 @@ from .ports import (
 )
 from .router import Router
 from .succession import MOVES_MAX
+from .turn import CellTurn
 from .turn_services import TurnServices
 
 SWEEP_S = 0.1  # How soon a deadline or a kill order reaches a turn that is already running.
@@ -203,6 +205,27 @@ class Cell:
                     idempotency_key=envelope.idempotency_key or envelope.id,
                 )
         return await self.dispatch(envelope, listener, log)
+
+    async def dispatch_own(
+        self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[Any]] | None
+    ) -> bytes:
+        """Take a call of an agent to itself through the guard, and have it answered beside the caller's turn."""
+        if (refusal := self._check(envelope, self.clock())) is not None:
+            envelope = await self._draw_budget(envelope, refusal)
+        self.audit.admitted(envelope)
+        # Not an open call: no message answers it, and a probe would take it for a deadlock.
+        call = Call(envelope, self.clock(), asyncio.get_running_loop().create_future())
+        error: AIPError | None = None
+        try:
+            return await OwnTurn(caller, envelope, action).run(self.host.turns)
+        except AIPError as raised:
+            error = raised
+            raise
+        except asyncio.CancelledError:
+            error = Cancelled("the caller was cancelled")
+            raise
+        finally:
+            self._settle(call, error)
 
     async def dispatch_tell(self, envelope: Envelope) -> None:
         """Return when the message is on its way; wait for room where the receiver is behind (O3)."""

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Any
 
 import msgspec
@@ -59,6 +61,23 @@ def encode(value: Any, limits: Limits = DEFAULT_LIMITS) -> bytes:
             hint="send a reference (a path, a key, an artifact) instead of the value",
         )
     return data
+
+
+async def all_parts(
+    promised: Callable[[Any], Any], parts: AsyncGenerator[Any, None], limits: Limits = DEFAULT_LIMITS
+) -> bytes:
+    """Encode the parts of a stream as one list. Raises `InvalidPayload` as soon as they exceed the limit."""
+    found, size_bytes = [], 0
+    async with aclosing(parts):
+        async for part in parts:
+            found.append(msgspec.Raw(encode(promised(part), limits)))
+            size_bytes += len(found[-1])
+            if size_bytes > limits.payload_bytes_max:
+                raise InvalidPayload(
+                    f"the parts of this stream exceed {limits.payload_bytes_max} bytes, the limit of one answer",
+                    hint="read it as a stream",
+                )
+    return encode(found, limits)
 
 
 def _shallow(value: Any, levels: int) -> bool:

@@ -38,6 +38,7 @@ from .agent_error import agent_error as agent_error  # Adapters and sandboxes im
 from .agent_error import sendable
 from .audit_note import PREFIX, audit_note
 from .calls import Listener
+from .codec import all_parts
 from .credential import MAY, condition, end_after, person_of
 from .envelope import OWN, Envelope, Kind, Part, Progress
 from .executor import Tasks, Threads
@@ -46,11 +47,13 @@ from .ports import Audit, Checkpoints, Clock, Locator
 from .question import Question
 from .router import Router
 from .succession import MOVES_MAX
+from .turn_keys import TurnKeys
 from .turn_services import TurnServices
 
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # Whose log lines these are.
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
+OWN_CALL_S_MAX = 3_600.0  # The time limit of an own call in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers take no longer ones.
 PARTS_MAX = 256  # Of one turn. More is a loop that forgot that a part can be used again.
 
@@ -73,6 +76,9 @@ class TurnCell(Protocol):
     def new_id(self) -> str: ...
     async def dispatch(self, envelope: Envelope, listener: Listener | None = None) -> bytes | None: ...
     async def follow(self, envelope: Envelope) -> bytes | None: ...
+    async def dispatch_own(
+        self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[Any]] | None
+    ) -> bytes: ...
     async def dispatch_tell(self, envelope: Envelope) -> None: ...
     def dispatch_stream(self, envelope: Envelope) -> AsyncIterator[bytes]: ...
     def fence_out(self, activation: Activation, error: AIPError) -> None: ...
@@ -95,6 +101,7 @@ class CellTurn:
     """The `Turn` of `aip.agent` in a cell."""
 
     __slots__ = (
+        "_keys",
         "activation",
         "agent",
         "begun",
@@ -126,11 +133,23 @@ class CellTurn:
         self.parts: dict[str, None] = {}  # Accounts that were split off the turn's own.
         self.sent = 0  # Messages for the broker.
         self.questions: dict[str, Question] | None = None  # That it has asked its caller, by their ids.
+        self._keys: TurnKeys | None = None
 
     @property
     def context(self) -> Context:
         """The turn as its agent sees it."""
         return Context(self)
+
+    @property
+    def keys(self) -> TurnKeys:
+        if self._keys is None:
+            self._keys = TurnKeys(self.idempotency_key)
+        return self._keys
+
+    @property
+    def reported(self) -> Envelope:
+        """The message whose caller gets this turn's progress and log lines."""
+        return self.envelope
 
     @property
     def sender(self) -> str:
@@ -189,7 +208,7 @@ class CellTurn:
 
     async def perform(self) -> bytes:
         """Run the capability that the message names; returns the payload of its reply."""
-        cell, activation, envelope = self.cell, self.activation, self.envelope
+        cell, envelope = self.cell, self.envelope
         if self.stopped is not None:
             raise self.stopped
         now = cell.clock()
@@ -199,6 +218,10 @@ class CellTurn:
             raise refusal
         if envelope.deadline and now >= envelope.deadline:
             raise DeadlineExceeded(f"waited in the mailbox of {envelope.recipient} until its deadline")
+        return await self._answer()
+
+    async def _answer(self) -> bytes:
+        cell, activation, envelope = self.cell, self.activation, self.envelope
         if envelope.capability == "aip.start":
             return self._reply(activation.incarnation)
         instance = activation.instance
@@ -257,8 +280,13 @@ class CellTurn:
         return codec.encode(1)
 
     async def _send_parts(self, promised: Callable[[Any], Any], parts: Any) -> bytes:
-        """Send parts as they come, at most a window ahead of the reader; the reply says how many there were."""
+        """Send parts as they come, at most a window ahead of the reader; the reply says how many there were.
+
+        The reply to a call is the list of all parts.
+        """
         cell, envelope = self.cell, self.envelope
+        if envelope.kind == Kind.CALL:
+            return await all_parts(promised, parts, cell.limits)
         number = 0
         self.wake = asyncio.Event()
         async with aclosing(parts):  # What the agent's generator still has to clean up belongs to this turn.
@@ -292,6 +320,17 @@ class CellTurn:
             target = await self._find(target, capability)
         envelope = self._envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
         return codec.decode(await self.cell.follow(envelope) or b"\xc0")
+
+    async def call_own(
+        self,
+        capability: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        action: Callable[[], Awaitable[Any]] | None = None,
+    ) -> Any:
+        timeout_s = self.remaining_s() if self.envelope.deadline else OWN_CALL_S_MAX
+        envelope = self._envelope(Kind.CALL, self.agent, capability, arguments, timeout_s, key)
+        return codec.decode(await self.cell.dispatch_own(self, envelope, action))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         if not _is_placed(target):
@@ -346,18 +385,19 @@ class CellTurn:
                 target = moved.details["address"]
 
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
-        if self.envelope.kind != Kind.TELL:
+        reported = self.reported
+        if reported.kind != Kind.TELL:
             # As exact types: a frame with numpy's would not be sent, and take its neighbours' messages with it.
             done = None if fraction is None else float(fraction)
-            item = Progress(self.envelope.id, done, sendable(str(text)[:500]))
-            self.cell.tasks.call(self.cell.router.send, self.envelope.origin, item)
+            item = Progress(reported.id, done, sendable(str(text)[:500]))
+            self.cell.tasks.call(self.cell.router.send, reported.origin, item)
         return _DONE
 
     async def ask_caller(self, asked: Question) -> Any:
         if self.stopped is not None:
             raise self.stopped
         cause = self.envelope
-        if cause.kind == Kind.TELL:
+        if self.reported.kind == Kind.TELL:
             raise UsageError(
                 f"{self.agent} has no caller to ask: nobody waits for an answer to this message",
                 hint="ask in a capability that is called; on_start and on_stop have no caller",
@@ -465,9 +505,8 @@ class CellTurn:
         )
         if isinstance(ruled, AIPError):
             why = {part: ruled.details[part] for part in RULED if part in ruled.details}
-            cell.audit.note(
-                "effect.refused", self.agent, {"effect": name, "code": ruled.code, "run": self.run, **why}
-            )
+            detail = {"effect": name, "code": ruled.code, "run": self.run, **_person(self.envelope), **why}
+            cell.audit.note("effect.refused", self.agent, detail)
             raise ruled
         try:
             grant = await cell.checkpoints.begin_effect(self.agent, incarnation, key, name, idempotent)
@@ -488,7 +527,7 @@ class CellTurn:
             # The order came while the intent was being written. Nothing was done, and that is what the record says.
             await cell.checkpoints.end_effect(self.agent, incarnation, key, None)
             detail = {"effect": name, "key": key, "code": refusal.code, "run": self.run}
-            cell.audit.note("effect.refused", self.agent, detail)
+            cell.audit.note("effect.refused", self.agent, detail | _person(self.envelope))
             raise refusal
         try:
             result = await self._act(action, timeout_s, key)
@@ -695,6 +734,12 @@ class PartTurn(CellTurn):
         super().__init__(whole.cell, whole.activation, envelope)
         self.whole = whole
         self.restored = whole.restored
+        self.parts = whole.parts
+        self._keys = whole.keys
+
+    @property
+    def reported(self) -> Envelope:
+        return self.whole.reported
 
     def only(self, capabilities: Sequence[str]) -> PartTurn:
         return self._only(self.whole, capabilities)
@@ -716,8 +761,22 @@ class PartTurn(CellTurn):
 
 def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:
     """Record that a message was refused where its receiver lives."""
-    detail = {"code": refusal.code, "id": envelope.id, "run": envelope.run}
+    detail = {
+        "sender": envelope.sender,
+        "capability": envelope.capability,
+        "code": refusal.code,
+        "id": envelope.id,
+        "run": envelope.run,
+        **({"tenant": envelope.tenant} if envelope.tenant else {}),
+        **_person(envelope),
+    }
     audit.note("message.refused", envelope.recipient, detail)
+
+
+def _person(envelope: Envelope) -> dict[str, str]:
+    """The person behind a message that the guard has admitted, as a detail of an audit entry."""
+    person = person_of(envelope.credential)
+    return {"person": person} if person else {}
 
 
 def _unchecked(part: Any) -> Any:

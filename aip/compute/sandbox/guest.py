@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import itertools
 import logging
@@ -32,11 +33,13 @@ from ...runtime.agent_error import agent_error
 from ...runtime.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
+from ...runtime.turn_keys import TurnKeys
 from . import wire
 from .confinement import CODE
-from .limits import EFFECTS_MAX, ERROR_BYTES_MAX, HOST_CALLS_MAX, LOG_CHARS_MAX, STREAM_WINDOW
+from .limits import EFFECTS_MAX, ERROR_BYTES_MAX, HOST_CALLS_MAX, LOG_CHARS_MAX, NESTING_MAX, STREAM_WINDOW
 
 Stream = Literal["stdout", "stderr"]
+NESTING = ("call_own",)  # Host calls during which code of the agent runs, and makes further ones.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
 
 
@@ -69,10 +72,13 @@ class Guest:
         self._thread = threading.get_ident()
         self._numbers = itertools.count(1)
         self._answers: dict[int, asyncio.Future[wire.Answer]] = {}
-        self._actions: dict[int, Callable[[], Any]] = {}
+        # Each with the variables of its caller, and the task that does it.
+        self._actions: dict[int, tuple[Callable[[], Any], contextvars.Context]] = {}
+        self._acting: dict[int, asyncio.Task[None]] = {}
         self._turns: dict[int, GuestTurn] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._asking = asyncio.Semaphore(HOST_CALLS_MAX - EFFECTS_MAX)
+        self._asking = asyncio.Semaphore(HOST_CALLS_MAX - EFFECTS_MAX - NESTING_MAX)
+        self._nesting = asyncio.Semaphore(NESTING_MAX)
         self._effecting = asyncio.Semaphore(EFFECTS_MAX)
         self._printed: list[tuple[int, Stream, str]] = []
         self._kind: AgentType | None = None
@@ -127,7 +133,8 @@ class Guest:
                 if future is not None and not future.done():
                     future.set_result(frame)
             case wire.Act(call=number):
-                self._start(self._act(number))
+                if (asked := self._actions.get(number)) is not None:
+                    self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
@@ -201,14 +208,15 @@ class Guest:
 
     async def _stream(
         self, turn: GuestTurn, promise: Callable[[Any], Any], parts: Any, streaming: bool
-    ) -> int:
+    ) -> Any:
+        if not streaming:
+            return codec.decode(await codec.all_parts(promise, parts))
         number = 0
         async with contextlib.aclosing(parts):
             async for part in parts:
                 promised = promise(part)
-                if streaming:
-                    await turn.room.acquire()
-                    self.send(wire.Part(turn.number, codec.encode(promised)))
+                await turn.room.acquire()
+                self.send(wire.Part(turn.number, codec.encode(promised)))
                 number += 1
         return number
 
@@ -217,11 +225,12 @@ class Guest:
     async def host_call(
         self, turn: GuestTurn, verb: str, arguments: Any, action: Callable[[], Any] | None = None
     ) -> Any:
-        slots = self._asking if action is None else self._effecting
+        # Calls whose code runs here have places of their own, or none might be left for the calls of that code.
+        slots = self._effecting if verb == "effect" else self._nesting if verb in NESTING else self._asking
         async with slots:
             number = next(self._numbers)
             if action is not None:
-                self._actions[number] = action
+                self._actions[number] = action, contextvars.copy_context()
             self.send(
                 wire.HostCall(turn.number, number, turn.part, verb, codec.encode(arguments), turn.narrowed)
             )
@@ -229,6 +238,8 @@ class Guest:
                 return await self._answer(number)
             finally:
                 self._actions.pop(number, None)
+                if (acting := self._acting.pop(number, None)) is not None and verb in NESTING:
+                    acting.cancel()
 
     async def _answer(self, number: int) -> Any:
         answer = await self._frame(number)
@@ -263,10 +274,7 @@ class Guest:
                 self.send(wire.Drop(number))
                 raise
 
-    async def _act(self, number: int) -> None:
-        action = self._actions.get(number)
-        if action is None:
-            return
+    async def _act(self, number: int, action: Callable[[], Any]) -> None:
         try:
             if inspect.iscoroutinefunction(action):
                 result = await action()
@@ -309,7 +317,12 @@ class GuestTurn:
     """The `Turn` of `aip.agent` in a sandbox."""
 
     def __init__(
-        self, guest: Guest, begin: wire.Begin, part: int = 0, narrowed: Sequence[Sequence[str]] = ()
+        self,
+        guest: Guest,
+        begin: wire.Begin,
+        part: int = 0,
+        narrowed: Sequence[Sequence[str]] = (),
+        keys: TurnKeys | None = None,
     ) -> None:
         about = begin.about
         self._guest = guest
@@ -322,6 +335,7 @@ class GuestTurn:
         self.sender = about.sender
         self.run = about.run
         self.idempotency_key = about.idempotency_key
+        self.keys = keys or TurnKeys(about.idempotency_key)
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
         self.context = Context(self)
@@ -345,6 +359,16 @@ class GuestTurn:
         key: str,
     ) -> Any:
         return await self._host_call("call", target, capability, dict(arguments), timeout_s, key)
+
+    async def call_own(
+        self,
+        capability: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        action: Callable[[], Awaitable[Any]] | None = None,
+    ) -> Any:
+        given = capability, dict(arguments), key, action is not None
+        return await self._guest.host_call(self, "call_own", given, action)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         await self._host_call("tell", target, capability, dict(arguments))
@@ -391,11 +415,12 @@ class GuestTurn:
         await self._host_call("unhold", number, dict(spent))
 
     async def split(self, name: str, amounts: Mapping[str, int]) -> GuestTurn:
-        return GuestTurn(self._guest, self._begin, await self._host_call("split", name, dict(amounts)))
+        part = await self._host_call("split", name, dict(amounts))
+        return GuestTurn(self._guest, self._begin, part, keys=self.keys)
 
     def only(self, capabilities: Sequence[str]) -> GuestTurn:
         condition(MAY, capabilities)  # Refuses an invalid name here; the parent enforces the limit.
-        return GuestTurn(self._guest, self._begin, self.part, (*self.narrowed, capabilities))
+        return GuestTurn(self._guest, self._begin, self.part, (*self.narrowed, capabilities), self.keys)
 
     async def resource_updated(self, uri: str) -> None:
         await self._host_call("updated", uri)

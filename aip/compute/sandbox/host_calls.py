@@ -2,6 +2,7 @@
 
     verb         arguments                                       done as
     call         target, capability, arguments, timeout_s, key   ctx.call
+    call_own     capability, arguments, key, has_action          ctx.call_own; an action is done by the child
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
@@ -33,7 +34,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
-from ...agent import Context, Reservation
+from ...agent import Context, Reservation, turn_of
 from ...errors import (
     TEXT_CHARS_MAX,
     AgentFailed,
@@ -79,6 +80,13 @@ class _Call(_Arguments, frozen=True):
     arguments: Values
     timeout_s: Seconds | None
     key: Text = ""
+
+
+class _CallOwn(_Arguments, frozen=True):
+    capability: Text
+    arguments: Values
+    key: Text
+    has_action: bool
 
 
 class _Tell(_Arguments, frozen=True):
@@ -168,6 +176,7 @@ class HostCalls:
         self._held: dict[int, Reservation] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._actions: dict[int, asyncio.Future[wire.Acted]] = {}
+        self._effects: set[int] = set()  # Those of the actions that are effects.
         self._nexts: dict[int, asyncio.Event] = {}
         self._argument_bytes = 0
         self._number = 0
@@ -182,9 +191,10 @@ class HostCalls:
             raise wire.BrokenFrame(
                 f"host call {call.number}: known already, or one of more than {HOST_CALLS_MAX}"
             )
-        if call.verb == "effect" and len(self._actions) >= EFFECTS_MAX:
-            raise wire.BrokenFrame(f"more than {EFFECTS_MAX} effects at once")
         if call.verb == "effect":
+            if len(self._effects) >= EFFECTS_MAX:
+                raise wire.BrokenFrame(f"more than {EFFECTS_MAX} effects at once")
+            self._effects.add(call.number)
             self._actions[call.number] = asyncio.get_running_loop().create_future()
         self._argument_bytes += len(call.arguments)
         task = self._tasks[call.number] = asyncio.ensure_future(self._serve(call))
@@ -193,6 +203,7 @@ class HostCalls:
     def _served(self, call: wire.HostCall) -> None:
         del self._tasks[call.number]
         self._actions.pop(call.number, None)
+        self._effects.discard(call.number)
         self._nexts.pop(call.number, None)
         self._argument_bytes -= len(call.arguments)
 
@@ -271,6 +282,11 @@ class HostCalls:
             idempotency_key=given.key,
         )
 
+    async def _call_own(self, ctx: Context, call: wire.HostCall) -> Any:
+        given = _read(call, _CallOwn)
+        action = self._action(call) if given.has_action else None
+        return await turn_of(ctx).call_own(given.capability, given.arguments, given.key, action)
+
     async def _tell(self, ctx: Context, call: wire.HostCall) -> None:
         given = _read(call, _Tell)
         await ctx.tell(given.target, given.capability, given.arguments)
@@ -310,23 +326,29 @@ class HostCalls:
         await ctx.checkpoint(state)
         self._saved(state)
 
-    async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
-        given = _read(call, _Effect)
+    def _action(self, call: wire.HostCall) -> Callable[[], Awaitable[Any]]:
+        """A function that has the child do the action of this call."""
+        done = self._actions.setdefault(call.number, asyncio.get_running_loop().create_future())
 
         async def action() -> Any:
             await self._send(wire.Act(call.number))
-            acted = await self._actions[call.number]
+            acted = await done
             if acted.error is not None:
                 raise self.trusted_error(acted.error)
             return codec.decode(acted.value or b"\xc0")
 
-        return await ctx.effect(
-            given.name, action, key=given.key, idempotent=given.idempotent, timeout_s=given.timeout_s
-        )
+        return action
+
+    # Not by `ctx.effect`: the child has numbered the effects without a key.
+
+    async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
+        given = _read(call, _Effect)
+        action = self._action(call)
+        return await turn_of(ctx).effect(given.name, action, given.key, given.idempotent, given.timeout_s)
 
     async def _ask_effect(self, ctx: Context, call: wire.HostCall) -> Any:
         given = _read(call, _AskEffect)
-        return await ctx.effect(given.connector, given.request, key=given.key, timeout_s=given.timeout_s)
+        return await turn_of(ctx).ask_effect(given.connector, given.request, given.key, given.timeout_s)
 
     async def _spend(self, ctx: Context, call: wire.HostCall) -> None:
         await ctx.spend(**_read(call, _Spend).amounts)
@@ -403,6 +425,7 @@ def _read(call: wire.HostCall, kind: type[A]) -> A:
 
 _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any]]] = {
     "call": HostCalls._call,
+    "call_own": HostCalls._call_own,
     "tell": HostCalls._tell,
     "stream": HostCalls._stream,
     "ask_caller": HostCalls._ask_caller,

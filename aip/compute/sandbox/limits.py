@@ -11,11 +11,12 @@ MIB = 2**20
 # The pipe between parent and child ----------------------------------------------------------------------------------
 
 FRAME_BYTES_MAX = DEFAULT_LIMITS.checkpoint_bytes_max + 64 * 2**10  # The largest value, and its frame.
-HOST_CALLS_MAX = 64  # Host calls of one child at a time. The child holds back further ones.
+HOST_CALLS_MAX = 128  # Host calls of one child at a time. The child holds back further ones.
 # The arguments of all open host calls together. A further call is answered with an error.
 HOST_CALL_BYTES_MAX = 64 * MIB
 # Effects among them, counted apart: an effect's action makes host calls too, which must find room.
 EFFECTS_MAX = 16
+NESTING_MAX = 64  # Own calls and steps, during which code of the agent runs and makes further host calls.
 PARTS_MAX = 256  # Budgets split off in one turn, as in a cell.
 FRAMES_PER_S = 2_000  # Averaged over one second. Above this rate the child's socket is read more slowly.
 BYTES_PER_S = 128 * MIB

@@ -103,8 +103,8 @@ async def test_it_reads_a_stream_of_another_agent(shared):
 
 
 @beside_others
-async def test_a_streaming_capability_called_as_a_whole_tells_how_many_parts_there_were(shared):
-    assert await shared.call("stranger/a", "numbers", number=30) == 30
+async def test_a_streaming_capability_called_as_a_whole_gives_all_its_parts(shared):
+    assert await shared.call("stranger/a", "numbers", number=30) == list(range(30))
 
 
 @beside_others

@@ -1,0 +1,91 @@
+"""Takes the tools of a graph's author through the guard, and names the task of the graph in which code runs.
+
+A compiled graph has its tools in any of its nodes, so they are reached by LangChain's callbacks: the start of a tool waits until
+the guard has admitted its call, and its end is the end of that call. A refusal is raised in the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph.config import get_config
+
+from .turn_limits import NotRun, TurnLimits
+
+OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
+
+
+def task_name() -> str:
+    """The current task of the graph, the same when its thread goes on after a crash; "" outside of tasks."""
+    try:
+        metadata = get_config().get("metadata") or {}
+    except RuntimeError:
+        return ""
+    if "langgraph_node" not in metadata:
+        return ""
+    # Without the ids of tasks, which are drawn anew if the first step was not saved. Steps of a subgraph count from its start.
+    *outer, _ = str(metadata.get("langgraph_checkpoint_ns", "")).split("|")
+    place = repr((outer, metadata.get("langgraph_step"), metadata.get("langgraph_path")))
+    return f"{metadata['langgraph_node']}.{hashlib.sha256(place.encode()).hexdigest()[:8]}"
+
+
+class ToolGuard(BaseCallbackHandler):
+    """Synchronous, so that LangChain calls it in a thread: it drops the errors of asynchronous handlers of synchronous tools."""
+
+    raise_error = True
+    ignore_llm = ignore_chat_model = ignore_chain = ignore_retriever = ignore_custom_event = True
+
+    def __init__(self, turn: TurnLimits) -> None:
+        self._turn = turn
+        self._calls: dict[UUID, tuple[asyncio.Task[Any], asyncio.Future[Exception | None]]] = {}
+
+    def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **more: Any) -> None:
+        if not (more.get("metadata") or {}).get(OF_AN_AGENT):
+            arguments = more.get("inputs") or {"input": input_str}
+            self._turn.from_thread(self._begin(run_id, str(serialized["name"]), arguments))
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **more: Any) -> None:
+        if run_id in self._calls:
+            self._turn.from_thread(self._end(run_id, None))
+
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **more: Any) -> None:
+        if run_id in self._calls and isinstance(error, Exception):
+            self._turn.from_thread(self._end(run_id, error))
+
+    def close(self) -> None:
+        """End the calls of tools that were cut off."""
+        for call, _ in self._calls.values():
+            call.cancel()
+
+    async def _begin(self, run_id: UUID, name: str, arguments: dict[str, Any]) -> None:
+        loop = asyncio.get_running_loop()
+        admitted: asyncio.Future[None] = loop.create_future()
+        ended: asyncio.Future[Exception | None] = loop.create_future()
+
+        async def run() -> Any:
+            admitted.set_result(None)
+            if (failure := await ended) is not None:
+                raise failure
+            return NotImplemented  # No value of a message: the graph keeps the result, and a record could not stand for it.
+
+        call = loop.create_task(self._turn.own_tool(name, arguments, run))
+        self._calls[run_id] = call, ended
+        await asyncio.wait([call, admitted], return_when=asyncio.FIRST_COMPLETED)
+        if not admitted.done():
+            await self._end(run_id, None)
+
+    async def _end(self, run_id: UUID, failure: Exception | None) -> None:
+        call, ended = self._calls.pop(run_id)
+        if not ended.done():
+            ended.set_result(failure)
+        try:
+            await call
+        except NotRun as refused:
+            raise refused.error from None
+        except Exception as error:
+            if error is not failure:  # LangChain raises the tool's own.
+                raise

@@ -1,0 +1,121 @@
+"""E2′: several effects of one name without a key, in one turn."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+import aip
+from aip.errors import AgentFailed, EffectInDoubt
+from aip.governance.effects.connector import EffectFailed
+from aip.testing import platform
+
+AGAIN = {"idempotency_key": "work"}
+paid: list[str] = []
+failing: list[str] = []  # Orders whose next payment fails.
+
+
+def pay(order: str) -> str:
+    if order in failing:
+        failing.remove(order)
+        raise EffectFailed("the bank is closed")
+    paid.append(order)
+    return f"paid {order}"
+
+
+class Shop(aip.Agent):
+    @aip.capability
+    async def refund(self, orders: list[str], way: str, ctx: aip.Context, tries: int = 1) -> list[str]:
+        results = []
+        for order in orders:
+            for _ in range(tries):
+                with contextlib.suppress(EffectFailed):
+                    action = {"order": order} if way == "gateway" else lambda: pay(order)  # noqa: B023
+                    results.append(await ctx.effect("bank", action))
+                    break
+        return results
+
+    @aip.capability
+    async def together(self, orders: list[str], ctx: aip.Context) -> list[str]:
+        parts = [ctx, ctx.only("*"), await ctx.split("part", tokens=1)]
+        return await asyncio.gather(
+            *(part.effect("bank", lambda one=one: pay(one)) for part, one in zip(parts, orders, strict=True))
+        )
+
+    @aip.capability
+    async def insist(self, ctx: aip.Context) -> None:
+        async def hang() -> None:
+            await asyncio.Event().wait()
+
+        with contextlib.suppress(EffectInDoubt):
+            await ctx.effect("bank", hang, timeout_s=0.01)
+        await ctx.effect("bank", lambda: pay("A"))
+
+    @aip.capability
+    async def each_by_itself(self, ctx: aip.Context) -> None:
+        for _ in range(2):
+            await ctx.call_own("refund", {"orders": ["A"], "way": "own"})
+        raise AgentFailed("afterwards")
+
+
+@pytest.fixture
+async def shop():
+    paid.clear()
+    failing.clear()
+    async with platform(Shop, effects={"bank": lambda wish: pay(wish["order"])}, budget={"tokens": 9}) as p:
+        yield p
+
+
+ways = pytest.mark.parametrize("way", ["own", "gateway"])
+
+
+@ways
+async def test_each_is_performed_once_and_the_first_has_the_key_of_the_turn(shop, way: str) -> None:
+    for _ in range(2):
+        results = await shop.call("shop/a", "refund", orders=["A", "B", "A"], way=way, fields=AGAIN)
+        assert results == ["paid A", "paid B", "paid A"]
+    assert paid == ["A", "B", "A"]
+    keys = [detail["key"].removeprefix("bank:") for _, detail in shop.audit.of("effect.begun")]
+    assert keys == ["work", "work#2", "work#3"]
+
+
+@ways
+async def test_a_retry_after_a_failure_keeps_its_key(shop, way: str) -> None:
+    failing.append("A")
+    for _ in range(2):
+        await shop.call("shop/a", "refund", orders=["A", "B"], way=way, tries=2, fields=AGAIN)
+    assert paid == ["A", "B"]
+
+
+@ways
+async def test_the_next_effect_does_not_take_the_key_of_one_that_failed(shop, way: str) -> None:
+    failing.append("A")
+    assert await shop.call("shop/a", "refund", orders=["A", "B"], way=way, fields=AGAIN) == ["paid B"]
+    assert await shop.call("shop/a", "refund", orders=["A", "B"], way=way, fields=AGAIN) == [
+        "paid A",
+        "paid B",
+    ]
+    assert paid == ["B", "A"]
+
+
+async def test_concurrent_ones_and_those_of_narrowed_contexts_are_counted_together(shop) -> None:
+    for _ in range(2):
+        assert await shop.call("shop/a", "together", orders=list("ABC"), fields=AGAIN) == [
+            f"paid {one}" for one in "ABC"
+        ]
+    assert sorted(paid) == list("ABC")
+
+
+async def test_one_in_doubt_stays_in_doubt(shop) -> None:
+    with pytest.raises(EffectInDoubt):
+        await shop.call("shop/a", "insist")
+    assert paid == []
+
+
+async def test_own_calls_have_keys_of_their_own_that_a_repeated_attempt_has_too(shop) -> None:
+    for _ in range(2):
+        with pytest.raises(AgentFailed, match="afterwards"):
+            await shop.call("shop/a", "each_by_itself", fields=AGAIN)
+    assert paid == ["A", "A"]
