@@ -35,6 +35,7 @@ from aip.projects import DEFAULT
 from aip.runtime import codec
 from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
+from aip.runtime.drain import Step, Work
 from aip.runtime.frame_auth import BROKER as CLIENT
 from aip.runtime.peer_identity import PeerIdentity
 from aip.runtime.state_journal import StateJournal
@@ -47,7 +48,7 @@ from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
 from .kept_effects import EFFECTS, KeptEffects
 from .platform_keys import prover_of
-from .process import Process
+from .process import Process, rpc
 from .webhooks import WebhookSender, form_named, request
 
 NAME = "broker"
@@ -151,7 +152,7 @@ class Broker(Process):
         root = folder(home, "").parent
         root.mkdir(parents=True, exist_ok=True)
         self.projects = {path.name: ProjectMessages(self, path) for path in root.iterdir() if path.is_dir()}
-        self.methods.update(BrokerRequests(self).methods, send=self._send)
+        self.methods.update(BrokerRequests(self).methods, send=self._send, drain=rpc(self._drain))
         self._kept_effects = KeptEffects(self, self.project, self.projects, self.keep)
 
     def measures(self) -> Iterable[Measure]:
@@ -182,6 +183,18 @@ class Broker(Process):
     async def _expire(self, project: ProjectMessages) -> None:
         if written := project.messages.outdated(self.clock()):
             project.delivery.write(*written)
+
+    async def _drain(self, step: int) -> Work:
+        """Attempts at agents count as work of their cells. A post to a URL is not waited for: it is made again."""
+        for one in list(self.projects.values()):
+            one.delivery.hold()
+            if step >= Step.CUT:
+                one.delivery.cut()
+            if step == Step.FLUSH:
+                await one.journal.durable()
+        if step == Step.FLUSH:
+            await self.feed.flush()
+        return Work()
 
     async def closing(self) -> None:
         await self._cell.leave(0.0)

@@ -28,6 +28,7 @@ from aip.runtime.activation import AgentType
 from aip.runtime.batcher import Batcher
 from aip.runtime.cell import Cell
 from aip.runtime.context_propagation import contain
+from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.executor import executor_of
 from aip.runtime.guard import Check, Guard, Permit
 from aip.runtime.peer_identity import PeerIdentity
@@ -302,6 +303,7 @@ class CellProcess(Process):
         )  # Of `asyncio.to_thread`, whose calls may be given up as well.
         contain(loop)
         self.cell.start()
+        self._cell_drain = CellDrain(self.cell)
         capture(self.site.home.runs, self.clock)
         self.watchdog = Watchdog(self.page, limits.loop_warn_s, limits.loop_fatal_s, self._blocked)
         self.methods.update(
@@ -315,6 +317,7 @@ class CellProcess(Process):
             types=rpc(self._types),
             breakers=rpc(self._open_circuits),
             overrun=rpc(self._overrun),
+            drain=rpc(self._drain),
         )
         self.task(self._report())
         self.task(self.policy.follow())
@@ -470,10 +473,19 @@ class CellProcess(Process):
                 )
         return found
 
+    async def _drain(self, step: int) -> Work:
+        work = await self._cell_drain.take(Step(step))
+        if step == Step.FLUSH:
+            await asyncio.gather(self._report_trials(), self.feed.flush())
+        return work
+
     async def closing(self) -> None:
         await self.cell.stop()
+        await self._report_trials()
+        self.watchdog.leave()
+
+    async def _report_trials(self) -> None:
         if on_trial := self.cell.host.on_trial:
             report = {"cell": self.name, "generation": self.generation, "tallies": on_trial}
             with contextlib.suppress(AIPError):  # Then it counts as a crash.
                 await self.peers.request_with_retry(SHARD, "counted", _encode(report), REPORTED_WITHIN_S)
-        self.watchdog.leave()

@@ -45,6 +45,7 @@ from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import RunQueued
 from aip.runtime.disk import DiskStorage, convert_journals
+from aip.runtime.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal_format import Record
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
@@ -97,6 +98,9 @@ ADOPTED_WITHIN_S = 10.0
 OPEN_AGAIN_S = 1.0
 POLICY_AGAIN_S = 10.0
 SWEEP_EVERY_S = 3_600.0  # Unused artifacts only cost disk space.
+ENDED_WITHIN_S = (
+    60.0  # After a drain. Then the program that asked for it has died, and the platform ends itself.
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -109,6 +113,7 @@ class Orchestrator(Process):
         self._idle_stop_s = idle_stop_s
         self.consensus: ConsensusGroup | None = None
         self._opening: asyncio.Lock | None = None
+        self._drained: asyncio.Task[Drained] | None = None
         # After a restart by Ray, no other process calls `open`.
         threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
@@ -179,6 +184,7 @@ class Orchestrator(Process):
         )
         self.methods.update(
             status=rpc(self._status),
+            drain=rpc(self._drain),
             expect=rpc(self._restart_idle_timer),
             submit=rpc(self._submit),
             revive=rpc(self._continue_run),
@@ -823,6 +829,33 @@ class Orchestrator(Process):
             if gone.objects:
                 detail = {"objects": gone.objects, "size_bytes": gone.size_bytes}
                 self.feed.note("artifacts.swept", self.name, detail)
+
+    async def _drain(self, finish_s: float) -> Drained:
+        """Prepare the end of the platform (`aip/runtime/drain.py`). A second request gets the answer of the first."""
+        if self._drained is None:
+            self._drained = self.task(self._drain_all(finish_s))
+        return await asyncio.shield(self._drained)
+
+    async def _drain_all(self, finish_s: float) -> Drained:
+        async def ask(name: str, step: Step) -> Work:
+            answer = await self.peers.request(name, "drain", _encode({"step": step}))
+            return msgspec.msgpack.decode(answer, type=Work)
+
+        drained = await Drain(self._working, ask).run(finish_s)
+        asyncio.get_running_loop().call_later(ENDED_WITHIN_S, self._stop_platform)
+        if drained != Drained():
+            self.feed.note("platform.cut_off", self.name, msgspec.to_builtins(drained))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.feed.flush(), WATCH_EVERY_S)
+        return drained
+
+    def _working(self) -> dict[str, Role]:
+        """The living processes that send or handle messages."""
+        found = dict.fromkeys([*self.runs.living, *({BROKER} & self.control.living.keys())], Role.SENDER)
+        for name, pool in self._pools.items():
+            role = Role.OWN_AGENTS if pool.spec.at_control else Role.AGENTS
+            found |= dict.fromkeys(self._pool_supervisors[name].living, role)
+        return found
 
     def _stop_platform(self) -> None:
         from .launch.launcher import stop_from_inside

@@ -152,7 +152,7 @@ class TrialWatch:
         if name in self._left:
             return  # The report was repeated.
         self._left.add(name)
-        for successor, upgrade in self._table.upgrades().items():
+        for successor, upgrade in list(self._table.upgrades().items()):
             if upgrade.watch is None:
                 continue
             trial = self._trial(successor, upgrade)
@@ -161,6 +161,11 @@ class TrialWatch:
                     found.pop(name, None)
                     last = msgspec.convert(tallies[version][1], Tally)
                     found[ENDED] = total([found.get(ENDED, Tally()), last])
+            if any(name in found for found in upgrade.watch.counts.values()):
+                # The journal has the cell as running. The next platform would take it for one that has crashed.
+                counts = {kind: dict(found) for kind, found in trial.counts.items()}
+                going_on = msgspec.structs.replace(upgrade.watch, counts=counts)
+                await self._record(successor, upgrade, WatchRecord(successor, going_on))
 
     # For people -----------------------------------------------------------------------------------------------------
 

@@ -58,6 +58,7 @@ from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
 from aip.runtime.cell import Cell
 from aip.runtime.disk import DiskStorage
+from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.guard import Check, Guard
@@ -156,6 +157,7 @@ class RunProcess(Process):
             split=rpc(self._split),
             approved=rpc(self._approved),
             add_tasks=rpc(self._add_tasks),
+            drain=rpc(self._drain),
         )
 
     async def _read_history(self) -> None:
@@ -205,6 +207,7 @@ class RunProcess(Process):
             limits=self.site.limits,
         )
         self.cell.start()
+        self._cell_drain = CellDrain(self.cell)
         for successor, predecessors in self._spec.predecessors.items():
             request = {
                 "successor": f"{successor}/{self.run}",
@@ -741,6 +744,15 @@ class RunProcess(Process):
     async def _membership(self, payload: bytes) -> bytes:
         adopt(self.placement, self.cell, payload)
         return b""
+
+    async def _drain(self, step: int) -> Work:
+        self._driver.hold()
+        if step >= Step.CUT:
+            self._driver.cut()
+        work = await self._cell_drain.take(Step(step))
+        if step == Step.FLUSH:
+            await asyncio.gather(self._driver.journal.durable(), self.feed.flush())
+        return work
 
     async def closing(self) -> None:
         # Attempts that end now have no outcome: the next process sends them again.

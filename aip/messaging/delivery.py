@@ -42,6 +42,7 @@ class Delivery:
         self._start_task = start_task
         self._sleep = sleep
         self._served: set[Line] = set()
+        self._is_held = self._is_cut = False
         self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.
 
     @property
@@ -59,6 +60,16 @@ class Delivery:
         if (pending := self._pending.get(id)) is not None:
             pending.cancel()
 
+    def hold(self) -> None:
+        """Begin no further attempt, and record the outcomes of those in progress."""
+        self._is_held = True
+
+    def cut(self) -> None:
+        """Leave the attempts in progress without an outcome: the next process makes them again, and they do not count."""
+        self._is_held = self._is_cut = True
+        for pending in self._pending.values():
+            pending.cancel()
+
     def serve(self, *lines: Line) -> None:
         """Deliver the messages of these lines, unless that is under way."""
         for line in lines:
@@ -68,7 +79,7 @@ class Delivery:
 
     async def _serve(self, line: Line) -> None:
         try:
-            while (head := self._messages.head(line)) is not None:
+            while not self._is_held and (head := self._messages.head(line)) is not None:
                 message, progress = head
                 if (pause_s := progress.due_at - self._clock()) > 0:
                     await self._unless_cancelled(message.id, self._sleep(pause_s))
@@ -94,6 +105,8 @@ class Delivery:
         attempt = await self._unless_cancelled(id, self._send(message, answers))
         if self._messages.get(id)[1].state is not State.WORKING:
             return  # A person has cancelled it.
+        if self._is_cut and attempt.cancelled():
+            return
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()
         if error is None:
             self.write(self._messages.done(id, attempt.result(), self._clock()))

@@ -132,6 +132,7 @@ class RunMachine:
         self.run = Run(plan)
         self.progress: dict[str, msg.Progress] = {}  # The latest of each task, for people only.
         self.stale_reports = 0
+        self.is_draining = False  # The platform stops: nothing starts until the next machine of this run.
         # Everything below is derived from the state, and derived again after a crash.
         self._rng = rng
         self._limits = limits
@@ -821,7 +822,7 @@ class RunMachine:
 
     @property
     def _may_start(self) -> bool:
-        return self.run.state in _STARTING and self.run.ending is None
+        return self.run.state in _STARTING and self.run.ending is None and not self.is_draining
 
     def _start_ready(self) -> None:
         """Open gates, then fill free slots, highest rank first."""
@@ -933,7 +934,10 @@ class RunMachine:
         elif run.open_count == 0:
             self._end_phase()
         elif (
-            run.state is RunState.RUNNING and not run.in_flight and run.delayed_count == run.unapproved_count
+            run.state is RunState.RUNNING
+            and not run.in_flight
+            and run.delayed_count == run.unapproved_count
+            and not self.is_draining
         ):
             # Nothing runs, nothing is due and nothing can start: only people's decisions are awaited.
             assert run.waiting_count, f"run {run.id} is stuck"

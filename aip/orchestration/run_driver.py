@@ -138,6 +138,18 @@ class RunDriver:
         task = self.attempts[command.lease] = self._task(self._attempt(command))
         task.add_done_callback(lambda _: self.attempts.pop(command.lease, None))
 
+    def hold(self) -> None:
+        """Start no further attempt, and record the outcomes of those in progress."""
+        self.machine.is_draining = True
+
+    def cut(self) -> None:
+        """Leave the attempts in progress without an outcome: the next process sends them again."""
+        if not self.closed:
+            self.hold()
+            self._drain()
+            self.closed = True
+            self.cancel_attempts()
+
     def cancel_attempts(self) -> None:
         for attempt in list(self.attempts.values()):
             attempt.cancel()

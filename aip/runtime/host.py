@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Mapping
+from enum import IntEnum
 
 import msgspec
 
@@ -41,6 +42,7 @@ from .activation import Activation, AgentType, State
 from .agent_error import agent_error
 from .calls import Durations, deadlock
 from .envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken
+from .frame_auth import BROKER, CLIENT
 from .mailbox import PASSED_ON, Delivery, Mailbox
 from .placement import EpochWaiter
 from .ports import AgentQuota
@@ -53,6 +55,28 @@ HAND_OVER_WAIT_S = 10.0  # Longer than any turn should run; then the fence, not 
 PREDECESSOR_WAIT_S = 300.0
 PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes from a cold network disk.
+# Clients in the platform's own processes. The broker holds its messages back itself, and a sale may be part of an agent's turn.
+INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
+
+
+class Intake(IntEnum):
+    """The messages that a cell takes. A platform that stops takes fewer (`drain.py`)."""
+
+    ALL = 0
+    NO_CLIENTS = 1
+    NONE = 2
+
+    def refuses(self, envelope: Envelope) -> bool:
+        origin = envelope.origin
+        return self is Intake.NONE or (
+            self is Intake.NO_CLIENTS
+            and origin.startswith(f"{CLIENT}-")
+            and not origin.startswith(INNER_CLIENTS)
+        )
+
+
+def platform_stops(consequence: str) -> PlatformUnavailable:
+    return PlatformUnavailable(f"the platform is stopping: {consequence}", hint="try again after `aip up`")
 
 
 class Host:
@@ -70,6 +94,7 @@ class Host:
         self.on_trial: dict[str, tuple[float, Tally]] = {}  # Type -> when its trial began, and its turns.
         self.ended = 0  # Activations that had begun.
         self.closing = False  # No agent is activated here any more.
+        self.intake = Intake.ALL
         self._paying: Counter[str] = Counter()  # Account -> running turns of this cell that work on it.
         self._held: set[str] = (
             set()
@@ -85,6 +110,9 @@ class Host:
     def deliver(self, envelope: Envelope) -> bool:
         """Put a message into its agent's mailbox, or answer it with an error. False: there is no room, it has to wait."""
         recipient = envelope.recipient
+        if self.intake and self.intake.refuses(envelope):
+            self._router.answer(envelope, error=platform_stops(f"{recipient} did not begin the message"))
+            return True
         if recipient in envelope.chain and (cycle := self._cycle(envelope)):
             self._router.answer(envelope, error=deadlock(cycle))
             return True

@@ -361,10 +361,14 @@ class Router:
     def give_up(self, recipient: str, error: AIPError) -> None:
         """This agent gets no cell: its messages end in the error."""
         if recipient in self.stalls and self._locator.locate(recipient) is None:
-            waiting = self.stalls.release(recipient)
-            self._unstall(recipient)
-            for envelope in waiting:
-                self.answer(envelope, error=error)
+            self.refuse_backlog(recipient, error)
+
+    def refuse_backlog(self, recipient: str, error: AIPError) -> None:
+        """End the messages that wait for this agent in the error."""
+        waiting = self.stalls.release(recipient)
+        self._unstall(recipient)
+        for envelope in waiting:
+            self.answer(envelope, error=error)
 
     def _is_due(self, envelope: Envelope, now: float) -> bool:
         """Whether its caller still waits."""
