@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any
@@ -21,7 +22,7 @@ from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
 from aip.messaging.messages import is_url
 from aip.runtime import codec
-from aip.runtime.credential import end_after
+from aip.runtime.credential import CredentialInvalid, end_after
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.guard import Guard
@@ -121,6 +122,8 @@ class BrokerGuard:
                 _known_address(first.recipient)
                 checked += self.checked(alike)
             except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to these messages alone
+                if isinstance(error, SenderNotAllowed):
+                    self._note_refusal(first, error)
                 checked += [_typed(error)] * len(alike)
         return checked
 
@@ -190,9 +193,17 @@ class BrokerGuard:
     def _check(self, message: Message, judged: str, credential: str, now: float) -> None:
         """The guard, as where the sender is. Raises what refuses the message."""
         if (refusal := self._guard.arrives(_envelope(message, judged, credential, now), now)) is not None:
-            detail = {"code": refusal.code, "id": message.id, "run": message.run}
-            self._broker.feed.note("message.refused", message.recipient, detail)
+            self._note_refusal(message, refusal)
             raise refusal
+
+    def _note_refusal(self, message: Message | NewMessage, refusal: AIPError) -> None:
+        detail = {"code": refusal.code, "id": message.id, "run": message.run, "sender": message.sender}
+        if message.tenant:
+            detail["tenant"] = message.tenant
+        if message.credential:
+            with suppress(CredentialInvalid):  # It proves no person.
+                detail["person"] = self.policy.credentials.verify(message.credential).claims.person
+        self._broker.feed.note("message.refused", message.recipient, detail)
 
 
 def _envelope(message: Message, judged: str, credential: str, now: float) -> Envelope:

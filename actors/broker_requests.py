@@ -18,6 +18,7 @@ from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.messages import is_url
 from aip.messaging.topics import Subscription
 from aip.runtime import codec
+from aip.runtime.conversations import is_of
 from aip.runtime.question import encode_answers
 
 from .broker_guard import LOOK_EVERY_S
@@ -46,6 +47,7 @@ class BrokerRequests:
             "cancel": rpc(self._cancel),
             "retry": rpc(self._retry),
             "answer": rpc(self._answer),
+            "erase_conversations": rpc(self._erase_conversations),
             "take": rpc(self._take),
             "settle": rpc(self._settle),
             "subscribe": rpc(self._subscribe),
@@ -194,6 +196,14 @@ class BrokerRequests:
         await project.journal.durable()
         project.delivery.serve(project.messages.get(id)[0].line)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
+
+    async def _erase_conversations(self, person: str, tenant: str) -> int:
+        """Cancel the messages to a person's conversations, and remove them from the disk: how many there were."""
+        project = self._broker.project(tenant)
+        ids = [message.id for message, _ in project.messages.listed() if is_of(message.recipient, person)]
+        await project.delivery.erase(ids)
+        await project.journal.compact()
+        return len(ids)
 
     # Queues and topics ----------------------------------------------------------------------------------------------
 

@@ -203,6 +203,7 @@ class RunProcess(Process):
             guard=Guard(self.kill_check, checks, again=checks),
             clock=time.time,
             rng=self.rng,
+            credentials=credentials,
             wake=Waker(self, lambda: self.cell).wake,
             limits=self.site.limits,
         )

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from ..errors import AIPError, PlatformUnavailable
 from ..runtime.journal_format import Record
-from .messages import Line, Message, Messages, State, Written
+from .messages import ENDED, Line, Message, Messages, State, Written
 
 T = TypeVar("T")
 Send = Callable[
@@ -69,6 +69,15 @@ class Delivery:
         self._is_held = self._is_cut = True
         for pending in self._pending.values():
             pending.cancel()
+
+    async def erase(self, ids: Sequence[str]) -> None:
+        """Cancel these messages, and forget them."""
+        for id in ids:
+            if self._messages.get(id)[1].state not in ENDED:
+                self.cancel(id)
+        while any(id in self._pending for id in ids):  # noqa: ASYNC110 - an attempt looks at its message when it ends
+            await asyncio.sleep(0.01)
+        self.write(*(self._messages.forget(id) for id in ids if id in self._messages))
 
     def serve(self, *lines: Line) -> None:
         """Deliver the messages of these lines, unless that is under way."""

@@ -425,6 +425,10 @@ class Messages:
                 written.append(self.move(id, State.EXPIRED, now))
         return written
 
+    def forget(self, id: str) -> Written:
+        """Forget a message that has ended, before its time."""
+        return _FORGOTTEN, id.encode()
+
     def move(self, id: str, state: State, now: float, **changes: Any) -> Written:
         """Bring a message into another state."""
         known = self._progress[id]

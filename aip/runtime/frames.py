@@ -267,7 +267,10 @@ class FrameReceiver:
         epochs: EpochWaiter,
         serves: Callable[[str], bool],
         handle: Callable[[str, Item], bool],
+        person: Callable[[Envelope], str] = lambda envelope: "",
     ) -> None:
+        """`person`: the one that a message's credential proves, for the audit log."""
+        self._person = person
         self._cell = cell
         self._locator = locator
         self._sender = sender
@@ -327,12 +330,14 @@ class FrameReceiver:
         await self._epochs.reached(max(frame.epoch, self._locator.epoch + 1), CATCH_UP_S)
         forbidden = self.auth.forbidden_items(frame)
         for index, why in forbidden.items():
-            self.note_refusal(peer, why)
             item = frame.items[index]
+            self.note_refusal(peer, why, self._person(item) if isinstance(item, Envelope) else "")
             if isinstance(item, Envelope) and item.kind != Kind.TELL:
                 self._sender.send(frame.source, Reply(item.id, error=to_record(SenderNotAllowed(why))))
         return forbidden
 
-    def note_refusal(self, peer: PeerIdentity | str, why: str) -> None:
+    def note_refusal(self, peer: PeerIdentity | str, why: str, person: str = "") -> None:
         detail = {"code": SenderNotAllowed.code, "why": why, "at": self._cell}
+        if person:
+            detail["person"] = person
         self._audit.note("border.refused", str(peer), detail)
