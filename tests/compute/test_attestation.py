@@ -259,6 +259,40 @@ def test_missing_certificates_are_named_with_the_place_to_get_them(published: ru
     assert "?blSPL=4&teeSPL=0&snpSPL=24&ucodeSPL=219" in refused.value.hint
 
 
+def test_a_report_of_a_providers_key_names_the_chain_of_that_key() -> None:
+    report = bytearray(SNP.read_bytes())
+    report[0x48] |= 0b100
+    with pytest.raises(NotAttested, match="missing") as refused:
+        sev_snp.verify(bytes(report), [], day("2025-06-01"))
+    assert "/vlek/v1/Milan/cert_chain" in refused.value.hint
+    assert "vcek" not in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    ("family", "model", "said"),
+    [
+        (0x19, 0xA0, "/Genoa/"),
+        (0x1A, 0x11, "/Turin/"),
+        (0x1A, 0x50, "Venice"),
+        (0x1A, 0xC0, "Venice"),
+        (0x1B, 0, "later"),
+    ],
+)
+def test_processors_are_told_apart_by_family_and_model(family: int, model: int, said: str) -> None:
+    report = bytearray(SNP.read_bytes())
+    report[0x188:0x18A] = bytes([family, model])
+    with pytest.raises(NotAttested) as refused:
+        sev_snp.verify(bytes(report), [], day("2025-06-01"))
+    assert said in f"{refused.value.message} {refused.value.hint}"
+
+
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")
+@pytest.mark.parametrize("name", ["milan-vcek.pem", "debug.der"])
+def test_real_certificates_of_chips_are_read_although_their_serial_number_is_zero(name: str) -> None:
+    """`cryptography` has announced that it will refuse them. If this fails after a raise of its pin, no real machine can join."""
+    assert [one.serial_number for one in sev_snp.certificates_in((VECTORS / name).read_bytes())] == [0]
+
+
 def test_a_processor_without_rules_is_refused(allowed: rules.Rules) -> None:
     with pytest.raises(NotAttested, match="no section `tdx`"):
         rules.verify(evidence.read(QUOTE), allowed, time.time())

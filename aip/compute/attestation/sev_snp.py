@@ -7,7 +7,7 @@ flaw can sign any report, but only with the key of its own version. So the versi
 report.
 
 The roots are pinned by the SHA-256 of their public keys. Certificates come from the host with the report, or from the owner.
-Revocation lists of AMD are not read.
+Revocation lists of AMD are not read. Processors after Turin are refused: their roots and the layout of their versions differ.
 
 Sources: AMD 56860 revision 1.58, table 23 (report) and section 3.1 (versions); AMD 57230 (certificates and their extensions).
 """
@@ -42,6 +42,10 @@ VERSIONS = range(2, 6)
 ECDSA_P384_SHA384 = 1
 DEBUG, MIGRATION = 1 << 19, 1 << 18  # Bits of the guest's policy.
 ZEN_5 = 0x1A  # The processor family since which the versions have another order.
+VENICE_MODEL = (
+    0x50  # The first model of Venice, which is of the same family (`Generation` in the crate sev of VirTEE).
+)
+VLEK = 1  # SIGNING_KEY of a report that the key of a cloud provider has signed.
 CERTIFICATES_MAX = 16  # A host sends three.
 TABLE_ENTRY = struct.Struct("<16sII")
 
@@ -53,6 +57,7 @@ AMD = "1.3.6.1.4.1.3704.1"
 COMPONENTS = {"bootloader": "3.1", "tee": "3.2", "snp": "3.3", "microcode": "3.8", "fmc": "3.9"}
 CHIP = "4"
 KEY_SERVER = "https://kdsintf.amd.com/vcek/v1"
+VLEK_SERVER = "https://kdsintf.amd.com/vlek/v1"
 URL_NAMES = {
     "fmc": "fmcSPL",
     "bootloader": "blSPL",
@@ -67,12 +72,17 @@ def is_report(report: bytes) -> bool:
 
 
 def claims_of(report: bytes) -> Claims:
-    """What a report says, without any verification. Raises `NotAttested` for a version that is not known here."""
+    """What a report says, without any verification. Raises `NotAttested` for a version or processor that is not known here."""
     (version,) = struct.unpack_from("<I", report)
     if version not in VERSIONS:
         raise NotAttested(
             f"this is no report of SEV-SNP, or one of a later form (version {version})",
             hint="evidence is binary: copy it whole, or as hexadecimal text",
+        )
+    if version > 2 and (report[0x188], report[0x189]) >= (ZEN_5, VENICE_MODEL):
+        raise NotAttested(
+            f"the report names AMD's Venice or a later processor (family {report[0x188]:#x}, model {report[0x189]:#x})",
+            hint="AIP verifies evidence of Milan, Genoa and Turin only: use such a machine",
         )
     (policy,) = struct.unpack_from("<Q", report, 0x08)
     reported, launched = _versions(report, 0x180), _versions(report, 0x1F0)
@@ -222,6 +232,12 @@ def _where(report: bytes) -> str:
     """Where AMD gives out the certificates for this report."""
     family, model = report[0x188], report[0x189]
     line = "Turin" if family >= ZEN_5 else "Milan" if model < 0x10 else "Genoa"
+    if report[0x48] >> 2 & 0b111 == VLEK:  # AMD gives it to the provider alone.
+        chain = f"{VLEK_SERVER}/{'PROCESSOR' if report[0] == 2 else line}/cert_chain"
+        return (
+            f"a cloud provider's key (VLEK) has signed: its certificate comes from the host, in `auxblob`; save {chain},"
+            f" and name the files under `{SEV_SNP}.certificates` in the rules"
+        )
     if report[0] == 2 or not any(report[0x1A0:0x1E0]):
         return f"name AMD's certificates of this processor under `{SEV_SNP}.certificates` in the rules"
     chip = report[0x1A0 : 0x1A0 + (8 if family >= ZEN_5 else 64)].hex()
