@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import ssl
+import threading
 import time
-from http.server import SimpleHTTPRequestHandler
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
+from certificates import make_certificate
 from hypothesis import given
 from hypothesis import strategies as st
 from team import NOW, Team, days, served
@@ -180,6 +184,43 @@ def test_a_slow_server_is_given_up(published: Team, monkeypatch: pytest.MonkeyPa
         published.taken(url)
 
 
+def test_a_few_redirects_to_https_are_followed(
+    published: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Redirecting(SimpleHTTPRequestHandler):
+        steps = 0
+
+        def do_GET(self) -> None:
+            path, _, done = self.path.partition("?")
+            if int(done or 0) == self.steps:
+                super().do_GET()
+                return
+            self.send_response(302)
+            self.send_header("Location", f"https://localhost:{store.server_port}{path}?{int(done or 0) + 1}")
+            self.send_header("Content-Length", str(2**40))  # Never read.
+            self.end_headers()
+
+    certificate = make_certificate(tmp_path, "localhost")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate)
+    handler = partial(Redirecting, directory=str(published.folder))
+    with (
+        ThreadingHTTPServer(("127.0.0.1", 0), handler) as store,
+        served(published.folder, Redirecting) as (url, _),
+    ):
+        store.socket = context.wrap_socket(store.socket, server_side=True)
+        threading.Thread(target=store.serve_forever, args=(0.01,)).start()
+        try:
+            Redirecting.steps = client.REDIRECTS_MAX + 1
+            with pytest.raises(ReleaseUnreachable, match="redirects more than"):
+                published.taken(url)
+            Redirecting.steps = client.REDIRECTS_MAX
+            assert published.taken(url) == "first"
+        finally:
+            store.shutdown()
+
+
 def test_a_redirect_and_an_error_name_the_address(published: Team) -> None:
     class Elsewhere(SimpleHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -193,7 +234,7 @@ def test_a_redirect_and_an_error_name_the_address(published: Team) -> None:
 
     with served(published.folder, Elsewhere) as (url, paths), pytest.raises(ReleaseUnreachable) as refused:
         published.taken(url)
-    assert "redirects to /elsewhere" in refused.value.message
+    assert f"redirects to {url}/elsewhere, which is not https" in refused.value.message
     assert len(paths) == 1
     with served(published.folder, Broken) as (url, _), pytest.raises(ReleaseUnreachable, match="500"):
         published.taken(url)

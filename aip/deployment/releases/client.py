@@ -10,7 +10,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
@@ -40,6 +40,7 @@ from . import (
 CONNECT_S = 10.0
 READ_S = 30.0  # Between two pieces of a file.
 FILE_S = 600.0  # The largest release over a line of 600 kbit/s. A server that sends slowly for ever must not block upgrades.
+REDIRECTS_MAX = 5  # Of one file. Hosts of releases send each to a store of their own, in one or two steps.
 FILE_CHUNK_BYTES = 2**18
 ROOT_BYTES_MAX = 512_000  # As in `UpdaterConfig`, whose limits apply to all other metadata.
 
@@ -128,11 +129,7 @@ class Fetcher(FetcherInterface):
     def _from_server(self, url: str) -> Iterator[bytes]:
         until = time.monotonic() + FILE_S
         try:
-            # Uncompressed, because the limits apply to the bytes that are signed.
-            with self._http.stream("GET", url, headers={"Accept-Encoding": "identity"}) as response:
-                if response.is_redirect:
-                    place = response.headers.get("Location", "")
-                    raise tuf.DownloadError(f"{url} redirects to {place[:200]}: give that address")
+            with closing(self._followed(url)) as response:
                 if response.status_code != 200:
                     raise tuf.DownloadHTTPError(
                         f"{url} was answered with {response.status_code}", response.status_code
@@ -145,6 +142,22 @@ class Fetcher(FetcherInterface):
             raise tuf.SlowRetrievalError(f"{url} took too long: {type(error).__name__}") from error
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
             raise tuf.DownloadError(f"{url}: {error}") from error
+
+    def _followed(self, url: str) -> httpx2.Response:
+        """The answer behind redirects to https, whose body is not read yet. Signatures vouch for it, wherever it is from."""
+        place = httpx2.URL(url)
+        for _ in range(REDIRECTS_MAX + 1):
+            # Uncompressed, because the limits apply to the bytes that are signed.
+            request = self._http.build_request("GET", place, headers={"Accept-Encoding": "identity"})
+            response = self._http.send(request, stream=True)
+            if response.next_request is None:
+                return response
+            response.close()  # Unread: the client's own way to follow reads a body of any size.
+            place = response.next_request.url
+            if place.scheme != "https":
+                shown = str(place.copy_with(query=None, fragment=None))[:200]  # A query may have a token.
+                raise tuf.DownloadError(f"{url} redirects to {shown}, which is not https: give that address")
+        raise tuf.DownloadError(f"{url} redirects more than {REDIRECTS_MAX} times")
 
 
 def _from_folder(url: str) -> Iterator[bytes]:
