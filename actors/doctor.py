@@ -54,6 +54,13 @@ MEMORY_BYTES_MIN = 2 * 2**30
 DISK_BYTES_MIN = 1 * 2**30
 SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise. Containers often have 64 MiB.
 OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
+# Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
+NETWORK_FILE_SYSTEMS = frozenset(
+    {
+        "9p", "afs", "ceph", "cifs", "gpfs", "lustre", "nfs", "nfs4", "smb3",
+        "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
+    }
+)  # fmt: skip
 
 
 class Status(StrEnum):
@@ -110,6 +117,7 @@ class Facts:
     installed_at_s: float
     # By node of the platform, how far its clock is ahead of this one, if it is wrong.
     clocks_off: Mapping[str, float]
+    home_file_system: str = ""  # Its kind, such as `ext4`.
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -179,6 +187,10 @@ def _home(facts: Facts) -> Finding:
     if facts.home_problem:
         hint = "set AIP_HOME to a folder that you own and can write to"
         return Finding("home", Status.FAIL, facts.home_problem, hint)
+    if facts.home_file_system in NETWORK_FILE_SYSTEMS:
+        text = f"AIP_HOME is {facts.home}, on a network file system ({facts.home_file_system})"
+        hint = "use a local disk, or use it from this machine only: replicas miss what another machine writes there"
+        return Finding("home", Status.WARN, text, hint)
     return Finding("home", Status.OK, f"AIP_HOME is {facts.home}")
 
 
@@ -436,6 +448,7 @@ def gather(home: Home) -> Facts:
         installed_at_s=Path(launcher.__file__).stat().st_mtime,
         headquarters=headquarters_status(home.state / "kill", time.time()),
         clocks_off=NodeReports(home.state / "kill").clocks_off(),
+        home_file_system=file_system_of(home.root),
     )
 
 
@@ -553,6 +566,17 @@ def _podman(place: str) -> tuple[Podman | None, str]:
         return podman_here(place), ""
     except AIPError as error:
         return None, error.message
+
+
+def file_system_of(path: Path) -> str:
+    """The kind of the file system that has this path, or will have it; empty if it is not known."""
+    try:
+        # Of mounts at one place, the last hides the others.
+        kinds = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+    except OSError:
+        return ""
+    real = Path(os.path.realpath(path))
+    return next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
 
 
 def _nearest(path: Path) -> Path:

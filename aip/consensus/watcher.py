@@ -41,7 +41,7 @@ class HomeWatcher:
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:
         self._root = f"{root}/"
         self._clock = clock
-        self._inotify = INotify()
+        self._inotify = _inotify()
         self._folders: dict[int, str] = {}  # By watch.
         self._watches: dict[str, int] = {}
         self._contents: defaultdict[str, set[str]] = defaultdict(
@@ -199,6 +199,18 @@ class HomeWatcher:
             del self._folders[watch]
             with suppress(OSError):  # The kernel has removed it with its folder.
                 self._inotify.rm_watch(watch)
+
+
+def _inotify() -> INotify:
+    try:
+        return INotify()
+    except OSError as error:
+        if error.errno != errno.EMFILE:
+            raise
+        raise Unavailable(
+            "the kernel gives this user no more instances of inotify, or this process no more files",
+            hint="raise the limit: sysctl fs.inotify.max_user_instances=1024; else that of `ulimit -n`",
+        ) from None
 
 
 def _treatment(path: str) -> Treatment:

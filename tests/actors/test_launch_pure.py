@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -504,6 +505,18 @@ HEALTHY = doctor.Facts(
 )
 
 
+def test_a_home_is_on_the_nearest_mount_behind_its_links(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share = tmp_path.resolve() / "share"
+    (tmp_path / "link").symlink_to(share)
+    table = [("/", "ext4"), (str(share), "autofs"), (str(share), "nfs4")]
+    mounts = [SimpleNamespace(mountpoint=place, fstype=kind) for place, kind in table]
+    monkeypatch.setattr(doctor.psutil, "disk_partitions", lambda all: mounts)
+    assert doctor.file_system_of(tmp_path / "link" / "home") == "nfs4"
+    assert doctor.file_system_of(tmp_path / "shared") == "ext4"
+
+
 def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
     assert {finding.status for finding in doctor.examine(HEALTHY)} == {doctor.Status.OK}
 
@@ -519,6 +532,7 @@ def test_a_healthy_machine_has_nothing_to_complain_of() -> None:
         ({"ray_import_s": None, "ray_import_error": "no module"}, "ray import", "fail"),
         ({"ray_import_s": 1.9, "slow_imports": ("rfc3987_syntax",)}, "ray import", "warn"),
         ({"home_problem": "/h cannot be written to"}, "home", "fail"),
+        ({"home_file_system": "nfs4"}, "home", "warn"),
         ({"settings_problem": "/h/aip.yaml:1:1: there is no section `kil`"}, "settings", "fail"),
         ({"signers_lacking": "it takes 2 signatures"}, "kill orders", "warn"),
         ({"temp_root": None, "temp_problem": "too long"}, "sockets", "fail"),

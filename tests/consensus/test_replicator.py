@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import time
@@ -227,6 +228,16 @@ async def test_changes_are_found_after_the_queue_of_the_kernel_has_overflowed(co
         copy.append("aip.yaml", b"{}")
         await copy.flush()
         assert "aip.yaml" in copy.files
+
+
+def test_the_limit_of_inotify_instances_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def used_up() -> None:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    monkeypatch.setattr(watcher, "INotify", used_up)
+    with pytest.raises(Unavailable) as refused:
+        watcher.HomeWatcher(tmp_path)
+    assert "fs.inotify.max_user_instances" in refused.value.hint
 
 
 async def test_a_home_that_is_removed_does_not_empty_its_replicas(copy) -> None:
