@@ -32,6 +32,7 @@ from aip.governance.effects.connector import Connector
 from aip.governance.effects.gateway import Gateway
 from aip.governance.effects.identity import Identities
 from aip.governance.effects.keeping import KeptEffect, NotTaken
+from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.request_auth import Granted, Stamp, StampVerifier, check_granted, granted
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
@@ -175,7 +176,7 @@ class EffectGateway(Process):
         identities = None
         if self._config.issuer is not None:
             identities = Identities(identity_key(self.site.home), self.policy.credentials)
-        return make_connectors(self._config, self.vault, identities=identities)
+        return make_connectors(self._config, self.vault, identities=identities, proxy=Proxy(self.site.home))
 
     async def _approvals(self, run: str, attempt: str, digest: str) -> Sequence[str]:
         """Approvals from the run itself: those in an agent's message are only the claim of its cell."""

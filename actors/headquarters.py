@@ -14,6 +14,7 @@ from aip import secret
 from aip.errors import AIPError, Undelivered
 from aip.governance.effects.destination import Url, resolve
 from aip.governance.effects.http import WebClient, WebConfig
+from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.vault import Vault
 from aip.governance.kill import Fence, KillOrder
 from aip.governance.kill.site import (
@@ -51,6 +52,7 @@ class Headquarters:
         self._note = note
         self._settings = LiveSettings(home, NAME, SiteSettings(), note)
         self._vault = Vault(lambda reference: secret.resolve(reference, home), time.time)
+        self._proxy = Proxy(home)
         self._contact = read_contact(self._folder)
         self._ask_at = 0.0
         self._apply()
@@ -102,7 +104,9 @@ class Headquarters:
         headers = {"User-Agent": "aip-site", "Authorization": f"Bearer {self._vault.resolve(settings.key)}"}
         url = Url.of(f"{settings.of.rstrip('/')}/v1/kill/orders")
         async with asyncio.timeout(ANSWER_S):
-            exchange = await WebClient(config, self._vault, resolve).open(url, "GET", headers, b"")
+            exchange = await WebClient(config, self._vault, resolve, self._proxy).open(
+                url, "GET", headers, b""
+            )
             try:
                 exchange.commit()
                 found = await exchange.result()

@@ -27,6 +27,8 @@ import msgspec
 
 from aip import secret
 from aip.errors import AIPError, NotFound, UsageError
+from aip.governance.effects.proxy import NAME as PROXY
+from aip.governance.effects.proxy import Proxy, ProxySettings
 from aip.governance.kill import PLATFORM, KillOrder, Level, reset, settings, triggers
 from aip.governance.kill import lease as leases
 from aip.governance.kill import reset as register
@@ -114,6 +116,8 @@ class KillSwitch(Process):
         strict = KillSettings(reset_signers=settings.SIGNERS_ON_CLUSTER)
         self._settings = LiveSettings(home, kill_settings.NAME, strict, self.feed.note)
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
+        # Followed here for all processes that use it, since this one always runs.
+        self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
         self._headquarters = Headquarters(home, self.fence, self.feed.note)
         self._detectors = triggers.Detectors(self._settings.value.triggers)
         self._has_quorum = True
@@ -151,7 +155,7 @@ class KillSwitch(Process):
         home = self.site.home
         return Delivery(
             self._progress.outbox,
-            senders(self._receivers.value, lambda name: secret.resolve(name, home), time.time),
+            senders(self._receivers.value, lambda name: secret.resolve(name, home), time.time, Proxy(home)),
             keep=self._journal_notifications,
             note=self.feed.note,
             clock=time.time,
@@ -163,6 +167,7 @@ class KillSwitch(Process):
             await asyncio.sleep(SETTINGS_EVERY_S)
             if self._settings.poll():
                 self._detectors = triggers.Detectors(self._settings.value.triggers)
+            self._proxy.poll()
             if self._receivers.poll():
                 # The new delivery takes over the queue once the old one has ended.
                 self._delivery = self._new_delivery()

@@ -7,15 +7,12 @@ it was never valid               `unread` is in force, which the owner chooses o
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, Generic, TypeVar
-
-from pydantic import ValidationError
 
 from aip.private_file import write_private
 from aip.settings import Home
+from aip.settings.current import kept_at, last_good, stamp
 from aip.settings.file import FILE, Section, SettingsInvalid, flat, section
 
 LOOK_EVERY_S = 0.5  # Three system calls each time.
@@ -70,26 +67,6 @@ class LiveSettings(Generic[M]):
     def _keep(self, value: M) -> None:
         self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(self._kept, value.model_dump_json(), replace=True, sync=False)
-
-
-def kept_at(home: Home, name: str) -> Path:
-    return home.state / "settings" / f"{name}.json"
-
-
-def last_good(home: Home, name: str, model: type[M]) -> M | None:
-    """The last valid settings that differed from the file; None if only the defaults were ever in force."""
-    try:
-        return model.model_validate_json(kept_at(home, name).read_bytes())
-    except (FileNotFoundError, ValidationError):  # It may be from a version with other settings.
-        return None
-
-
-def stamp(path: os.PathLike[str]) -> tuple[int, int, int] | None:
-    try:
-        found = os.stat(path)
-    except FileNotFoundError:
-        return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
 
 
 def _changes(old: Section, new: Section) -> dict[str, Any]:

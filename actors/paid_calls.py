@@ -22,16 +22,24 @@ import asyncio
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from aip import secret
 from aip.backoff import Backoff
 from aip.economy.bank import Entry, Settlement, account_of
-from aip.errors import NotFound, UsageError
+from aip.errors import AIPError, NotFound, UsageError
+from aip.governance.effects.proxy import Proxy
+from aip.governance.effects.vault import Vault
 from aip.projects.project import ANYONE
 from aip.protocols.x402.errors import FacilitatorFailed, PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Outcome, Payment, State
+from aip.protocols.x402.settings import NAME, FacilitatorSettings
+from aip.settings.file import FILE
+
+from .live_settings import LiveSettings
 
 if TYPE_CHECKING:
     from aip.protocols.x402.facilitator import Facilitator
@@ -59,6 +67,8 @@ class PaidCalls:
         self._bank = bank
         self._sales = sales
         self._facilitators: dict[str, Facilitator] = {}  # By URL.
+        self._vault = Vault(partial(secret.resolve, home=bank.site.home), bank.clock)
+        self._fault = ""
         self._in_use: set[str] = set()  # Payments of requests in progress.
         self._settling: dict[str, asyncio.Task[Outcome]] = {}
         self._asked: dict[str, _Asked] = {}
@@ -255,8 +265,26 @@ class PaidCalls:
         from aip.protocols.x402.facilitator import Facilitator  # Its HTTP client takes time to import.
 
         if url not in self._facilitators:
-            self._facilitators[url] = Facilitator(url)
+            self._facilitators[url] = Facilitator(
+                url, self._login, Proxy(self._bank.site.home), self._note_fault
+            )
         return self._facilitators[url]
+
+    def _login(self, url: str) -> dict[str, str]:
+        from aip.protocols.x402.login import login_headers  # So do its signatures.
+
+        self._settings.poll()
+        return login_headers(self._settings.value, self._vault, url, self._bank.clock())
+
+    @cached_property
+    def _settings(self) -> LiveSettings[FacilitatorSettings]:
+        return LiveSettings(self._bank.site.home, NAME, FacilitatorSettings(), self._bank.feed.note)
+
+    def _note_fault(self, error: AIPError) -> None:
+        """Note a fault once, however many strangers meet it."""
+        if error.message != self._fault:
+            self._fault = error.message
+            self._bank.feed.note("settings.refused", FILE, {"section": NAME, "error": str(error)})
 
 
 def _used() -> PaymentNeeded:

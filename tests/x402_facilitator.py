@@ -228,6 +228,7 @@ class Facilitator:
     """`instead` has answers that take the place of its own, by `verify` and `settle`: for facilitators that lie."""
 
     url = ""
+    needs = ""  # The header Authorization without which it answers 401.
     is_idempotent = (
         False  # Whether a payment that was settled can be settled again, as with later versions of the SDK.
     )
@@ -296,6 +297,9 @@ def _handler(facilitator: Facilitator) -> type[BaseHTTPRequestHandler]:
         def do_POST(self) -> None:
             started = time.perf_counter()
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            if facilitator.needs not in ("", self.headers["Authorization"]):
+                self._send(401, b"Unauthorized")
+                return
             status, data = facilitator.answer(self.path.rpartition("/")[2], body)
             facilitator.worked_s += time.perf_counter() - started
             self._send(status, data)

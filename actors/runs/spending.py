@@ -16,9 +16,8 @@ from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.settings import KillSettings
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
+from aip.settings.current import last_good, stamp
 from aip.settings.file import FILE, SettingsInvalid
-
-from ..live_settings import last_good, stamp
 
 KILL_SWITCH = "kill"
 TELL_EVERY_S = 1.0

@@ -127,8 +127,8 @@ def _rows(session: Session, name: str, document: Document | None) -> list[Json]:
 def _in_force(session: Session, name: str, configured: Section | None) -> tuple[Section, str]:
     """The section in force, and its origin if the file has changed since."""
     from aip.actors.launch import launcher
-    from aip.actors.live_settings import last_good
 
+    from ..settings.current import last_good
     from ..settings.file import model_of
 
     model = model_of(name)

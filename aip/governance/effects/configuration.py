@@ -29,6 +29,7 @@ from .http import HttpConfig, HttpConnector, Identify
 from .identity import Identities
 from .platform import PlatformConfig, PlatformConnector
 from .process import ProcessConfig, ProcessConnector
+from .proxy import Proxy
 from .smtp import SmtpConfig, SmtpConnector
 from .vault import Vault
 from .webhook import WebhookConfig, WebhookConnector
@@ -110,22 +111,25 @@ def make_connectors(
     vault: Vault,
     resolve: Resolve = resolve,
     identities: Identities | None = None,
+    proxy: Proxy | None = None,
 ) -> dict[str, Connector]:
     """The connectors by name. No connection is opened yet, and no secret is looked up."""
     identify = None
     if identities is not None and config.issuer is not None:
         identify = partial(identities.token, config.issuer)
-    return {name: _connector(one, vault, resolve, identify) for name, one in config.connectors.items()}
+    return {name: _connector(one, vault, resolve, identify, proxy) for name, one in config.connectors.items()}
 
 
-def _connector(config: Any, vault: Vault, resolve: Resolve, identify: Identify | None) -> Connector:
+def _connector(
+    config: Any, vault: Vault, resolve: Resolve, identify: Identify | None, proxy: Proxy | None
+) -> Connector:
     match config:
         case HttpConfig():
-            return HttpConnector(config, vault, resolve, identify)
+            return HttpConnector(config, vault, resolve, identify, proxy)
         case WebhookConfig():
-            return WebhookConnector(config, vault, resolve)
+            return WebhookConnector(config, vault, resolve, proxy)
         case PlatformConfig():
-            return PlatformConnector(config, vault, resolve)
+            return PlatformConnector(config, vault, resolve, proxy)
         case FileConfig():
             return FileConnector(config, vault)
         case ProcessConfig():

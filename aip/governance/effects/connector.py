@@ -112,6 +112,15 @@ class Personal(Protocol):
         ...
 
 
+@runtime_checkable
+class Dated(Protocol):
+    """A connector that tells the outside when the agent has asked for an effect, which may be days before it is sent."""
+
+    def asked_at(self, at: float) -> Connector:
+        """This connector for one effect."""
+        ...
+
+
 class Request(BaseModel):
     """Base of the connectors' request models."""
 

@@ -63,7 +63,16 @@ from ...errors import (
 from ...runtime.credential import person_of
 from ...runtime.envelope import Envelope
 from ...runtime.ports import EffectGrant
-from .connector import Connector, ConnectorBusy, ConnectorLimits, EffectFailed, Personal, Prepared, one_line
+from .connector import (
+    Connector,
+    ConnectorBusy,
+    ConnectorLimits,
+    Dated,
+    EffectFailed,
+    Personal,
+    Prepared,
+    one_line,
+)
 from .keeping import ATTEMPT_SHARE, KEPT, Keeper, Keeping, KeptEffect, NotTaken, key_reused
 from .request_auth import Stamp, StampVerifier, request_digest
 from .vault import Vault
@@ -419,6 +428,8 @@ class Gateway:
         effect.step = Step.PREPARE
         if isinstance(connector, Personal):
             connector = connector.on_behalf(effect.envelope)
+        elif isinstance(connector, Dated):
+            connector = connector.asked_at(effect.stamp.at)
         prepared = await connector.prepare(effect.wish, self._outer_key(effect), self._clock())
         try:
             if effect.kept:  # Here, since a day of attempts without a connection would fill the log.

@@ -28,7 +28,7 @@ import re
 import select
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import Any, ClassVar, Literal, cast
 
 import h11
@@ -39,6 +39,7 @@ from ...runtime.envelope import Envelope
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import Network, Resolve, Url, UrlRule, allowed_addresses, ip_literal, resolve
 from .keeping import check_keep
+from .proxy import NO_PROXY, Proxy, ProxySettings
 from .vault import Vault, is_secret
 
 Identify = Callable[[str, Envelope, str, float], str]  # Audience, message, the effect's key, the time.
@@ -198,13 +199,14 @@ class HttpConnector:
         vault: Vault,
         resolve: Resolve = resolve,
         identify: Identify | None = None,
+        proxy: Proxy | None = None,
     ) -> None:
         """`identify` makes the token that a connector with `identity` sends."""
         self.config = config
         self._identify = identify
         self._cause: Envelope | None = None
         self._vault = vault
-        self._client = WebClient(config, vault, resolve)
+        self._client = WebClient(config, vault, resolve, proxy)
         self._rules = [(UrlRule.of(rule.url), frozenset(rule.methods)) for rule in config.allow]
 
     def check(self, request: Any) -> HttpRequest:
@@ -270,12 +272,13 @@ def _put(headers: dict[str, str], name: str, value: str) -> None:
 
 
 class WebClient:
-    """Opens exchanges under one configuration: checked addresses, TLS, limits."""
+    """Opens exchanges under one configuration: checked addresses, the proxy (`proxy.py`), TLS, limits."""
 
-    def __init__(self, config: WebConfig, vault: Vault, resolve: Resolve) -> None:
+    def __init__(self, config: WebConfig, vault: Vault, resolve: Resolve, proxy: Proxy | None = None) -> None:
         self._config = config
         self._vault = vault
         self._resolve = resolve
+        self._proxy = proxy
         self._networks = config.networks
         # An address that a URL spells out never changes, so it is checked once. Names are resolved every time.
         self._checked = lru_cache(256)(lambda host: allowed_addresses(host, [host], self._networks))
@@ -284,8 +287,11 @@ class WebClient:
 
     async def open(self, url: Url, method: str, headers: dict[str, str], body: bytes) -> Exchange:
         """Connect and write the request down; nothing of it is sent. Raises `EffectFailed`, `NotAllowed`."""
+        way = self._proxy.settings if self._proxy else NO_PROXY
         if ip_literal(url.host):
             addresses = self._checked(url.host)
+        elif way.resolves(url.scheme, url.host):
+            addresses = [url.host]
         else:
             addresses = allowed_addresses(url.host, await self._addresses(url), self._networks)
         headers = {**headers, "Accept-Encoding": "identity"}
@@ -293,17 +299,53 @@ class WebClient:
             headers["Connection"] = "close"
         context = self._trust() if url.scheme == "https" else None
         request = _request_bytes(url, method, headers, body)
-        connection = self._pool.acquire(url, addresses) or await _connect(url, addresses, context)
+        connection = self._pool.acquire(url, addresses) or await self._connect(url, addresses, context, way)
         # h11 frames the answer, for which it has to know the method; the request itself needs no more framing than this.
         connection.http.send(_request_event(method))
         connection.http.send(_END_OF_REQUEST)
         return Exchange(connection, self._pool, request, self._config, self._vault)
 
+    async def _connect(
+        self, url: Url, addresses: Sequence[str], context: ssl.SSLContext | None, way: ProxySettings
+    ) -> Connection:
+        problem, hint = "it has no address", ""
+        for address in addresses:
+            proxy = self._proxy if way.resolves(url.scheme, url.host) or way.carries(address) else None
+            try:
+                async with asyncio.timeout(CONNECT_S):
+                    place: dict[str, Any] = {"host": address, "port": url.port}
+                    if proxy is not None:
+                        place = {"sock": await proxy.tunnel(way, address, url.port)}
+                    _, connection = await asyncio.get_running_loop().create_connection(
+                        partial(Connection, (url.scheme, url.authority, address)),
+                        ssl=context,
+                        server_hostname=url.host if context else None,
+                        **place,
+                    )
+            except TimeoutError:
+                problem = f"no connection in {CONNECT_S:g} s" + (
+                    f" through the proxy {way.url}" if proxy else ""
+                )
+            except EffectFailed as error:
+                problem, hint = error.message, error.hint
+            except (
+                ssl.SSLError
+            ) as error:  # Before OSError, which it is: a wrong certificate is no dead address.
+                raise EffectFailed(f"{url.authority}: TLS failed: {error.reason or error}") from None
+            except OSError as error:
+                problem = error.strerror or str(error)
+            else:
+                return connection
+        raise EffectFailed(f"{url.authority} cannot be reached: {problem}", hint=hint)
+
     async def _addresses(self, url: Url) -> Sequence[str]:
         try:
             return await self._resolve(url.host, url.port)
         except OSError as error:
-            raise NotAllowed(f"{url.host} has no address: {error.strerror or error}") from None
+            hint = ""
+            if self._proxy and self._proxy.settings.url:
+                hint = "if only the proxy knows the name, list it under `proxy.by_name` in aip.yaml, and use https"
+            raise NotAllowed(f"{url.host} has no address: {error.strerror or error}", hint=hint) from None
 
     def _trust(self) -> ssl.SSLContext:
         """Made once: reading the system's authorities takes some 20 ms."""
@@ -523,26 +565,3 @@ class ConnectionPool:
             del self._idle[connection.endpoint]
         self._count -= 1
         connection.abort()
-
-
-async def _connect(url: Url, addresses: Sequence[str], context: ssl.SSLContext | None) -> Connection:
-    problem = "it has no address"
-    for address in addresses:
-        try:
-            async with asyncio.timeout(CONNECT_S):
-                _, connection = await asyncio.get_running_loop().create_connection(
-                    lambda at=address: Connection((url.scheme, url.authority, at)),
-                    address,
-                    url.port,
-                    ssl=context,
-                    server_hostname=url.host if context else None,
-                )
-        except TimeoutError:
-            problem = f"no connection in {CONNECT_S:g} s"
-        except ssl.SSLError as error:  # Before OSError, which it is: a wrong certificate is no dead address.
-            raise EffectFailed(f"{url.authority}: TLS failed: {error.reason or error}") from None
-        except OSError as error:
-            problem = error.strerror or str(error)
-        else:
-            return connection
-    raise EffectFailed(f"{url.authority} cannot be reached: {problem}")

@@ -29,6 +29,7 @@ from .connector import EffectFailed, NotAllowed, Prepared, Request, json_body
 from .destination import Resolve, Url, check_gateway, named_range, resolve
 from .http import BODY_BYTES_MAX, Exchange, WebClient, WebConfig, is_later
 from .keeping import NotTaken
+from .proxy import Proxy
 from .vault import Vault, check_reference
 
 ALLOWED_MAX = 256
@@ -85,11 +86,13 @@ class PlatformRequest(Request):
 class PlatformConnector:
     kind: ClassVar[str] = "webhook"
 
-    def __init__(self, config: PlatformConfig, vault: Vault, resolve: Resolve = resolve) -> None:
+    def __init__(
+        self, config: PlatformConfig, vault: Vault, resolve: Resolve = resolve, proxy: Proxy | None = None
+    ) -> None:
         self.config = config
         self._vault = vault
         self._allow = frozenset(config.allow)
-        self._client = client_of(config, vault, resolve)
+        self._client = client_of(config, vault, resolve, proxy)
 
     def check(self, request: Any) -> PlatformRequest:
         wish: PlatformRequest = PlatformRequest.of(request)
@@ -164,11 +167,11 @@ class _Problem(msgspec.Struct):
     retryable: bool = False
 
 
-def client_of(config: WebConfig, vault: Vault, resolve: Resolve) -> WebClient:
+def client_of(config: WebConfig, vault: Vault, resolve: Resolve, proxy: Proxy | None = None) -> WebClient:
     """A client for the one address that `url` of the configuration names: it may be private where it is spelled out."""
     host = Url.of(config.url).host  # type: ignore[attr-defined]
     private = (*config.private, *named_range(host))
-    return WebClient(config.model_copy(update={"private": private}), vault, resolve)
+    return WebClient(config.model_copy(update={"private": private}), vault, resolve, proxy)
 
 
 def _valid(check: Callable[[str], str], value: str) -> str:

@@ -2,7 +2,8 @@
 
 The signature is that of Standard Webhooks 1.0 (standardwebhooks.com): HMAC-SHA256 over `id.timestamp.body` under a shared
 secret, in the headers `webhook-id`, `webhook-timestamp` and `webhook-signature: v1,<base64>`. The id is the effect's key, so a
-receiver that remembers ids recognises a repeat, and one that checks the time refuses an old recording.
+receiver that remembers ids recognises a repeat, and one that checks the time refuses an old recording. The header has the
+time of the attempt; the body has that of the event, so that it is the same in each attempt to send a kept effect.
 
 The specification writes a secret as `whsec_` and base64. One without that prefix is read in two ways: the specification's
 libraries decode it as base64 all the same, hand-written receivers take the text itself. The header is a list, so it has a
@@ -13,7 +14,9 @@ from __future__ import annotations
 
 import base64
 import binascii
+import copy
 import hmac
+from datetime import UTC, datetime
 from typing import Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
@@ -21,6 +24,7 @@ from pydantic import Field, field_validator
 from .connector import NotAllowed, Prepared, Request, json_body
 from .destination import Resolve, Url, resolve
 from .http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
+from .proxy import Proxy
 from .vault import Vault, check_reference
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - the specification's mark of a secret, and none itself
@@ -34,6 +38,8 @@ class WebhookConfig(WebConfig):
     url: str
     secret: str  # secret:NAME; its value is whsec_… in base64, or any text
     request_bytes_max: int = Field(default=256 * 2**10, ge=1, le=BODY_BYTES_MAX)
+    # The form of `timestamp` in the body. The specification fixes none, and its examples have ISO 8601.
+    timestamp: Literal["seconds", "iso8601"] = "seconds"
 
     _secret = field_validator("secret")(check_reference)
 
@@ -48,8 +54,11 @@ class WebhookRequest(Request):
     event: str = Field(pattern=r"^[a-z][a-z0-9_]*(\.[a-z0-9_]+)*$", max_length=100)
     payload: Any = None
 
-    def content(self, now: float) -> bytes:
-        return json_body({"type": self.event, "timestamp": int(now), "data": self.payload})
+    def content(self, at: float, form: str = "seconds") -> bytes:
+        timestamp = (
+            int(at) if form == "seconds" else f"{datetime.fromtimestamp(at, UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        )
+        return json_body({"type": self.event, "timestamp": timestamp, "data": self.payload})
 
 
 def signature(key: bytes, message_id: str, timestamp: int, body: bytes) -> str:
@@ -95,15 +104,18 @@ def signing_key(text: str) -> bytes:
 class WebhookConnector:
     kind: ClassVar[str] = "webhook"
 
-    def __init__(self, config: WebhookConfig, vault: Vault, resolve: Resolve = resolve) -> None:
+    def __init__(
+        self, config: WebhookConfig, vault: Vault, resolve: Resolve = resolve, proxy: Proxy | None = None
+    ) -> None:
         self.config = config
         self._vault = vault
+        self._asked_at: float | None = None
         self._url = Url.of(config.url)
-        self._client = WebClient(config, vault, resolve)
+        self._client = WebClient(config, vault, resolve, proxy)
 
     def check(self, request: Any) -> WebhookRequest:
         wish: WebhookRequest = WebhookRequest.of(request)
-        size = len(wish.content(0.0))
+        size = len(wish.content(0.0, self.config.timestamp))
         if size > self.config.request_bytes_max:
             raise NotAllowed(f"a message of {size} bytes exceeds {self.config.request_bytes_max}")
         return wish
@@ -117,8 +129,13 @@ class WebhookConnector:
     def takes(self, result: Any) -> bool:
         return not is_later(result["status"])
 
+    def asked_at(self, at: float) -> WebhookConnector:
+        bound = copy.copy(self)
+        bound._asked_at = at
+        return bound
+
     async def prepare(self, wish: WebhookRequest, key: str, now: float) -> Prepared:
-        body, timestamp = wish.content(now), int(now)
+        body, timestamp = wish.content(self._asked_at or now, self.config.timestamp), int(now)
         secret = self._vault.resolve(self.config.secret)
         headers = {
             "User-Agent": "aip-effects",

@@ -14,6 +14,8 @@ import httpx2
 import msgspec
 
 from ...notifications import NotDelivered, Notification, Send
+from ..effects.connector import EffectFailed
+from ..effects.proxy import Proxy
 from ..effects.webhook import signatures
 from .events import CONTENT_TYPE, sentence
 from .settings import NotifySettings, Receiver, Smtp, Webhook
@@ -25,15 +27,20 @@ SAID_CHARS_MAX = 100  # Of the server's answer about one address.
 
 
 def senders(
-    settings: NotifySettings, resolve: Callable[[str], str], clock: Callable[[], float]
+    settings: NotifySettings,
+    resolve: Callable[[str], str],
+    clock: Callable[[], float],
+    proxy: Proxy | None = None,
 ) -> dict[str, Send]:
-    return {name: _sender(receiver, resolve, clock) for name, receiver in settings.receivers.items()}
+    return {name: _sender(receiver, resolve, clock, proxy) for name, receiver in settings.receivers.items()}
 
 
-def _sender(receiver: Receiver, resolve: Callable[[str], str], clock: Callable[[], float]) -> Send:
+def _sender(
+    receiver: Receiver, resolve: Callable[[str], str], clock: Callable[[], float], proxy: Proxy | None
+) -> Send:
     async def send(notification: Notification) -> None:
         if receiver.webhook is not None:
-            await send_webhook(notification, receiver.webhook, resolve, clock())
+            await send_webhook(notification, receiver.webhook, resolve, clock(), proxy)
         elif receiver.smtp is not None:
             await send_mail(notification, receiver.smtp, resolve)
 
@@ -41,7 +48,11 @@ def _sender(receiver: Receiver, resolve: Callable[[str], str], clock: Callable[[
 
 
 async def send_webhook(
-    notification: Notification, webhook: Webhook, resolve: Callable[[str], str], now: float
+    notification: Notification,
+    webhook: Webhook,
+    resolve: Callable[[str], str],
+    now: float,
+    proxy: Proxy | None = None,
 ) -> None:
     """POST the event, signed as Standard Webhooks 1.0 says (HMAC-SHA256 over `id.timestamp.body`). Raises `NotDelivered`.
 
@@ -55,12 +66,15 @@ async def send_webhook(
         "webhook-signature": signatures(secret, notification.id, int(now), notification.body),
     }
     try:
+        way = await proxy.for_httpx(webhook.url) if proxy else None
         async with (
-            httpx2.AsyncClient(timeout=webhook.timeout_s, follow_redirects=False, trust_env=False) as client,
+            httpx2.AsyncClient(
+                timeout=webhook.timeout_s, follow_redirects=False, trust_env=False, proxy=way
+            ) as client,
             client.stream("POST", webhook.url, content=notification.body, headers=headers) as answer,
         ):
             status = answer.status_code
-    except httpx2.HTTPError as error:
+    except (httpx2.HTTPError, EffectFailed) as error:
         raise NotDelivered(f"{type(error).__name__}: {error}") from None
     if not 200 <= status < 300:
         raise NotDelivered(f"HTTP {status}", final=status in FINAL_STATUSES)

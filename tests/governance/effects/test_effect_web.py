@@ -354,6 +354,21 @@ async def test_a_webhook_is_signed_so_that_its_receiver_can_check_it() -> None:
     assert json.loads(body) == {"type": "plan.done", "timestamp": 1_700_000_000, "data": {"run": "r-1"}}
 
 
+@pytest.mark.parametrize(
+    ("form", "told"), [("seconds", 1_600_000_000), ("iso8601", "2020-09-13T12:26:40.250000Z")]
+)
+async def test_the_body_of_a_webhook_has_the_time_of_the_event_and_the_header_that_of_the_attempt(
+    form: Any, told: Any
+) -> None:
+    async with serving(Server()) as server:
+        config = WebhookConfig(url=url(server), secret="secret:HOOK", private=LOOPBACK, timestamp=form)
+        connector = WebhookConnector(config, Vault(lambda _: "s" * 24, lambda: 0.0), loopback)
+        await done(connector.asked_at(1_600_000_000.25), {"event": "plan.done"})
+    head, _, body = server.requests[0].partition(b"\r\n\r\n")
+    assert b"webhook-timestamp: 1700000000" in head
+    assert json.loads(body)["timestamp"] == told
+
+
 def test_the_signature_is_that_of_standard_webhooks() -> None:
     """The example of the standard-webhooks reference libraries (github.com/standard-webhooks/standard-webhooks, MIT)."""
     key = signing_key("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")

@@ -1,0 +1,228 @@
+"""The way out through an organisation's HTTP proxy: the section `proxy` of aip.yaml.
+
+    proxy:
+      url: http://proxy.example.com:3128
+      user: aip
+      password: "secret:PROXY_PASSWORD"
+
+The checks of destinations (`destination.py`) come first, and the proxy does not get to repeat the look-up:
+
+    the destination is                  the connection goes
+    a public address                    through a tunnel to that very address
+    an allowed private address          directly: at the proxy, 127.0.0.1 and 10.0.0.7 are other machines
+    in a range of `direct`              directly
+    https, and a name of `by_name`      through a tunnel to the name, which the proxy resolves
+
+A name of `by_name` may lead anywhere, so it is spelled out by the operator and holds for https only: the first byte of a request
+goes to a server that has shown a certificate for that name. TLS always ends at the destination, not at the proxy. A tunnel is
+made before the request is committed, so a proxy that refuses or fails puts no effect in doubt.
+
+The variables HTTPS_PROXY and NO_PROXY are not read: they are those of whichever shell has started the platform.
+
+Sources: RFC 9110, 9.3.6 (CONNECT) and 11.7 (authentication at a proxy); RFC 7617 (Basic).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import ipaddress
+import socket
+import time
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, Field, model_validator
+
+from ... import secret
+from ...errors import AIPError
+from ...settings import Home
+from ...settings.current import CurrentSettings
+from ...settings.file import Section
+from .connector import EffectFailed
+from .destination import ADDRESSES_MAX, LOCALHOST, Resolve, Url, ip_literal, is_allowed, resolve
+from .vault import Vault, check_reference
+
+if TYPE_CHECKING:
+    import httpx2
+
+NAME = "proxy"
+ENTRIES_MAX = 256  # Of `by_name` and of `direct`, which are written by hand.
+ANSWER_BYTES_MAX = 16 * 2**10  # Of the head of the proxy's answer, which has a few lines.
+LOGIN_REQUIRED = 407
+
+
+def _proxy_url(text: str) -> str:
+    if text and ((url := Url.of(text)).scheme != "http" or url.target != "/"):
+        raise ValueError("write http://HOST:PORT; TLS to the proxy itself is not supported")
+    return text
+
+
+def _name(text: str) -> str:
+    with suppress(ValueError):
+        host = Url.of(f"https://{text}").host
+        if host == text.lower() and host != LOCALHOST and ip_literal(host) is None:
+            return host
+    raise ValueError("write the whole name of a host, without *, port or path: api.example.com")
+
+
+def _range(text: str) -> str:
+    ipaddress.ip_network(text)
+    return text
+
+
+class ProxySettings(Section):
+    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/deployment.md). It holds for new connections."""
+
+    url: Annotated[
+        str, AfterValidator(_proxy_url), Field(description="http://HOST:PORT; empty: connections are direct.")
+    ] = ""
+    user: Annotated[
+        str, Field(pattern=r"^[^:]*$", max_length=256, description="For a proxy that needs a login (Basic).")
+    ] = ""
+    password: Annotated[
+        str,
+        AfterValidator(lambda text: text and check_reference(text)),
+        Field(description="Of that user: secret:NAME."),
+    ] = ""
+    by_name: list[Annotated[str, AfterValidator(_name)]] = Field(
+        default=[],
+        max_length=ENTRIES_MAX,
+        description="Hosts of https URLs that the proxy resolves; for all others it gets a checked address.",
+    )
+    direct: list[Annotated[str, AfterValidator(_range)]] = Field(
+        default=[],
+        max_length=ENTRIES_MAX,
+        description="Ranges of public addresses that are reached without it, as private ones are.",
+    )
+
+    @model_validator(mode="after")
+    def _is_whole(self) -> ProxySettings:
+        if not self.url and (self.user or self.password or self.by_name or self.direct):
+            raise ValueError("url is missing")
+        if bool(self.user) != bool(self.password):
+            raise ValueError("user and password go together")
+        return self
+
+    def resolves(self, scheme: str, host: str) -> bool:
+        """Whether the proxy is given the name of this host."""
+        return scheme == "https" and host in self.by_name
+
+    def carries(self, address: str) -> bool:
+        """Whether the way to this address leads through the proxy."""
+        if not self.url:
+            return False
+        found = ipaddress.ip_address(address)
+        return is_allowed(found, ()) and not any(found in ipaddress.ip_network(one) for one in self.direct)
+
+
+NO_PROXY = ProxySettings()
+
+
+class Proxy:
+    """The proxy of a home, as aip.yaml names it at each moment."""
+
+    def __init__(self, home: Home, resolve: Resolve = resolve) -> None:
+        self._current = CurrentSettings(home, NAME, ProxySettings)
+        self._vault = Vault(partial(secret.resolve, home=home), time.time)
+        self._resolve = resolve
+
+    @property
+    def settings(self) -> ProxySettings:
+        return self._current.get()
+
+    async def tunnel(self, settings: ProxySettings, host: str, port: int) -> socket.socket:
+        """A socket that leads to this host. Raises `EffectFailed`. The caller limits the time."""
+        target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        fields = {"Host": target, **self._login(settings)}
+        lines = [f"CONNECT {target} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
+        try:
+            connection = await self._connect(Url.of(settings.url))
+            try:
+                await asyncio.get_running_loop().sock_sendall(
+                    connection, "\r\n".join([*lines, "", ""]).encode()
+                )
+                _check_status(await _status(connection), settings)
+            except BaseException:
+                connection.close()
+                raise
+        except OSError as error:
+            raise EffectFailed(
+                f"the proxy {settings.url} does not answer: {error.strerror or error}",
+                hint="see `proxy.url` in aip.yaml",
+            ) from None
+        return connection
+
+    async def for_httpx(self, url: str) -> httpx2.Proxy | None:
+        """The proxy for a URL of the operator's own, whose address needs no check. None: directly. Raises `EffectFailed`."""
+        import httpx2
+
+        settings, parts = self.settings, urlsplit(url)
+        if not settings.url:
+            return None
+        host = parts.hostname or ""
+        if not settings.resolves(parts.scheme, host):
+            with suppress(OSError):  # Only the proxy may know the name.
+                found = [host] if ip_literal(host) else await self._resolve(host, 0)
+                if not any(map(settings.carries, found)):
+                    return None
+        return httpx2.Proxy(settings.url, headers=self._login(settings))
+
+    def _login(self, settings: ProxySettings) -> dict[str, str]:
+        if not settings.user:
+            return {}
+        try:
+            pair = f"{settings.user}:{self._vault.resolve(settings.password)}"
+        except AIPError as error:
+            raise EffectFailed(f"the proxy's password is missing: {error.message}", hint=error.hint) from None
+        return {"Proxy-Authorization": f"Basic {base64.b64encode(pair.encode()).decode()}"}
+
+    async def _connect(self, proxy: Url) -> socket.socket:
+        problem = OSError("it has no address")
+        found = [proxy.host] if ip_literal(proxy.host) else await self._resolve(proxy.host, proxy.port)
+        for address in found[:ADDRESSES_MAX]:
+            connection = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+            connection.setblocking(False)
+            try:
+                await asyncio.get_running_loop().sock_connect(connection, (address, proxy.port))
+            except BaseException as error:
+                connection.close()
+                if not isinstance(error, OSError):
+                    raise
+                problem = error
+            else:
+                return connection
+        raise problem
+
+
+async def _status(connection: socket.socket) -> int:
+    """The status of the proxy's answer to CONNECT. Raises `OSError` if there is none."""
+    import h11
+
+    http = h11.Connection(h11.CLIENT, max_incomplete_event_size=ANSWER_BYTES_MAX)
+    http.send(h11.Request(method="CONNECT", target="host:1", headers=[("Host", "")]))  # It frames the answer.
+    try:
+        while (event := http.next_event()) is h11.NEED_DATA:
+            http.receive_data(await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX))
+    except h11.RemoteProtocolError:
+        event = None  # type: ignore[assignment]
+    # In HTTP and TLS the client speaks first: earlier data would be read as the answer to the request.
+    if not isinstance(event, h11.Response) or (event.status_code < 300 and http.trailing_data[0]):
+        raise OSError("it does not speak as an HTTP proxy")
+    return event.status_code
+
+
+def _check_status(status: int, settings: ProxySettings) -> None:
+    """The error leaves out the address: an agent must not learn what a name means inside this network."""
+    if status == LOGIN_REQUIRED:
+        raise EffectFailed(
+            f"the proxy {settings.url} needs a login, or refuses ours (HTTP 407)",
+            hint="see `proxy.user` and `proxy.password` in aip.yaml",
+        )
+    if status >= 300:
+        raise EffectFailed(
+            f"the proxy {settings.url} makes no tunnel (HTTP {status})",
+            hint="if it allows destinations by their names, list the host under `proxy.by_name` in aip.yaml",
+        )

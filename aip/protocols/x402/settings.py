@@ -1,0 +1,55 @@
+"""The section `facilitator` of aip.yaml: the login at a facilitator of x402.
+
+It is not in gateway.yaml, because the bank asks for settlements in doubt also while no gateway runs.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import AfterValidator, Field, model_validator
+
+from ...governance.effects.destination import check_gateway
+from ...governance.effects.vault import check_reference
+from ...settings.file import Section
+
+NAME = "facilitator"
+
+
+def _headers(headers: dict[str, str]) -> dict[str, str]:
+    if not headers:
+        return headers
+    from ...governance.effects.http import check_headers  # Every reader of aip.yaml imports this module.
+
+    return check_headers(headers)
+
+
+class FacilitatorSettings(Section):
+    """The login at the facilitator of payments that gateway.yaml names (docs/economy.md). A change holds for the next request."""
+
+    url: Annotated[
+        str,
+        AfterValidator(lambda text: text and check_gateway(text).rstrip("/")),
+        Field(description="The facilitator, as in gateway.yaml. No other gets this login."),
+    ] = ""
+    headers: Annotated[dict[str, str], AfterValidator(_headers)] = Field(
+        default={}, description="Sent with each request; values may contain secret:NAME."
+    )
+    coinbase_key_id: Annotated[
+        str, Field(max_length=256, description="For Coinbase's facilitator: the id of a secret API key.")
+    ] = ""
+    coinbase_key: Annotated[
+        str,
+        AfterValidator(lambda text: text and check_reference(text)),
+        Field(description="That key, which signs a token for each request: secret:NAME."),
+    ] = ""
+
+    @model_validator(mode="after")
+    def _is_whole(self) -> FacilitatorSettings:
+        if bool(self.coinbase_key_id) != bool(self.coinbase_key):
+            raise ValueError("coinbase_key_id and coinbase_key go together")
+        if bool(self.url) != bool(self.headers or self.coinbase_key):
+            raise ValueError("write the url of the facilitator, and headers or a key for it")
+        if self.coinbase_key and any(name.lower() == "authorization" for name in self.headers):
+            raise ValueError("the token of coinbase_key is sent as Authorization: leave that header out")
+        return self

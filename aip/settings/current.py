@@ -1,0 +1,58 @@
+"""The settings of a section that are in force, for processes that only read them.
+
+One process follows each section, records its changes and keeps the last valid settings (`actors/live_settings.py`). While the
+file is invalid, those hold for every reader.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from pydantic import ValidationError
+
+from . import Home
+from .file import FILE, Section, SettingsInvalid, section
+
+M = TypeVar("M", bound=Section)
+
+
+class CurrentSettings(Generic[M]):
+    def __init__(self, home: Home, name: str, model: type[M]) -> None:
+        self._home = home
+        self._name = name
+        self._model = model
+        self._path = home.root / FILE
+        self._seen: tuple[int, int, int] | None = None
+        self._value = model()
+
+    def get(self) -> M:
+        """The settings now. It takes one system call while the file is unchanged."""
+        if (seen := stamp(self._path)) != self._seen:
+            self._seen = seen
+            try:
+                self._value = section(self._home, self._name, self._model)
+            except SettingsInvalid:
+                self._value = last_good(self._home, self._name, self._model) or self._value
+        return self._value
+
+
+def kept_at(home: Home, name: str) -> Path:
+    return home.state / "settings" / f"{name}.json"
+
+
+def last_good(home: Home, name: str, model: type[M]) -> M | None:
+    """The last valid settings that differed from the file; None if only the defaults were ever in force."""
+    try:
+        return model.model_validate_json(kept_at(home, name).read_bytes())
+    except (FileNotFoundError, ValidationError):  # It may be from a version with other settings.
+        return None
+
+
+def stamp(path: os.PathLike[str]) -> tuple[int, int, int] | None:
+    try:
+        found = os.stat(path)
+    except FileNotFoundError:
+        return None
+    return found.st_mtime_ns, found.st_size, found.st_ino
