@@ -154,6 +154,10 @@ class KeptEffects:
         """Send a kept effect, as soon as its receiver can be reached. Raises the error that ended the attempt."""
         effect, failures = _kept.decode(message.payload), 0
         request = _encode((effect, message.credential))
+        if (
+            pause_s := min(effect.not_before, message.accepted_at + message.keep_s) - self._broker.clock()
+        ) > 0:
+            await asyncio.sleep(pause_s)
         await self._released(effect.stamp)
         async with self._places.acquire(message.recipient):
             while True:

@@ -50,6 +50,8 @@ class Shop:
         self.site = sender.made.site
         self.port = port
         self.bodies: list[bytes] = []
+        self.refusals = 0  # Of the next requests, each with a pause of a second.
+        self.heard_at: list[float] = []
         self.server: asyncio.Server | None = None
 
     async def line_up(self) -> None:
@@ -59,7 +61,9 @@ class Shop:
         head = (await reader.readuntil(b"\r\n\r\n")).lower()
         length = int(head.partition(b"content-length: ")[2].partition(b"\r")[0])
         self.bodies.append(await reader.readexactly(length))
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        self.heard_at.append(time.time())
+        status = b"429 Later\r\nRetry-After: 1" if len(self.bodies) <= self.refusals else b"200 OK"
+        writer.write(b"HTTP/1.1 " + status + b"\r\nContent-Length: 2\r\n\r\nok")
         writer.close()
 
     async def sell(self, number: int, method: str = "POST") -> Any:
@@ -155,3 +159,13 @@ async def test_outcomes_of_kept_effects_go_to_the_ledger_together(
     for number in (0, 1, 2, 3, 3):  # The last one is repeated before the ledger has its outcome.
         assert await shop.sell(number) == {"kept": True}
     assert (costs["begin_soon"], costs["end_soon"]) == (5, 1)
+
+
+async def test_a_kept_effect_waits_as_long_as_its_receiver_has_asked_for(shop: Shop) -> None:
+    shop.refusals = 1
+    await shop.line_up()
+    assert await shop.sell(1) == {"kept": True}
+    (kept,) = await shop.sender.ask("messages")
+    await shop.sender.until(kept["message"], "done")
+    first, second = shop.heard_at
+    assert second >= first + 1  # A slow machine only makes it later.

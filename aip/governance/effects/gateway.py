@@ -48,6 +48,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ...backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...errors import (
     AIPError,
     DeadlineExceeded,
@@ -490,6 +491,8 @@ class Gateway:
                         return await self._deliver(effect, connector)
             except NotTaken as error:
                 why, away = error.message, error.details["away"]
+                if asked_s := min(asked_in(error.details), ASKED_S_MAX):
+                    what = msgspec.structs.replace(kept, not_before=self._clock() + asked_s), what[1]
             except ConnectorBusy as error:
                 why = error.message
             except TimeoutError:
@@ -514,7 +517,8 @@ class Gateway:
                 raise
             raise NotTaken(_reason(error), away=True) from None
         if isinstance(connector, Keeping) and not connector.takes(answer):
-            raise NotTaken(f"it answered {answer['status']}", away=False)
+            asked_s = retry_after_s(answer.get("headers", {}).get("retry-after"), self._clock())
+            raise NotTaken(f"it answered {answer['status']}", away=False, retry_after_s=asked_s)
         return answer
 
     async def _send_kept(self, effect: _Effect, kept: KeptEffect) -> None:

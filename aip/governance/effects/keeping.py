@@ -39,7 +39,10 @@ ID_BITS = 90  # Of a message's id.
 
 
 class NotTaken(EffectFailed):
-    """The receiver does not take the effect now. `details["away"]`: it cannot be reached, so other effects need not try."""
+    """The receiver does not take the effect now. `details["away"]`: it cannot be reached, so other effects need not try.
+
+    `details["retry_after_s"]` is the pause that it has asked for.
+    """
 
     code = "effect.not_taken"
 
@@ -66,6 +69,7 @@ class KeptEffect(msgspec.Struct, frozen=True):
     keep_s: float
     approved: tuple[str, ...]  # The persons whose approval the policy needed.
     stamp: Stamp  # Without its MAC and its credential, which the broker keeps apart.
+    not_before: float = 0.0  # The end of the pause that the receiver has asked for at the first attempt.
 
     @property
     def id(self) -> str:

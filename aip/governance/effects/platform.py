@@ -16,12 +16,14 @@ For policies the connector is a `webhook`: an external write to one fixed receiv
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal
 
 import msgspec
 from pydantic import Field, field_validator
 
+from ...backoff import retry_after_s
 from ...errors import UsageError
 from ...ids import base_type, check_address, check_capability
 from ...runtime.credential import CAPABILITIES_FORM, is_named
@@ -154,7 +156,8 @@ class PlatformCall:
             problem = _Problem(retryable=is_later(found["status"]))
         says = f"{self._wish.called}: {problem.detail or 'status {}'.format(found['status'])}"
         if problem.retryable:
-            return NotTaken(says, hint=problem.hint, away=False, code=problem.code)
+            asked_s = retry_after_s(found["headers"].get("retry-after"), time.time())
+            return NotTaken(says, hint=problem.hint, away=False, code=problem.code, retry_after_s=asked_s)
         return CallRefused(says, hint=problem.hint, code=problem.code)
 
 

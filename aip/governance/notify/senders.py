@@ -13,6 +13,7 @@ from typing import Any
 import httpx2
 import msgspec
 
+from ...backoff import retry_after_s
 from ...notifications import NotDelivered, Notification, Send
 from ..effects.connector import EffectFailed
 from ..effects.proxy import Proxy
@@ -73,11 +74,11 @@ async def send_webhook(
             ) as client,
             client.stream("POST", webhook.url, content=notification.body, headers=headers) as answer,
         ):
-            status = answer.status_code
+            status, asked_s = answer.status_code, retry_after_s(answer.headers.get("retry-after"), now)
     except (httpx2.HTTPError, EffectFailed) as error:
         raise NotDelivered(f"{type(error).__name__}: {error}") from None
     if not 200 <= status < 300:
-        raise NotDelivered(f"HTTP {status}", final=status in FINAL_STATUSES)
+        raise NotDelivered(f"HTTP {status}", final=status in FINAL_STATUSES, retry_after_s=asked_s)
 
 
 def message_of(notification: Notification, smtp: Smtp) -> EmailMessage:
