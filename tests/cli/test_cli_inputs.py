@@ -121,3 +121,12 @@ def test_an_agent_is_called_with_the_content_of_a_file(
     (folder / "name.json").write_text('{"first": "Ada"}')
     assert typed("agents call greeter/ada.greet -i name=@name.json").exit_code == 0
     assert ("call", "greeter/ada", "greet", {"name": {"first": "Ada"}}, 60.0) in platform.acts
+
+
+@pytest.mark.parametrize("name", ["rows.json", "rows.yaml"])
+@pytest.mark.parametrize("content", [b"", b" \r\n", b"\xef\xbb\xbf"])
+def test_an_empty_file_of_data_is_said_to_be_empty(tmp_path: Path, name: str, content: bytes) -> None:
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(UsageError, match=f"{name} is empty") as caught:
+        collect_inputs([("rows", f"@{tmp_path / name}")])
+    assert "apiVersion" not in caught.value.hint

@@ -226,6 +226,10 @@ def _input_value(name: str, given: str) -> Any:
     path = Path(given[1:]).expanduser()
     content = _read_text(name, path)
     ending = path.suffix.lower()
+    if not content.strip() and (ending == ".json" or ending in YAML_ENDINGS):
+        raise UsageError(
+            f"{name}: {path} is empty", hint="write the value into it, such as [] or {}", input=name
+        )
     if ending == ".json":
         return _parse_json(name, path, content)
     return _parse_yaml(name, path, content) if ending in YAML_ENDINGS else content
