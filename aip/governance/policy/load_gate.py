@@ -204,7 +204,23 @@ def run_tests(engine: PolicyEngine, bundle: Bundle) -> Iterator[TestResult]:
         passed = value is True or (
             isinstance(value, dict) and bool(value) and all(v is True for v in value.values())
         )
-        yield TestResult(name, module.path, passed, "" if passed else f"is {value!r:.100}, not true")
+        problem = "" if passed else _explained(engine, name) or f"is {value!r:.100}, not true"
+        yield TestResult(name, module.path, passed, problem)
+
+
+def _explained(engine: PolicyEngine, test: str) -> str:
+    """The faults of the configuration, if the failed test is the shipped policy's test of it."""
+    from .config_faults import CONFIG, EXAMPLE, FAULTS_MAX, WHOLE_TEST, config_faults
+
+    if test != WHOLE_TEST:
+        return ""
+    try:
+        config, example = engine.evaluate(CONFIG, {}), engine.evaluate(EXAMPLE, {})
+    except PolicyError:
+        return ""  # The test's own failure is reported.
+    if not isinstance(config, dict) or not isinstance(example, dict):
+        return ""
+    return "; ".join(islice(config_faults(config, example), FAULTS_MAX))
 
 
 def tests_of(bundle: Bundle) -> list[tuple[Module, str]]:

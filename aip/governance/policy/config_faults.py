@@ -1,0 +1,56 @@
+"""Names the places where a configuration of the shipped policy is not whole.
+
+The policy decides that (`policies/aip/shape.rego`), but its test can only fail. The places are found by comparing the
+configuration with the one of the policy's tests, which has an example of every entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from ...json_schema import kind_of
+
+WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
+CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"  # Paths below `data`.
+FAULTS_MAX = 5  # In one message.
+# Tables whose keys the author chooses.
+_FREE = frozenset(
+    {
+        "roles",
+        "members.types",
+        "members.principals",
+        "limits.budget_left_min",
+        "limits.rates_per_s_max",
+        "isolation.of_labels",
+    }
+)
+_UNCHECKED = frozenset({"mode"})
+
+
+def config_faults(value: Any, example: Any, path: str = "") -> Iterator[str]:
+    """The keys that the value lacks, and its parts that have another type than in the example."""
+    if _kind(value) != _kind(example):
+        yield f"`{path or 'config'}` is {_kind(value)}, not {_kind(example)}"
+    elif isinstance(example, list):
+        for number, item in enumerate(value if example else ()):
+            yield from config_faults(item, example[0], f"{path}[{number}]")
+    elif path in _FREE:
+        sample = next((one for one in example.values() if one), None)
+        for key, item in value.items() if sample is not None else ():
+            yield from config_faults(item, sample, f"{path}.{key}")
+    elif isinstance(example, dict) and not path.endswith(
+        "].attributes"
+    ):  # Those are a caller's, of any type.
+        for key in sorted(example.keys() - _UNCHECKED):
+            inner = f"{path}.{key}" if path else key
+            if key in value:
+                yield from config_faults(value[key], example[key], inner)
+            else:
+                yield f"`{inner}` is missing" + (
+                    ' (write "24h", or "" for never)' if key == "expires" else ""
+                )
+
+
+def _kind(value: Any) -> str:
+    return "a number" if type(value) is int else kind_of(value)
