@@ -247,6 +247,10 @@ class Memory(Agent):
         """
         if to and not subject:
             raise InvalidPayload("a path needs its beginning", hint="pass subject as well as to")
+        if to and (relation or object):
+            raise InvalidPayload("a path follows all relations", hint="with to, pass only subject")
+        if after and (subject or relation or object):
+            raise InvalidPayload("after pages through all relations", hint="leave it out, and raise limit")
         most = _within(limit, RELATIONS_MAX)
         if subject or relation or object:
             found = await asyncio.to_thread(self._store.relations, subject, relation, object, to, most)

@@ -129,6 +129,8 @@ async def test_relations_are_found_by_any_part_and_as_a_path() -> None:
         ("relate", {"subject": "a", "relation": "", "object": "b"}),
         ("relations", {"to": "b"}),
         ("erase", {"person": ""}),
+        ("relations", {"subject": "Ada", "after": 3}),
+        ("relations", {"subject": "Ada", "relation": "knows", "to": "Oslo"}),
     ],
 )
 async def test_bad_input_is_a_typed_error(capability: str, arguments: dict[str, Any]) -> None:
