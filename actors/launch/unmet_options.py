@@ -1,0 +1,28 @@
+"""Refuses options of `aip up` that the running platform does not fulfil: only a start obeys them."""
+
+from __future__ import annotations
+
+import os
+
+from aip.errors import UsageError
+
+from .ray_head import LaunchOptions, autoscaler_file
+from .record import PlatformRecord, nodes_of
+
+
+def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle_stop: bool) -> None:
+    """Raise `UsageError` that names these options. A repeat of the command that started the platform passes."""
+    if options.nodes_max:
+        lacks_nodes = not os.path.exists(autoscaler_file(running))
+    else:
+        lacks_nodes = len(nodes_of(running)) < options.nodes
+    unmet = {
+        "--address": bool(options.address) and not running.is_guest,
+        "--dashboard": options.dashboard and not running.dashboard_url,
+        "--nodes": lacks_nodes,
+        "--idle-stop": has_other_idle_stop,
+    }
+    if names := [name for name, is_unmet in unmet.items() if is_unmet]:
+        raise UsageError(
+            f"a platform is running, and only a start obeys {', '.join(names)}", hint="end it first: aip down"
+        )
