@@ -18,7 +18,17 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Callable,
+    Collection,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
@@ -46,7 +56,7 @@ from ..stored_runs import (
     stored_logs,
     stored_run,
 )
-from .interface import OnQuestion, PlatformAPI, Sent, TaskReader, answering
+from .interface import OnQuestion, PlatformAPI, Sent, TaskReader, answering, answering_parts
 
 if TYPE_CHECKING:
     from aip.actors.bank_client import BankClient
@@ -307,8 +317,8 @@ class Platform(PlatformAPI):
 
         return await asyncio.gather(*map(one, nodes))
 
-    def types(self) -> list[dict[str, Any]]:
-        types: list[dict[str, Any]] = self.ask("registry", "types")
+    def types(self, *, schemas: bool = False) -> list[dict[str, Any]]:
+        types: list[dict[str, Any]] = self.ask("registry", "types", schemas=schemas)
         return types
 
     def reputations(self, project: str = "", person: str = "") -> list[dict[str, Any]]:
@@ -681,6 +691,49 @@ class Platform(PlatformAPI):
             )
 
         return answering(once, on_question, idempotency_key, answers)
+
+    def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: dict[str, Any] | None = None,
+        *,
+        timeout_s: float = 60.0,
+        idempotency_key: str = "",
+        answers: Mapping[str, Any] | None = None,
+        on_question: OnQuestion | None = None,
+    ) -> Generator[Any, None, None]:
+        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call."""
+        if ":" in target.partition("/")[0]:
+            target = self.deploy(Path.cwd(), target)
+
+        def once(key: str, given: Mapping[str, Any]) -> Iterator[Any]:
+            address = self._full(target)
+            tenant = project_of(address)
+            fields: dict[str, Any] = {"person": _owner_in(tenant), "tenant": tenant, "idempotency_key": key}
+            cell = self._wait(self._joined())
+            return self._each(
+                cell.stream(address, capability, arguments or {}, timeout_s, answers=given, **fields)
+            )
+
+        return answering_parts(once, on_question, idempotency_key, answers)
+
+    def _each(self, parts: AsyncGenerator[Any, None]) -> Iterator[Any]:
+        async def take() -> list[Any]:
+            async for part in parts:
+                return [part]
+            return []
+
+        async def close() -> None:
+            with contextlib.suppress(RuntimeError):  # It still runs if Ctrl-C has just cancelled it.
+                await parts.aclose()
+
+        try:
+            while taken := self._wait(take()):
+                yield taken[0]
+        finally:
+            if self._loop.is_running():
+                self._wait(close())
 
     async def _call(
         self,
