@@ -61,6 +61,7 @@ _PLAIN: Mapping[str, tuple[str, tuple[type, ...]]] = {
 KeyPath = tuple[str | int, ...]
 Place = tuple[int, int]  # Line and column, from 1.
 M = TypeVar("M", bound="Section")
+B = TypeVar("B", bound=BaseModel)
 
 
 class Section(BaseModel):
@@ -168,31 +169,42 @@ def read_other(path: Path, models: Mapping[str, type[Section]]) -> dict[str, Sec
     return {name: section for name, (section, _) in found.items() if section is not None}
 
 
-def _read(path: Path, sections: Collection[str]) -> Document:
+def read_whole(path: Path, model: type[B], size_bytes_max: int) -> B:
+    """Another file that is one model as a whole, and may have aliases. Raises `SettingsInvalid` with all its problems."""
+    document = _read(path, model.model_fields, size_bytes_max, aliases=True)
+    try:
+        return model.model_validate(document.values)
+    except ValidationError as error:
+        raise invalid(_problems(document, (), model, error)) from None
+
+
+def _read(
+    path: Path, sections: Collection[str], size_bytes_max: int = FILE_BYTES_MAX, *, aliases: bool = False
+) -> Document:
     try:
         with path.open("rb") as file:
-            text = file.read(FILE_BYTES_MAX + 1)
+            text = file.read(size_bytes_max + 1)
     except FileNotFoundError:
         return Document(path)
     except OSError as error:
         raise invalid([Problem(str(path), f"cannot be read: {error.strerror}")]) from None
-    if len(text) > FILE_BYTES_MAX:
-        raise invalid([Problem(str(path), f"has more than {FILE_BYTES_MAX} bytes")])
+    if len(text) > size_bytes_max:
+        raise invalid([Problem(str(path), f"has more than {size_bytes_max} bytes")])
     document = Document(path)
-    problems = list(_fill(document, text, sections))
+    problems = list(_fill(document, text, sections, aliases))
     if problems:
         raise invalid(problems)
     return document
 
 
-def _fill(document: Document, data: bytes, sections: Collection[str]) -> Iterator[Problem]:
+def _fill(document: Document, data: bytes, sections: Collection[str], aliases: bool) -> Iterator[Problem]:
     try:
         text = decoded(data)
     except NotText as error:
         yield Problem(f"{document.path}:{error.line}:{error.column}", error.message, error.hint)
         return
     try:
-        _refuse_unfit(document.path, text)
+        _refuse_unfit(document.path, text, aliases)
         loader = yaml.CSafeLoader(text)
         try:
             root = loader.get_single_node()
@@ -204,7 +216,7 @@ def _fill(document: Document, data: bytes, sections: Collection[str]) -> Iterato
                     place, "the file must be a map of sections"
                 )
                 return
-            yield from _places(document, root, ())
+            yield from _places(document, root, (), set())
             document.values.update(loader.construct_document(root))
         finally:
             loader.dispose()
@@ -232,25 +244,28 @@ def _stray(path: Path, text: str, marks: list[Any]) -> Problem | None:
     return None
 
 
-def _refuse_unfit(path: Path, text: str) -> None:
+def _refuse_unfit(path: Path, text: str, aliases: bool) -> None:
     """Refuse what the loader must not see, event by event. Raises `SettingsInvalid`."""
     depth = 0
     for event in yaml.parse(text, Loader=yaml.CSafeLoader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > DEPTH_MAX:
             raise invalid([Problem(_at(path, event.start_mark), f"nested deeper than {DEPTH_MAX}")])
-        if isinstance(event, yaml.AliasEvent):
+        if isinstance(event, yaml.AliasEvent) and not aliases:
             raise invalid(
                 [Problem(_at(path, event.start_mark), "aliases are not supported: write the value again")]
             )
 
 
-def _places(document: Document, node: yaml.Node, path: KeyPath) -> Iterator[Problem]:
-    """Enter the places of all keys and values."""
+def _places(document: Document, node: yaml.Node, path: KeyPath, seen: set[yaml.Node]) -> Iterator[Problem]:
+    """Enter the places of all keys and values. An alias is not followed: it may lead to its own node."""
     document.places[path] = (node.start_mark.line + 1, node.start_mark.column + 1)
+    if node in seen:
+        return
+    seen.add(node)
     if isinstance(node, yaml.SequenceNode):
         for number, item in enumerate(node.value):
-            yield from _places(document, item, (*path, number))
+            yield from _places(document, item, (*path, number), seen)
     elif isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             inner = (*path, str(key.value))
@@ -260,7 +275,7 @@ def _places(document: Document, node: yaml.Node, path: KeyPath) -> Iterator[Prob
                 yield Problem(_at(document.path, key.start_mark), message, f"the first is in line {line}")
             else:
                 document.keys[inner] = (key.start_mark.line + 1, key.start_mark.column + 1)
-                yield from _places(document, value, inner)
+                yield from _places(document, value, inner, seen)
 
 
 def _at(path: Path, mark: Any) -> str:
@@ -279,15 +294,21 @@ def _validated(home: Home, document: Document, name: str, model: type[M]) -> tup
     try:
         return model.model_validate({} if value is None else value), []
     except ValidationError as error:
-        shape = Shape(model)
-        # Unknown names first: a missing one is mostly the one that was meant.
-        found = sorted(error.errors(include_url=False), key=lambda one: one["type"] == "missing")
-        return None, [_problem(document, name, shape, one) for one in found[:PROBLEMS_MAX]]
+        return None, _problems(document, (name,), model, error)
 
 
-def _problem(document: Document, name: str, shape: Shape, error: Any) -> Problem:
+def _problems(
+    document: Document, start: KeyPath, model: type[BaseModel], error: ValidationError
+) -> list[Problem]:
+    shape = Shape(model)
+    # Unknown names first: a missing one is mostly the one that was meant.
+    found = sorted(error.errors(include_url=False), key=lambda one: one["type"] == "missing")
+    return [_problem(document, start, shape, one) for one in found[:PROBLEMS_MAX]]
+
+
+def _problem(document: Document, start: KeyPath, shape: Shape, error: Any) -> Problem:
     kind, inner = error["type"], tuple(error["loc"])
-    path, dotted = (name, *inner), ".".join(map(str, (name, *inner)))
+    path, dotted = (*start, *inner), ".".join(map(str, (*start, *inner)))
     if kind == "extra_forbidden":
         known = shape.at(inner[:-1]).get("properties", {})
         hint = nearest(str(inner[-1]), known) or f"there are {', '.join(known)}"
@@ -298,6 +319,8 @@ def _problem(document: Document, name: str, shape: Shape, error: Any) -> Problem
     place, schema = document.where(path), shape.at(inner)
     if kind in ("model_type", "dict_type"):
         return Problem(place, f"`{dotted}` must be a map")
+    if kind in ("list_type", "tuple_type"):
+        return Problem(place, f"`{dotted}` must be a list")
     if kind in _PLAIN and isinstance(error["input"], str):
         wanted, types = _PLAIN[kind]
         limits = f" ({bounds(schema)})" if bounds(schema) else ""
@@ -315,7 +338,7 @@ def _problem(document: Document, name: str, shape: Shape, error: Any) -> Problem
 class Shape:
     """A model's JSON Schema, walked by the path of a value."""
 
-    def __init__(self, model: type[Section]) -> None:
+    def __init__(self, model: type[BaseModel]) -> None:
         self._whole = model.model_json_schema()
 
     def at(self, path: KeyPath) -> dict[str, Any]:
