@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import getpass
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,6 +25,7 @@ from typing_extensions import TypedDict
 from ..agent import Agent, Context, capability
 from ..errors import InvalidPayload, NotFound
 from ..ids import name_of_key, owner_of_memory, person_name, project_of
+from ..runtime.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal import JournalFailed
 from ..settings import Home
 from .contents import NAME_CHARS_MAX, Contents, Erasure
@@ -328,13 +330,18 @@ class Memory(Agent):
         if len(person) > NAME_CHARS_MAX:
             raise InvalidPayload(f"the person has {len(person)} characters; the limit is {NAME_CHARS_MAX}")
         name = name_of_key(self._address.partition("/")[2])
+        user = f"user:{person.strip().removeprefix('user:')}"
+        if conversation_owner(self._address).casefold() == owner_name(user).casefold():
+            name = user  # The memory of one of their conversations is their own, too.
         erasure = await asyncio.to_thread(self._store.erase, person, name, dry_run=dry_run)
         return await self._report(erasure, ctx, dry_run) if report else len(erasure.gone)
 
     async def _report(self, erasure: Erasure, ctx: Context, is_dry: bool) -> Erased:
         gone, doubtful = erasure.gone if is_dry else [], erasure.doubtful
         owner = owner_of_memory(self._address) if project_of(self._address) else ""
-        if owner and owner != person_name(ctx.principal.id):
+        if (owner and owner != person_name(ctx.principal.id)) or is_of_another(
+            self._address, ctx.principal.id
+        ):
             # An administrator may erase here, and not read. Even the number of doubtful items would tell which words occur.
             gone, doubtful = [], []
         await _pass_on(ctx, [*gone[:LISTED_MAX], *doubtful[:LISTED_MAX]])
@@ -370,9 +377,12 @@ class Memory(Agent):
         }
 
     @capability
-    async def memories(self) -> list[Stored]:
-        """All memories of this project that have contents, by name."""
-        return await asyncio.to_thread(_stored, self._home, project_of(self._address))
+    async def memories(self, ctx: Context) -> list[Stored]:
+        """The memories of this project that have contents, by name. Those of others' conversations are for admins."""
+        found, who = await asyncio.to_thread(_stored, self._home, project_of(self._address)), ctx.principal
+        if "admin" in who.roles or who.id == f"user:{getpass.getuser()}":
+            return found
+        return [one for one in found if not is_of_another(f"memory/{one['key']}", who.id)]
 
 
 def _give_back_ram() -> None:
