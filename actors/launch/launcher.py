@@ -15,7 +15,7 @@ Guarantees
 
 Limits
     SIGKILL of the program that calls `start` (or a second Ctrl-C) leaves processes behind. The next `start` or `stop` finds them
-    by the record, which is written before the head starts. `stop` saves no state: it is in the journals already.
+    by the record, which is written before the head starts. `stop` drains the actors first (`drain.py`).
 
     state     platform.json      head                          next state
     absent    none               none                          start -> starting
@@ -48,6 +48,7 @@ from aip.governance.kill.nodes import NodeReports
 from aip.settings import Home
 
 from . import external_ray, local_nodes
+from .drain import DRAIN_S, drain
 from .processes import Stopped, end
 from .ray_head import (
     LaunchOptions,
@@ -123,10 +124,11 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             raise
 
 
-def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> Stopped:
+def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drain_s: float = 0.0) -> Stopped:
     """End the platform of this home, and sign its audit log. Idempotent.
 
-    Ray is asked first, then each process; the rest is killed.
+    Work in progress has `drain_s` to end, and agents run their `on_stop`. Then Ray is asked, then each process; the rest is
+    killed.
     """
     if not home.platform.is_dir():
         return Stopped(None)
@@ -135,6 +137,8 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent) -> S
         if record is None:
             _forget_key(home)
             return Stopped(None)
+        if find(home) is not None:
+            drain(record, drain_s, on_progress)
         if home.is_replicated and find(home) is not None:
             from .replicas import send_rest
 
@@ -301,7 +305,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     os.setsid()
     try:
-        stopped = stop(Home(options.stop), options.grace)
+        stopped = stop(Home(options.stop), options.grace, drain_s=DRAIN_S)
     except AIPError as error:
         print(f"{error.code}: {error.message}", file=sys.stderr)
         return 1

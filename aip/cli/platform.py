@@ -93,7 +93,7 @@ def up(
 ) -> None:
     """Start the platform, unless it is running.
 
-    It keeps running after this command, and ends itself when it has been idle for a while. `aip down` ends it at once.
+    It keeps running after this command, and ends itself when it has been idle for a while. `aip down` ends it earlier.
     """
     from aip.actors.launch.ray_head import LaunchOptions
 
@@ -134,17 +134,30 @@ class NotEnded(AIPError):
     retryable = True
 
 
-@click.command("down", cls=Command, examples="aip down")
-def down() -> None:
+@click.command(
+    "down",
+    cls=Command,
+    examples="""
+    aip down
+    aip down --drain 5m
+    """,
+)
+@click.option("--drain", type=DURATION, help="Wait this long for work in progress (default: 20s).")
+def down(drain: float | None) -> None:
     """End the platform and all its processes.
+
+    First agents finish their work in progress and run their `on_stop`; new calls are refused meanwhile. Ctrl-C skips that.
 
     Other Ray clusters are not touched, including one that the platform joined with `aip up --address`. Records of runs are
     kept, and unfinished runs continue when the platform starts again.
     """
     from aip.actors.launch import launcher
+    from aip.actors.launch.drain import DRAIN_S
 
     session = current_session()
-    stopped = launcher.stop(session.home, on_progress=session.say)
+    stopped = launcher.stop(
+        session.home, on_progress=session.say, drain_s=DRAIN_S if drain is None else drain
+    )
     _end_consoles(session)
 
     def render() -> None:
