@@ -194,8 +194,8 @@ class _Effect:
         return f"{self.stamp.connector}:{self.stamp.key}"
 
     def person(self) -> dict[str, str]:
-        """The person on whose behalf, for the audit log, once policy has verified the credential; {} for the platform's owner."""
-        person = person_of(self.stamp.credential) if self.ruling.id else ""
+        """The person on whose behalf, for the audit log, once the cell's stamp is verified; {} for the platform's owner."""
+        person = person_of(self.stamp.credential) if self.step is not Step.STAMP else ""
         return {"person": person} if person else {}
 
 
