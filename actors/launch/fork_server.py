@@ -140,6 +140,15 @@ def _run(connection: socket.socket) -> NoReturn:
     os._exit(code)
 
 
+def _drain(home: Home) -> None:
+    """Have the agents finish and stop, as `aip down` does."""
+    from .drain import DRAIN_S, drain, was_asked
+    from .running import find
+
+    if (platform := find(home)) is not None and platform.pid == os.getpid() and not was_asked(platform):
+        drain(platform, DRAIN_S, print)
+
+
 def main() -> None:
     """Fork the fork server, then go on as `ray`."""
     os.environ |= {RAYLET_PID: str(os.getpid()), JOB: NO_JOB}
@@ -159,6 +168,11 @@ def main() -> None:
     sys.modules |= dict.fromkeys(UNUSED_COMMANDS)  # type: ignore[arg-type]
     from ray.scripts import scripts  # Not before the fork: workers need none of its libraries.
 
+    if "--head" in sys.argv and "AIP_HOME" in os.environ:
+        from ray._private.node import Node
+
+        # Ray calls this on SIGTERM, before it ends its processes. Its own wait is turned off (`ray_head.py`).
+        Node._drain_node_before_shutdown = lambda self: _drain(Home.find())  # type: ignore[method-assign]
     sys.argv[0] = "ray"
     scripts.main()
 

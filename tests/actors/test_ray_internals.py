@@ -27,6 +27,7 @@ NAMES = {
     "ray._private.authentication.http_token_authentication:get_auth_headers_if_auth_enabled": [
         "user_headers"
     ],
+    "ray._private.node:Node._drain_node_before_shutdown": [],
     "ray._private.node:Node.get_session_dir_path": [],
     "ray._private.node:Node.node_id": [],
     "ray._private.node:Node.start_api_server": [],
