@@ -38,7 +38,7 @@ from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
 from aip.orchestration.budget import BudgetCheck
-from aip.protocols.mcp.guard import Call
+from aip.protocols.mcp.guard import FREE, Call
 from aip.runtime.activation import AgentType
 from aip.runtime.cell import Cell
 from aip.runtime.checkpoint import MemoryCheckpoints
@@ -79,8 +79,10 @@ class GuardedServer(Agent):
     open_ended: ClassVar[bool] = True
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> None:
-        await ctx.spend(**COST)
-        await self.config["exchange"](self.config["calls"][ctx.idempotency_key])
+        call = self.config["calls"][ctx.idempotency_key]
+        if call.method not in FREE:
+            await ctx.spend(**COST)
+        await self.config["exchange"](call)
 
 
 class GuardCell:

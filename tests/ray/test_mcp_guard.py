@@ -112,11 +112,14 @@ def test_an_empty_budget_and_a_kill_order_stop_it(platform: Platform, guard: Gua
     refusal = client.text("convert_time", **NOON)
     assert "0 of 2" in refusal
     assert "raise `--budget`" in refusal
+    typed = {"ref": {"type": "ref/prompt", "name": "p"}, "argument": {"name": "a", "value": ""}}
+    assert client.request("completion/complete", typed)["error"]["code"] == -32_601, "the server's own answer"
     aip, free = CommandLine(platform.home), guard("--name", "free")
     assert "Asia/Tokyo" in free.text("convert_time", **NOON)
     aip("kill", "tools.free", "--reason", "enough")
     try:
         assert "tools.free was killed by user:" in free.text("convert_time", **NOON)
+        assert "was killed" in free.request("completion/complete", typed)["error"]["message"]
         assert "tools" in free.request("tools/list")["result"]
     finally:
         platform.lift("tools.free")

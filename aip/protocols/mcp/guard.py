@@ -6,6 +6,7 @@ and a client's, would start a second later, drop what they do not know, and nego
 
     the client sends                                        treatment
     a request in `UNGUARDED`: the session, and lists        forwarded at once
+    `subscriptions/listen` for changes of lists only        forwarded at once
     any other request, also one that is unknown here        a `Call`: forwarded when the platform admits it
     a notification, an answer to the server                 forwarded at once
     what two programs may read differently                  refused
@@ -45,23 +46,22 @@ CANCELLED = "notifications/cancelled"
 # These concern the session, or ask the server to describe itself. Everything else may do something, or return data.
 UNGUARDED = frozenset(
     {
-        "completion/complete",
         "initialize",
         "logging/setLevel",
         "ping",
         "prompts/list",
         "resources/list",
-        "resources/subscribe",
         "resources/templates/list",
         "resources/unsubscribe",
         "server/discover",
-        "subscriptions/listen",
         "tasks/cancel",
-        "tasks/get",
-        "tasks/list",
         "tools/list",
     }
 )
+
+LISTEN = "subscriptions/listen"
+# Guarded, and not charged: clients send these by themselves, as a person types or a task goes on.
+FREE = frozenset({"completion/complete", "resources/subscribe", "tasks/get", "tasks/list", LISTEN})
 
 OPEN_MAX = 1_000  # Requests of the client without an answer. A client waits for some ten at most.
 NAME_CHARS_MAX = 128  # The specification's own bound for tool names.
@@ -214,7 +214,7 @@ class Conversation:
             raise _Invalid(INVALID_REQUEST, f"the request {id!r} has no answer yet: take another id")
         if len(self._open) >= OPEN_MAX:
             raise _Invalid(INVALID_REQUEST, f"{OPEN_MAX} requests wait for an answer, the limit", id)
-        if method in UNGUARDED:
+        if method in UNGUARDED or (method == LISTEN and _is_for_lists(fields)):
             self._open[id] = None
             if method == "initialize":
                 self.client = _client_name(_optional_fields(fields.get("params")).get("clientInfo"))
@@ -388,6 +388,12 @@ def _optional_fields(data: msgspec.Raw | None) -> Fields:
         return {} if data is None else _fields.decode(data)
     except (ValueError, RecursionError):
         return {}
+
+
+def _is_for_lists(fields: Fields) -> bool:
+    """Whether a request to listen names no resource: all that it asks for are the switches of lists."""
+    wanted = _optional_fields(_optional_fields(fields.get("params")).get("notifications"))
+    return bool(wanted) and all(bytes(one) in (b"true", b"false", b"null", b"[]") for one in wanted.values())
 
 
 def _items_of(line: bytes) -> list[bytes]:

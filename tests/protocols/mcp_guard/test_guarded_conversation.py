@@ -59,6 +59,25 @@ def test_arguments_reach_the_server_as_the_client_wrote_them(arguments: Any, id:
     assert repr(json.loads(sent)) == repr(json.loads(expected))  # `repr`, since NaN is not equal to itself.
 
 
+@pytest.mark.parametrize(
+    ("method", "params"),
+    [
+        ("completion/complete", {"argument": {"name": "path", "value": "/ho"}}),
+        ("resources/subscribe", {"uri": "notes://ada"}),
+        ("subscriptions/listen", {"notifications": {"resourceSubscriptions": ["notes://ada"]}}),
+        ("tasks/get", {"taskId": "1"}),
+    ],
+)
+def test_requests_that_carry_data_wait_for_the_platform(method: str, params: Any) -> None:
+    assert asked(Conversation(), id=1, method=method, params=params).capability == method.replace("/", ".")
+
+
+def test_listening_for_changes_of_lists_does_not_wait() -> None:
+    params = {"notifications": {"toolsListChanged": True, "resourceSubscriptions": []}}
+    [action] = Conversation().from_client(line(id=1, method="subscriptions/listen", params=params))
+    assert isinstance(action, ToServer)
+
+
 @pytest.mark.parametrize("method", sorted(UNGUARDED))
 def test_lists_and_the_session_do_not_wait(method: str) -> None:
     assert list(Conversation().from_client(line(id=1, method=method))) == [
