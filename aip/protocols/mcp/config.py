@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from ...secret import is_reference
+from ...settings import Home
 from ...spelling import normal_name
 from .untrusted import ALL, NAME_CHARS_MAX, RESULT_BYTES_MAX, TOOLS_MAX
 
@@ -38,6 +40,10 @@ class ServerConfig(BaseModel):
     env: dict[str, str] = Field(default_factory=dict, max_length=256)
     headers: dict[str, str] = Field(default_factory=dict, max_length=256)
     cwd: Path | None = None
+    folder: Path | None = Field(None, description="The plan's folder, where `cwd` and the command begin")
+    packed: Path | None = Field(
+        None, description="The copy of `folder` below the home's `code`, for when it is gone"
+    )
     allow: list[ToolName] = Field(default_factory=lambda: ["*"], min_length=1, max_length=TOOLS_MAX)
     effects: list[ToolName] = Field(
         default_factory=list,
@@ -110,6 +116,19 @@ class ServerConfig(BaseModel):
         """The command, with the platform's own interpreter where it says `python`."""
         first, *rest = self.command or []
         return [sys.executable if first in _INTERPRETER else first, *rest]
+
+    @property
+    def working_folder(self) -> Path | None:
+        """Where the command runs; None: where this process does.
+
+        The plan's own folder comes before its copy, which lacks what servers often need: `.git`, `node_modules`, `dist`.
+        """
+        folder, cwd = self.folder, self.cwd and Path(os.path.expanduser(self.cwd))
+        if folder is None:
+            return cwd
+        if self.packed is not None and not folder.is_dir():
+            folder = Home.find().code / self.packed
+        return folder / (cwd or "")
 
     @property
     def mode(self) -> str:

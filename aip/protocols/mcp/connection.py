@@ -458,7 +458,7 @@ def _transport(config: ServerConfig, resolve: Resolve) -> tuple[ChildTransport |
             login = StoredLogin(config.url, config.login, redaction)
         return HttpTransport(config.url, headers, config.timeout_s, login), redaction
     env, secrets = resolve_secrets(config.env, resolve)
-    return ChildTransport(config.argv, env, config.cwd), Redaction(secrets)
+    return ChildTransport(config.argv, env, config.working_folder), Redaction(secrets)
 
 
 def _first(error: BaseException) -> BaseException:

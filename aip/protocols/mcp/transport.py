@@ -217,14 +217,17 @@ class ChildTransport(Transport):
             await self._stop()
 
     async def _spawn(self) -> asyncio.subprocess.Process:
-        program = shutil.which(self._argv[0], path=self._env.get("PATH"))
+        if self._cwd is not None and not self._cwd.is_dir():
+            raise ToolServerUnusable(f"there is no folder {str(self._cwd)!r}", hint="correct `cwd`")
+        named = self._argv[0]
+        if self._cwd is not None and os.sep in named:  # As a shell in that folder would find it.
+            named = str(self._cwd.absolute() / named)
+        program = shutil.which(named, path=self._env.get("PATH"))
         if program is None:
             raise ToolServerUnusable(
                 f"there is no program {self._argv[0]!r}",
                 hint="correct `command`, or install it on this machine",
             )
-        if self._cwd is not None and not self._cwd.is_dir():
-            raise ToolServerUnusable(f"there is no folder {str(self._cwd)!r}", hint="correct `cwd`")
         return await start_child(
             program, self._argv[1:], self._env, self._cwd, stderr=asyncio.subprocess.PIPE
         )

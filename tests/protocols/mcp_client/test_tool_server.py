@@ -167,3 +167,14 @@ async def test_a_configuration_that_cannot_work_names_its_field(
         with pytest.raises(AIPError) as caught:
             await x.call("anything")
         assert problem in f"{caught.value.message} {caught.value.details}"
+
+
+async def test_a_program_is_found_from_the_folder_of_the_plan(tmp_path: Path) -> None:
+    program = tmp_path / "servers" / "clock"
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m mcp_server_time\n')
+    program.chmod(0o700)
+    async with served(
+        command=["./clock"], cwd="servers", folder=str(tmp_path), allow=["getCurrentTime"]
+    ) as x:
+        assert "UTC" in str(await x.call("get-current-time", timezone="UTC"))
