@@ -9,6 +9,7 @@ published, and its code packed.
     cancels, or ends                   is cancelled
     has set a deadline, which passes   goes on; the error names it
     calls again with the same key      is found again
+    waits for a time, as MCP clients   goes on; the answer names it, and they may wait for it again (`long_runs.py`)
 
 **Gates.** The questions of the run's gates, also those of its agents, go to the caller (`aip/runtime/question.py`): the call ends
 with a question and is repeated with the answer, while the run goes on. Callers decide with their own rights. If they may not, or
@@ -24,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import random
 import time
@@ -45,11 +47,12 @@ from aip.errors import (
     UsageError,
     UserError,
 )
-from aip.ids import council_of, new_id
+from aip.ids import RUN, council_of, new_id, plain_type
 from aip.json_schema import violations
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import Role
+from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.settings import DEFAULT_LIMITS, Home
 
 from .launch.running import find, sockets_of
@@ -113,28 +116,51 @@ class PublishedPlan(Agent):
                 f"{capability} is a published plan, which agents cannot call",
                 hint="run it as a task of your plan: `plan: ./other.yaml`",
             )
-        if problems := [
+        wait = _wait_in(arguments.pop(WAIT, None))
+        if wait.run:
+            submitted = asyncio.ensure_future(asyncio.to_thread(self._begun_before, wait.run, ctx))
+        elif problems := [
             f"{'.'.join(map(str, path)) or 'it'} {text}"
             for path, text in violations(arguments, known["input"])
         ]:
             raise InvalidPayload(f"{capability}: {'; '.join(problems)}", problems=problems)
-        submitted = asyncio.ensure_future(self._submit(arguments, ctx))
+        else:
+            submitted = asyncio.ensure_future(self._submit(arguments, ctx))
         try:
-            return await self._outcome_in_time(await asyncio.shield(submitted), ctx)
+            return await self._outcome_in_time(await asyncio.shield(submitted), wait.seconds, ctx)
         except asyncio.CancelledError:
             if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels the turn, and not the run.
                 with contextlib.suppress(AIPError):  # The run was refused, or has ended.
                     await self._act(await submitted, "cancel", ctx, reason="its caller no longer waits")
             raise
 
-    async def _outcome_in_time(self, run: str, ctx: Context) -> Any:
+    async def _outcome_in_time(self, run: str, wait_s: float, ctx: Context) -> Any:
         try:
-            async with asyncio.timeout(max(0.0, ctx.remaining_s - REASON_S)):
+            async with asyncio.timeout(max(0.0, min(ctx.remaining_s - REASON_S, wait_s))):
                 return await self._outcome(run, ctx)
         except TimeoutError:
+            if wait_s < math.inf:
+                return {WAIT: run}
             raise DeadlineExceeded(
                 f"run {run} has not ended yet, and goes on", hint=f"see `aip run show {run}`", run=run
             ) from None
+
+    def _begun_before(self, run: str, ctx: Context) -> str:
+        """`run`, if this person began it by a call of this plan, in any version. Raises `NotFound`."""
+        with contextlib.suppress(NotFound):
+            if RUN.match(run):
+                spec = read_spec(self._home, run)
+                called, is_call, _ = spec.idempotency_key.partition("\0")
+                if (
+                    is_call
+                    and plain_type(called) == plain_type(ctx.agent)
+                    and spec.submitted_by == ctx.principal.id
+                ):
+                    return run
+        raise NotFound(
+            f"{run[:40]!r} is no run that you began by a call of this plan",
+            hint="give the id from the earlier answer, or none to start a new run",
+        )
 
     async def _submit(self, arguments: Mapping[str, Any], ctx: Context) -> str:
         spec = await asyncio.to_thread(self._spec, arguments, ctx)
@@ -209,6 +235,15 @@ class PublishedPlan(Agent):
         await self._peers.request_with_retry(ROOT, "revive", revive, ACT_S)
         act = _encode({"verb": verb, "by": ctx.principal.id, **details})
         await self._peers.request_with_retry(f"run-{run}", "act", act, ACT_S)
+
+
+def _wait_in(given: Any) -> Wait:
+    try:
+        return Wait(math.inf) if given is None else msgspec.convert(given, Wait)
+    except msgspec.ValidationError as error:
+        raise InvalidPayload(
+            f"cannot wait for this run: {error}", hint="give the id of a run as a text"
+        ) from None
 
 
 def _role(ctx: Context) -> Role:

@@ -63,7 +63,14 @@ def mcp() -> None:
     type=click.Path(path_type=Path, file_okay=False),
     help="The folder of the classes (default: the current one). Without AGENT: all its classes.",
 )
-def serve(agents: tuple[str, ...], folder: Path | None) -> None:
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.IntRange(1, 86_400),
+    metavar="SECONDS",
+    help="How long a call waits for a published plan before it answers with the run's id (default: 45).",
+)
+def serve(agents: tuple[str, ...], folder: Path | None, wait_s: int | None) -> None:
     """Offer agents as tools to the MCP client that starts this command, over stdin and stdout.
 
     AGENT is module:Class in a folder, which is deployed first, or the name of a deployed agent. Without AGENT and --folder the
@@ -75,15 +82,16 @@ def serve(agents: tuple[str, ...], folder: Path | None) -> None:
 
     session = current_session()
     found = LocalAgents(session.home, folder and folder.expanduser().absolute(), agents)
-    asyncio.run(_serve(found))
+    asyncio.run(_serve(found, wait_s))
 
 
-async def _serve(agents: LocalAgents) -> None:
+async def _serve(agents: LocalAgents, wait_s: float | None) -> None:
     from .. import __version__
+    from ..protocols.mcp.long_runs import WAIT_S
     from ..protocols.mcp.server import serve_stdio
 
     async with agents:
-        await serve_stdio(agents, __version__)
+        await serve_stdio(agents, __version__, wait_s or WAIT_S)
 
 
 @mcp.command(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -153,6 +154,18 @@ async def test_a_published_plan_is_a_tool_whose_calls_are_runs(
         async with connected(home, elicitation_callback=agree) as asked:
             answer = await asked.call_tool("mcp_greeting", {"name": "Ada", "ask": True})
         assert answer.structured_content == {"greetings": ["hello, Ada", "hello, Ada"]}
+
+        async with connected(home, "--wait", "1") as hasty:
+            text = (await hasty.call_tool("mcp_greeting", asking)).content[0].text
+        [run] = re.findall(r'"wait_for_run": "(.+?)"', text)
+        await asyncio.to_thread(until, lambda: platform.run(run)["gates"])
+        await asyncio.to_thread(line, "approve", f"{run}/agreed")
+        answer = await client.call_tool("mcp_greeting", {**asking, "wait_for_run": run})
+        assert answer.structured_content == {"greetings": ["hello, Ada", "hello, Ada"]}
+        assert len(await asyncio.to_thread(runs)) == 4
+        submitted = await asyncio.to_thread(platform.submit, folder / "plan.yaml", {"name": "Eve"})
+        answer = await client.call_tool("mcp_greeting", {**asking, "wait_for_run": submitted})
+        assert "is no run that you began by a call of this plan" in answer.content[0].text
 
         await asyncio.to_thread(line, "plan", "unpublish", "mcp-greeting")
         await asyncio.to_thread(line, "plan", "unpublish", "mcp-greeting", code=2)

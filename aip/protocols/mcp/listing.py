@@ -9,7 +9,7 @@ that a name never comes to mean another agent:
     greeter.greet                      greet
     greeter.greet, butler.greet        greeter_greet, butler_greet
 
-The names do not depend on the order of the agents.
+The names do not depend on the order of the agents. Long ones are shortened, since clients put the server's name before them.
 """
 
 from __future__ import annotations
@@ -18,13 +18,15 @@ import base64
 import binascii
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel
 
 from ...errors import InvalidPayload
-from ...model_tools import free_name
+from ...model_tools import NAME_CHARS_MAX, free_name
+from ...spelling import shortened
+from .schemas import Output
 from .untrusted import clean
 
 PAGE_BYTES_MAX = 512 * 1024  # Of a page. Many clients read the first one only, so most lists have one.
@@ -45,6 +47,7 @@ class Call:
     capability: str
     arguments: Mapping[str, Any]
     wraps: bool | None = None
+    output: Output | None = field(default=None, compare=False)
 
 
 def kind_of(said: Mapping[str, Any]) -> Kind:
@@ -63,7 +66,19 @@ def offered(manifests: Mapping[str, Manifest], kind: Kind) -> list[tuple[str, st
 
 
 def named(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
-    """The capabilities by their names, in the order of these."""
+    """The capabilities by the names that are listed, in the order of these."""
+    names: dict[str, tuple[str, str]] = {}
+    # Short names first: a shortened one must not take their place.
+    for name, (agent, capability) in sorted(whole_names(found).items(), key=lambda one: len(one[0])):
+        # A model's name is cut without a digest, which kill orders could not tell from others.
+        uncut = (capability.replace(".", "_"), f"{agent}_{capability}".replace(".", "_"))
+        short = shortened(next((one for one in uncut if one[:NAME_CHARS_MAX] == name), name))
+        names[name if short in names else short] = (agent, capability)
+    return dict(sorted(names.items()))
+
+
+def whole_names(found: Sequence[tuple[str, str]]) -> dict[str, tuple[str, str]]:
+    """The capabilities by their names before these are shortened. Calls may use them too."""
     plain = {one: free_name(None, one[1], ()) for one in found}
     shared = {name for name, count in Counter(plain.values()).items() if count > 1}
     taken = set(shared)  # From the outset, so that none of the agents gets it.

@@ -18,7 +18,8 @@ from mcp_types import ContentBlock, Prompt, PromptArgument, PromptMessage, TextC
 
 from ...errors import AgentFailed, UnknownCapability
 from ...model_tools import DOC_CHARS_MAX
-from .listing import PAGE_BYTES_MAX, Call, Manifest, address, named, offered, page
+from .listing import PAGE_BYTES_MAX, Call, Manifest, address, named, offered, page, whole_names
+from .schemas import read_texts
 from .tools import content
 from .untrusted import clean
 
@@ -27,14 +28,15 @@ class AgentPrompts:
     """The prompts of some agents, by their names. `manifests` has the agents by the names under which they are called."""
 
     def __init__(self, manifests: Mapping[str, Manifest]) -> None:
-        self._offers = named(offered(manifests, "prompt"))
+        found = offered(manifests, "prompt")
+        listed = named(found)
+        self._offers = whole_names(found) | listed
         self._takes = {
             name: manifests[agent]["capabilities"][capability].get("input") or {}
             for name, (agent, capability) in self._offers.items()
         }
         self.prompts = [
-            _prompt(name, agent, capability, manifests[agent])
-            for name, (agent, capability) in self._offers.items()
+            _prompt(name, agent, capability, manifests[agent]) for name, (agent, capability) in listed.items()
         ]
 
     def page(
@@ -47,7 +49,7 @@ class AgentPrompts:
         if name not in self._offers:
             raise UnknownCapability(f"there is no prompt {clean(name, 100)!r}", hint="list the prompts again")
         agent, capability = self._offers[name]
-        return Call(address(agent), capability, arguments)
+        return Call(address(agent), capability, read_texts(arguments, self._takes[name]))
 
     def takes(self, name: str) -> Mapping[str, Any]:
         """The schema of a prompt's arguments. Raises `UnknownCapability`."""

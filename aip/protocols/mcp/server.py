@@ -40,6 +40,7 @@ from ...runtime.caller_log import LogReader
 from .changes import LOOK_EVERY_S, Changes, Look, ProjectChanges, Updated, tell
 from .completion import completion
 from .listing import Call, Manifest
+from .long_runs import WAIT_S
 from .prompts import AgentPrompts, messages
 from .questions import Answers, answered, security
 from .reports import LOG_LEVELS, Reports
@@ -114,8 +115,8 @@ class Offers:
     prompts: AgentPrompts
 
     @classmethod
-    def of(cls, manifests: Mapping[str, Manifest]) -> Offers:
-        return cls(AgentTools(manifests), AgentResources(manifests), AgentPrompts(manifests))
+    def of(cls, manifests: Mapping[str, Manifest], wait_s: float = WAIT_S) -> Offers:
+        return cls(AgentTools(manifests, wait_s), AgentResources(manifests), AgentPrompts(manifests))
 
 
 class _Announcing(Server[Any]):
@@ -138,7 +139,9 @@ class AgentServer:
         version: str,
         state: RequestStateSecurity,
         instructions: str | None = None,
+        wait_s: float = WAIT_S,
     ) -> None:
+        self._wait_s = wait_s
         self._agents_of = agents_of
         self._changes = Changes(look)
         self._listening: dict[str, ListenHandler] = {}  # By project.
@@ -180,7 +183,7 @@ class AgentServer:
         revision = await agents.revision()
         known = self._offers.get(agents.scope)
         if known is None or known[0] != revision:
-            known = self._offers[agents.scope] = (revision, Offers.of(await agents.manifests()))
+            known = self._offers[agents.scope] = (revision, Offers.of(await agents.manifests(), self._wait_s))
             while len(self._offers) > SCOPES_MAX:
                 self._offers.popitem(last=False)
         self._offers.move_to_end(agents.scope)
@@ -244,7 +247,9 @@ class AgentServer:
             result = await _call_agent(request, agents, call, params, self._log_level(request))
         except AIPError as error:
             return failure(error)
-        return result if isinstance(result, types.InputRequiredResult) else answer(result, call.wraps)
+        if isinstance(result, types.InputRequiredResult):
+            return result
+        return answer(result, call.wraps, call.output)
 
     async def _read_resource(
         self, request: Request, params: types.ReadResourceRequestParams
@@ -388,8 +393,8 @@ def protocol_error(error: AIPError, **data: Any) -> MCPError:
     return MCPError(code, text, {"code": error.code, "retryable": error.retryable, **data})
 
 
-async def serve_stdio(agents: StdioAgents, version: str) -> None:
+async def serve_stdio(agents: StdioAgents, version: str, wait_s: float = WAIT_S) -> None:
     """Serve the client at stdin and stdout until it closes stdin."""
-    server = AgentServer(lambda _: agents, agents.updated, version, security(None)).server
+    server = AgentServer(lambda _: agents, agents.updated, version, security(None), wait_s=wait_s).server
     async with stdio_server() as (incoming, outgoing):
         await server.run(incoming, outgoing, server.create_initialization_options())

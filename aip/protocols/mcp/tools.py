@@ -4,7 +4,8 @@
 `TOOLS_MAX`, where models choose badly, the client gets three tools to search, describe and call agents.
 
 **Answers.** A tool declares an output schema if its agent's says more than that there is text or an object. Then the answer is
-there as structured content too; the protocol wants an object, so any other value is its `result`. As content:
+there as structured content too; the protocol wants an object, so any other value is its `result`. `schemas`
+makes it fit. As content:
 
     the agent's answer                             content
     parts, as an outside server's (`untrusted`)    a block for each
@@ -19,7 +20,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
 from mcp_types import (
     AudioContent,
     BlobResourceContents,
@@ -41,7 +41,9 @@ from ...model_tools import (
     result_text,
     text_and_pictures,
 )
-from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, offered, page
+from . import long_runs
+from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, offered, page, whole_names
+from .schemas import Output, as_json, published, read_texts
 from .untrusted import RESULT_PARTS_MAX, clean
 
 FOUND_MAX = 20  # Agents in one answer of `find_agents`: a model reads them all.
@@ -63,24 +65,25 @@ class _Offer:
     agent: str
     capability: str
     wraps: bool | None
+    output: Output
 
 
 class AgentTools:
     """The tools of some agents, by their names. `manifests` has the agents by the names under which they are called."""
 
-    def __init__(self, manifests: Mapping[str, Manifest]) -> None:
+    def __init__(self, manifests: Mapping[str, Manifest], wait_s: float = long_runs.WAIT_S) -> None:
+        """`wait_s`: how long a call waits for the run of a published plan."""
+        self._wait_s = wait_s
         self._manifests = {name: _with_tools(manifest) for name, manifest in manifests.items()}
         found = offered(manifests, "tool")
         self.is_search = len(found) > TOOLS_MAX
         self._offers: dict[str, _Offer] = {}
+        self.tools: Sequence[Tool] = SEARCH_TOOLS
         if not self.is_search:
-            self._offers = {
-                name: _offer(name, agent, capability, manifests[agent])
-                for name, (agent, capability) in named(found).items()
-            }
-        self.tools: Sequence[Tool] = (
-            SEARCH_TOOLS if self.is_search else [one.tool for one in self._offers.values()]
-        )
+            listed = {one: _offer(name, *one, manifests[one[0]]) for name, one in named(found).items()}
+            self.tools = [offer.tool for offer in listed.values()]
+            self._offers = {name: listed[one] for name, one in whole_names(found).items()}
+            self._offers |= {offer.tool.name: offer for offer in listed.values()}
 
     def page(self, cursor: str | None, size_bytes_max: int = PAGE_BYTES_MAX) -> tuple[list[Tool], str | None]:
         """The tools behind `cursor`, and the cursor of the next page. Raises `InvalidPayload`."""
@@ -93,19 +96,27 @@ class AgentTools:
                 case "find_agents":
                     return self._find(str(arguments.get("query", "")))
                 case "describe_agent":
-                    return result_text(self._manifest(_word(arguments, "agent")))
+                    return result_text(_described(self._manifest(_word(arguments, "agent"))))
                 case "call_agent":
-                    given = arguments.get("arguments") or {}
+                    given = read_texts(arguments, SEARCH_TOOLS[0].input_schema).get("arguments") or {}
                     if not isinstance(given, Mapping):
                         raise InvalidPayload(
                             "call_agent: `arguments` is an object of the capability's arguments"
                         )
                     agent, capability = _word(arguments, "agent"), _word(arguments, "capability")
-                    self._manifest(agent)
-                    return Call(address(agent), capability, given)
+                    manifest = self._manifest(agent)
+                    output = _answers(manifest["capabilities"].get(capability, {}))
+                    given = self._arguments(manifest, capability, given)
+                    return Call(address(agent), capability, given, output=output)
         elif (offer := self._offers.get(name)) is not None:
-            return Call(address(offer.agent), offer.capability, arguments, offer.wraps)
+            given = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
+            return Call(address(offer.agent), offer.capability, given, offer.wraps, offer.output)
         raise UnknownCapability(f"there is no tool {clean(name, 100)!r}", hint="list the tools again")
+
+    def _arguments(self, manifest: Manifest, capability: str, given: Mapping[str, Any]) -> dict[str, Any]:
+        takes = manifest["capabilities"].get(capability, {}).get("input") or _OPEN
+        read = read_texts(given, takes)
+        return long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read
 
     def _manifest(self, agent: str) -> Manifest:
         found = self._manifests.get(agent.partition("/")[0])
@@ -139,16 +150,31 @@ def _with_tools(manifest: Manifest) -> Manifest:
 
 def _offer(name: str, agent: str, capability: str, manifest: Manifest) -> _Offer:
     said = manifest["capabilities"][capability]
-    takes = said.get("input") or _OPEN
-    gives, wraps = _output(said.get("output") or {})
+    gives, wraps = _output(published(said.get("output") or {}))
     tool = Tool(
         name=name,
         title=f"{agent}.{capability}",
         description=clean(said.get("doc") or manifest.get("doc") or capability, DOC_CHARS_MAX),
-        input_schema=takes if takes.get("type") == "object" else _OPEN,
+        input_schema=_takes(manifest, said),
         output_schema=gives,
     )
-    return _Offer(tool, agent, capability, wraps)
+    return _Offer(tool, agent, capability, wraps, _answers(said))
+
+
+def _takes(manifest: Manifest, said: Mapping[str, Any]) -> dict[str, Any]:
+    """The input schema that a client is given."""
+    takes: dict[str, Any] = said.get("input") or _OPEN
+    if takes.get("type") != "object":
+        return _OPEN
+    return long_runs.with_argument(takes) if _waits(manifest, takes) else takes
+
+
+def _waits(manifest: Manifest, takes: Mapping[str, Any]) -> bool:
+    return "published" in manifest and long_runs.can_wait(takes)
+
+
+def _answers(said: Mapping[str, Any]) -> Output:
+    return Output(said.get("output") or {}, said.get("output_by_field"))
 
 
 def _output(schema: Mapping[str, Any]) -> tuple[dict[str, Any] | None, bool | None]:
@@ -184,6 +210,20 @@ def _word(arguments: Mapping[str, Any], name: str) -> str:
     if not isinstance(value, str) or not value:
         raise InvalidPayload(f"{name!r} is missing, or is no text", hint="find_agents lists the agents")
     return value
+
+
+def _described(manifest: Manifest) -> dict[str, Any]:
+    """What a client needs to call an agent. The rest of a manifest, such as its configuration, is for the platform."""
+    capabilities = {
+        name: {
+            "doc": said.get("doc") or "",
+            "input": _takes(manifest, said),
+            "output": published(said.get("output") or {}),
+        }
+        for name, said in manifest["capabilities"].items()
+        if said.get("kind") != "stream"
+    }
+    return {"doc": manifest.get("doc") or "", "capabilities": capabilities}
 
 
 def _searched(name: str, manifest: Manifest) -> str:
@@ -231,13 +271,24 @@ SEARCH_TOOLS = (
 # Answers -------------------------------------------------------------------------------------------------------------------
 
 
-def answer(result: Any, wraps: bool | None = None) -> CallToolResult:
+def answer(result: Any, wraps: bool | None = None, output: Output | None = None) -> CallToolResult:
     """An agent's answer as the result of a tool."""
-    structured = None
-    if wraps is not None:
-        plain = msgspec.to_builtins(result, str_keys=True)
-        structured = {"result": plain} if wraps else plain
-    return CallToolResult(content=content(result), structured_content=structured)
+    if text := long_runs.still_running(result):
+        return CallToolResult(
+            content=[TextContent(text=text)], is_error=True
+        )  # Any other result has to fit the schema.
+    if output is not None:
+        result = output.aliased(result)
+    if wraps is None:
+        return CallToolResult(content=content(result))
+    plain = as_json(result)
+    if output is not None and (problems := output.problems(plain)):
+        text = (
+            f"error: the tool has run, but its answer does not fit its output schema: {'; '.join(problems)}\n"
+            "hint: NaN and infinity count as null, since JSON has no such numbers. The answer follows."
+        )
+        return CallToolResult(content=[TextContent(text=text), *content(result)], is_error=True)
+    return CallToolResult(content=content(result), structured_content={"result": plain} if wraps else plain)
 
 
 def failure(error: AIPError) -> CallToolResult:
