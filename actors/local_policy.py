@@ -44,7 +44,7 @@ import msgspec
 from aip.errors import AIPError, ApprovalNeeded, Corrupt, PlatformUnavailable, UsageError
 from aip.governance.policy import approval, rollout
 from aip.governance.policy.decision import Decision, PolicyError
-from aip.governance.policy.enforcement import ActivePolicy, PolicyCheck, format_reason
+from aip.governance.policy.enforcement import PolicyCheck, format_reason
 from aip.governance.policy.facts import RateMeter, SpawnCounts, round_down
 from aip.governance.policy.input import (
     DATA_LABEL,
@@ -60,6 +60,7 @@ from aip.governance.policy.input import (
     from_envelope,
 )
 from aip.governance.policy.load_gate import Prepared, Trial, prepare
+from aip.governance.policy.own_calls import PolicyWithOwnCalls
 from aip.governance.session_labels import LABELS_MAX, SessionLabels
 from aip.ids import base_type, owner_of_memory, person_name
 from aip.runtime import codec
@@ -128,6 +129,7 @@ class Facts(NamedTuple):
     approved: tuple[str, ...]
     rights: Rights
     reputation: float
+    is_own: bool  # Sender and recipient are one agent, which needs no grant.
 
 
 async def no_approvals(run: str, attempt: str, digest: str) -> Sequence[str]:
@@ -168,7 +170,7 @@ class LocalPolicy:
         self._home = home
         self._note = note
         self._isolation = isolation
-        self._serving = ActivePolicy()
+        self._serving = PolicyWithOwnCalls()
         self._labels = SessionLabels(home.state / "sessions")
         self._stamp: tuple[int, int] | None = None
         self.credentials = credentials_of(home, epoch)  # `epoch`: the newest kill order's.
@@ -317,6 +319,7 @@ class LocalPolicy:
             approved,
             rights,
             reputation,
+            envelope.sender == envelope.recipient,
         )
 
     def _is_foreign(self, envelope: Envelope) -> bool:
