@@ -30,6 +30,7 @@ from __future__ import annotations
 import inspect
 import logging
 import re
+import sys
 import typing
 from collections.abc import (
     AsyncGenerator,
@@ -560,7 +561,7 @@ class Agent:
     def agent_card(self) -> AgentCard:
         """The description of this agent's class."""
         kind = type(self)
-        return AgentCard(kind, type_name(kind), inspect.getdoc(kind) or "", tuple(kind.capabilities))
+        return AgentCard(kind, type_name(kind), _doc_of(kind), tuple(kind.capabilities))
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -759,10 +760,10 @@ class Capability:
         schema.pop("title", None)
         return schema
 
-    def output_schema(self) -> dict[str, Any]:
+    def output_schema(self, by_alias: bool = True) -> dict[str, Any]:
         if self._gives is None:
             self._build()
-        return typing.cast(dict[str, Any], self._gives.json_schema(mode="serialization"))
+        return typing.cast(dict[str, Any], self._gives.json_schema(mode="serialization", by_alias=by_alias))
 
 
 def _offered_as(
@@ -874,23 +875,50 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
     """The public description of an agent class: plain JSON, for plans, the registry and discovery."""
     return {
         "type": type_name(kind),
-        "doc": inspect.getdoc(kind) or "",
+        "doc": _doc_of(kind),
         "reentrant": kind.reentrant,
         "open_ended": kind.open_ended,
         "config": None if kind.Config is None else _adapter(kind).json_schema(),
         "capabilities": {
             spec.name: {
-                "doc": spec.doc,
+                "doc": _capability_doc(kind, spec),
                 "kind": spec.kind,
                 "cost": dict(spec.cost),
                 "timeout_s": spec.timeout_s,
                 "input": spec.input_schema(),
-                "output": spec.output_schema(),
+                **_outputs(spec),
                 **spec.offered_as,
             }
             for spec in kind.capabilities.values()
         },
     }
+
+
+def _is_ours(kind: type) -> bool:
+    return kind.__module__.partition(".")[0] == "aip"
+
+
+def _doc_of(kind: type[Agent]) -> str:
+    """The docstring of a class, or of a base class of its author. Those of AIP's and Python's bases describe another thing."""
+    for one in kind.__mro__:
+        is_foreign = _is_ours(one) or one.__module__.partition(".")[0] in sys.stdlib_module_names
+        if one.__doc__ and (one is kind or not is_foreign):
+            return inspect.cleandoc(one.__doc__)
+    return ""
+
+
+def _capability_doc(kind: type[Agent], spec: Capability) -> str:
+    """A capability's docstring. One that is inherited from AIP cannot say what the agent is for, so the author's comes first."""
+    authors = _doc_of(kind) if _is_ours(spec.owner) and not _is_ours(kind) else ""
+    if not authors:
+        return spec.doc
+    return authors if spec.name == "ask" else f"{authors}\n\n{spec.doc}"
+
+
+def _outputs(spec: Capability) -> dict[str, Any]:
+    """The schema of an answer; if it has aliases, also with the names of their fields, which the values in messages have."""
+    output, by_field = spec.output_schema(), spec.output_schema(by_alias=False)
+    return {"output": output} if output == by_field else {"output": output, "output_by_field": by_field}
 
 
 def unknown_capability(kind: type[Agent], name: str) -> UnknownCapability:

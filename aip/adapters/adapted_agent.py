@@ -205,7 +205,7 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
     frame = sys._getframe(2)
     words = re.findall(r"[A-Za-z0-9]+", name) or [base.framework]
     body = {
-        "__doc__": doc or base.__doc__,
+        "__doc__": doc or None,
         "__module__": frame.f_globals.get("__name__", ""),
         "framework_agent": framework_agent,
         "made_at": f"{frame.f_code.co_filename}:{frame.f_lineno}",

@@ -22,6 +22,8 @@ from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_recor
 from ..private_file import write_private
 
 FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
+# Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.
+VERSION = 2
 TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk; this is a hang.
 
 
@@ -38,12 +40,13 @@ def remembered(
     """The manifests of these entries: from the cache, or else from `find`, whose results are added to the cache."""
     known: dict[str, dict[str, Any]] = {}
     if cache is not None and cache.exists():
-        known = json.loads(cache.read_text())
+        stored = json.loads(cache.read_text())
+        known = stored if stored.pop("version", None) == VERSION else {}
     missing = sorted(set(entries) - known.keys())
     if missing:
         known.update(find(missing))
         if cache is not None:
-            write_private(cache, json.dumps(known), replace=True, sync=False)
+            write_private(cache, json.dumps({**known, "version": VERSION}), replace=True, sync=False)
     return {entry: known[entry] for entry in entries}
 
 

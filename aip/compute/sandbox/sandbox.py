@@ -356,6 +356,7 @@ class _Capability(msgspec.Struct):
     timeout_s: Annotated[float, Meta(gt=0)] | None
     input: dict[str, Any]
     output: dict[str, Any]
+    output_by_field: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     resource: str | msgspec.UnsetType = msgspec.UNSET
     prompt: bool | msgspec.UnsetType = msgspec.UNSET
 
