@@ -18,7 +18,9 @@ import asyncio
 import msgspec
 
 from aip.errors import AIPError, ErrorRecord, to_record
+from aip.ids import project_of
 from aip.runtime.checkpoint import FORM, CheckpointTable, Record, decode_record, encode_record
+from aip.runtime.conversations import is_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal_format import Record as JournalRecord
@@ -39,6 +41,7 @@ ROOT = "orchestrator"
 ANSWER_BYTES_MAX = 12 * 2**20  # An answer ends after this; one more result (8 MiB) still fits a packet.
 RETIRE_EVERY_S = 0.2
 RETIRE_AGAIN_S = 1.0  # The orchestrator or a cell did not answer, and is restarted.
+ERASED_STOP_S = 5.0  # Less than a client waits for an answer.
 RETIRED_MAX = 10_000  # Agents per request to a cell.
 FINAL_EVERY_S = 60.0  # Of a day.
 SNAPSHOT_RECORDS = 200_000  # Replaying as many takes about a second.
@@ -96,6 +99,7 @@ class CheckpointShard(Process):
             successor=rpc(self._successor),
             staying=rpc(self._staying),
             standing=rpc(self._standing),
+            erase_conversations=rpc(self._erase_conversations),
         )
         self._outdated = asyncio.Event()
         self._outdated.set()
@@ -189,6 +193,18 @@ class CheckpointShard(Process):
         if (agent, key) in pending:
             self._keep(*pending.values())
             pending.clear()
+
+    async def _erase_conversations(self, person: str, tenant: str, by: str) -> tuple[int, int]:
+        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy."""
+        _only(person, VISITOR.name)
+        erased = self._table.erase(lambda agent: is_of(agent, person) and project_of(agent) == tenant)
+        self._outdated.set()
+        await self._journal.compact()
+        self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})
+        until = self.clock() + ERASED_STOP_S
+        while (busy := sum(map(len, self._table.outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
+            await asyncio.sleep(RETIRE_EVERY_S)
+        return len(erased), busy
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 

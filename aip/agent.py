@@ -551,6 +551,8 @@ class Agent:
 
     reentrant: ClassVar[bool] = False
     open_ended: ClassVar[bool] = False  # Whether `handle` takes what is not declared.
+    # Whether its state is a conversation: a client of the gateway that names no agent then gets one for its person alone.
+    keeps_conversation: ClassVar[bool] = False
     capabilities: ClassVar[Mapping[str, Capability]] = {}
     Config: ClassVar[Any] = (
         None  # A pydantic model (or any type pydantic can validate) of what the plan configures.
@@ -878,6 +880,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
         "doc": _doc_of(kind),
         "reentrant": kind.reentrant,
         "open_ended": kind.open_ended,
+        **({"keeps_conversation": True} if kind.keeps_conversation else {}),
         "config": None if kind.Config is None else _adapter(kind).json_schema(),
         "capabilities": {
             spec.name: {

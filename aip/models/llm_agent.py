@@ -139,6 +139,7 @@ class LLMConfig(BaseModel):
 class LLMAgent(Agent):
     """An agent that answers with a language model and calls tools."""
 
+    keeps_conversation: ClassVar[bool] = True
     instructions: ClassVar[str] = ""
     model: ClassVar[str] = ""
     tools: ClassVar[Sequence[str]] = ()

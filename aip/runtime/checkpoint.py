@@ -520,6 +520,21 @@ class CheckpointTable:
             case WatchRecord():
                 self._succession.watch(record.successor, record.watch)
 
+    def erase(self, is_meant: Callable[[str], bool]) -> list[str]:
+        """Drop the states of these agents, and the results of their effects. Only a snapshot keeps that.
+
+        One that a cell holds saves nothing more, and is `outdated` until it has stopped. Its effects stay done.
+        """
+        erased = [agent for agent in self._agents if is_meant(agent)]
+        for agent in erased:
+            known = self._agents[agent]
+            known.state, known.before, known.written_by, known.forgets = None, None, "", bool(known.cell)
+            known.effects = {
+                key: (status, None if status == "done" else result)
+                for key, (status, result) in known.effects.items()
+            }
+        return erased
+
     def incarnation(self, agent: str) -> int:
         known = self._agents.get(agent)
         return known.incarnation if known else 0
