@@ -133,7 +133,7 @@ def _token_headers() -> dict[str, str]:
     """The exporter of a Ray that another program has started asks for Ray's token."""
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
-    return get_auth_headers_if_auth_enabled({})
+    return dict(get_auth_headers_if_auth_enabled({}))
 
 
 def _scrape() -> None:

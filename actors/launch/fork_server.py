@@ -172,7 +172,7 @@ def main() -> None:
         from ray._private.node import Node
 
         # Ray calls this on SIGTERM, before it ends its processes. Its own wait is turned off (`ray_head.py`).
-        Node._drain_node_before_shutdown = lambda self: _drain(Home.find())  # type: ignore[method-assign]
+        Node._drain_node_before_shutdown = lambda self: _drain(Home.find())
     sys.argv[0] = "ray"
     scripts.main()
 

@@ -207,7 +207,7 @@ async def _status(connection: socket.socket) -> int:
         while (event := http.next_event()) is h11.NEED_DATA:
             http.receive_data(await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX))
     except h11.RemoteProtocolError:
-        event = None  # type: ignore[assignment]
+        event = None
     # In HTTP and TLS the client speaks first: earlier data would be read as the answer to the request.
     if not isinstance(event, h11.Response) or (event.status_code < 300 and http.trailing_data[0]):
         raise OSError("it does not speak as an HTTP proxy")
