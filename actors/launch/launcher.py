@@ -67,6 +67,7 @@ from .record import (
     PlatformRecord,
     head_log_path,
     locked,
+    original_of,
     read_record,
     versions_here,
     write_private,
@@ -94,6 +95,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
                     hint="`aip down` ends it",
                 )
             return running
+        _refuse_shared_nodes(home)
         stale = read_record(home)
         if stale is not None:
             _refuse_moved(home, stale)
@@ -154,6 +156,19 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drai
         stopped = replace(stopped, unsigned=_sign_audit_log(home))
         _forget_key(home)
         return stopped
+
+
+def _refuse_shared_nodes(home: Home) -> None:
+    """Raise `PlatformUnavailable` if the nodes of a copy would write to the replicas and key shares of the original."""
+    if (original := original_of(home)) is None:
+        return
+    from aip.consensus.settings import folder_of  # Imported late: every command imports this module.
+
+    if (folder := folder_of(home)) and folder == folder_of(original):
+        raise PlatformUnavailable(
+            f"this home is a copy of {original.root}, whose nodes keep their files in {folder} too",
+            hint="set another `consensus.folder` in the copy's aip.yaml",
+        )
 
 
 def _refuse_moved(home: Home, record: PlatformRecord) -> None:

@@ -140,6 +140,12 @@ def read_record(home: Home) -> PlatformRecord | None:
     return None if original is not None and original.platform_id == record.platform_id else record
 
 
+def original_of(home: Home) -> Home | None:
+    """The home of which this one is a copy, as long as the platform that it ran then has not been ended."""
+    record = _stored(home)
+    return record.home if record is not None and read_record(home) is None else None
+
+
 def _stored(home: Home) -> PlatformRecord | None:
     path = record_path(home)
     try:

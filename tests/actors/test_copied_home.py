@@ -56,6 +56,13 @@ def test_a_copy_neither_finds_nor_ends_the_platform_of_the_original(
     assert Path(running.temp_dir).exists()
 
 
+@pytest.mark.usefixtures("running")
+def test_a_copy_does_not_start_on_the_replicas_of_the_original(home: Home, tmp_path: Path) -> None:
+    (home.root / "aip.yaml").write_text(f"consensus: {{folder: {tmp_path / 'nodes'}}}")
+    with pytest.raises(PlatformUnavailable, match=f"a copy of {home.root}"):
+        launcher.start(copy_of(home))
+
+
 def test_an_old_copy_leaves_the_token_of_the_next_platform(home: Home, running: PlatformRecord) -> None:
     copy = copy_of(home)
     launcher.stop(home)
