@@ -99,6 +99,21 @@
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/security.md).
 
+# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/deployment.md). It holds for new connections.
+#proxy:
+#  url: ""                                # http://HOST:PORT; empty: connections are direct.
+#  user: ""                               # For a proxy that needs a login (Basic).
+#  password: ""                           # Of that user: secret:NAME.
+#  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
+#  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
+
+# The login at the facilitator of payments that gateway.yaml names (docs/economy.md). A change holds for the next request.
+#facilitator:
+#  url: ""                                # The facilitator, as in gateway.yaml. No other gets this login.
+#  headers: {}                            # Sent with each request; values may contain secret:NAME.
+#  coinbase_key_id: ""                    # For Coinbase's facilitator: the id of a secret API key.
+#  coinbase_key: ""                       # That key, which signs a token for each request: secret:NAME.
+
 # Replicas of the home on other nodes. A change holds from the next `aip up` on.
 #consensus:
 #  replicas: 1                            # 1, 3 or 5 nodes have the journals and files.

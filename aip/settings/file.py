@@ -48,6 +48,8 @@ SECTIONS: Mapping[str, str] = {
     "memory": "aip.memory.settings:MemorySettings",
     "at_rest": "aip.at_rest.settings:AtRestSettings",
     "nodes": "aip.compute.attestation.settings:NodeSettings",
+    "proxy": "aip.governance.effects.proxy:ProxySettings",
+    "facilitator": "aip.protocols.x402.settings:FacilitatorSettings",
     "consensus": "aip.consensus.settings:ConsensusSettings",
 }
 # Sections that used to be files of their own: kill.yaml, …
