@@ -237,7 +237,9 @@ def _spec(
             plans[task.plan] = _spec(home, run, inner, text, name, folder, bundle, (*outer, path), owner)
     if problems:
         raise invalid(file, problems)
-    types, pools = _pools(plan, run, bundle, manifests, owner.project)
+    here = outer[-1].parent
+    packed = Path(bundle.digest, here.relative_to(folder.resolve()))
+    types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
     return RunSpec(
         run=run,
         plan_source=source,
@@ -252,6 +254,17 @@ def _spec(
         serves=plan.serves,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
     )
+
+
+def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:
+    """The plan, in which each tool server that is a program knows the plan's folder, and its copy in the bundle."""
+    places = {"folder": str(folder), "packed": str(packed)}
+    servers = {
+        name: replace(agent, config={**agent.config, **places})
+        for name, agent in plan.agents.items()
+        if agent.use == agents.TOOL_SERVER and "command" in agent.config
+    }
+    return replace(plan, agents={**plan.agents, **servers}) if servers else plan
 
 
 def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
@@ -471,7 +484,11 @@ def _pools(
 
 def _kind(agent: AgentSpec, base: str, pool: str, code: Code) -> str:
     if not is_contained(agent):
-        configured = f".{_digest(agent.config)[:8]}" if agent.config else ""
+        config = agent.config
+        if agent.use == agents.TOOL_SERVER:
+            # An edit beside the plan must not part it from its recorded effects.
+            config = {key: value for key, value in config.items() if key != "packed"}
+        configured = f".{_digest(config)[:8]}" if config else ""
         kind = f"{base}{configured}@{pool}"
         if code.claim(kind, agent.use):
             return kind

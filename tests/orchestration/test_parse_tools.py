@@ -253,9 +253,9 @@ def test_a_task_that_asks_for_what_is_not_allowed_is_told_before_it_runs() -> No
     assert [(one.code, one.suggestion) for one in found] == [("check.capability", "did you mean `then`?")]
 
 
-@pytest.mark.parametrize("capability", ["create_issue", "resources.read"])
-def test_a_task_calls_what_is_allowed_by_its_name_as_a_capability(capability: str) -> None:
-    text = used("mcp://stdio/x", "{allow: [createIssue, resources.read]}")
+@pytest.mark.parametrize("capability", ["create_issue", "createIssue", "create-issue", "resources.read"])
+def test_a_task_calls_what_is_allowed_in_any_spelling(capability: str) -> None:
+    text = used("mcp://stdio/x", "{allow: [createIssue, resources.read], effects: [create_issue]}")
     plan = parse(text.replace("capability: c", f"capability: {capability}").encode(), "p")
     assert not list(check(plan, {"a": {"capabilities": {}, "open_ended": True}}))
 

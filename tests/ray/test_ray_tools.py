@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +14,9 @@ from ray_kit import kill9, until
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from scripted_server import Say, scripted
 
+from aip.deployment.build import prepare
 from aip.errors import PlanInvalid
+from aip.protocols.mcp.config import ServerConfig
 
 pytestmark = pytest.mark.ray
 
@@ -118,6 +121,21 @@ def test_the_example_asks_git_and_the_clock_and_is_charged_for_each_call(platfor
     assert "a poem about bees" in str(view["outputs"]["log"])
     assert view["outputs"]["asked_at"].endswith("+00:00")
     assert view["spend"]["spent"]["tool_calls"] == 3
+
+
+def test_a_server_beside_the_plan_starts_even_when_that_folder_is_gone(platform, tmp_path):
+    place = tmp_path / "shop"
+    place.mkdir()
+    (place / "server.py").write_text(SERVER)
+    tool = "tools: {marker: {command: [python, server.py], allow: [add]}}\n"
+    task = "tasks: {add: {agent: tools.marker, capability: add, with: {number: 1}}}\n"
+    spec = prepare(platform.home, f"{HEAD}{tool}{task}".encode(), "plan.yaml", place, {}, by="user:ada")
+    [config] = spec.pools[0].spec.configs.values()
+    assert ServerConfig(**config).working_folder == place
+    (place / "notes.txt").write_text("an edit")
+    assert prepare(platform.home, spec.plan_source, "plan.yaml", place, {}).types == spec.types
+    shutil.rmtree(place)
+    assert last(platform.watch(platform.submit_spec(spec)))["state"] == "succeeded"
 
 
 @pytest.mark.slow

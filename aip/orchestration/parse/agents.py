@@ -29,6 +29,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ...ids import OWN_CODE
+from ...spelling import normal_name
 from ..plan import AgentSpec, Isolation, Restart
 from .document import Node
 from .problem import quoted
@@ -505,8 +506,13 @@ def _tools(found: Section, key: str) -> list[str]:
 def _refuse_effects_not_allowed(found: Section, allow: list[str]) -> None:
     """A tool in `effects` that is not in `allow` is a mistake in one of the two lists, and only the author knows in which."""
     named = found["effects"].value if "effects" in found and ANY_TOOL not in allow else ()
+    allowed = set(map(normal_name, allow))
     for item in named if isinstance(named, list) else ():
-        if isinstance(item.value, str) and _TOOL.fullmatch(item.value) and item.value not in allow:
+        if (
+            isinstance(item.value, str)
+            and _TOOL.fullmatch(item.value)
+            and normal_name(item.value) not in allowed
+        ):
             message = (
                 f"{found.path('effects')} names {quoted(item.value)}, but {found.path('allow')} does not"
             )

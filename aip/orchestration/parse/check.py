@@ -31,8 +31,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from ...ids import capability_name
 from ...json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
+from ...spelling import normal_name
 from ...text_file import nearest, quoted_kind
 from ..expression import Expression, Template
 from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, Plan, Position, TaskSpec, When
@@ -197,7 +197,7 @@ class _Check:
         allow = agent.config.get("allow") if agent.use == TOOL_SERVER else None
         if allow is None or ANY_TOOL in allow:
             return
-        if task.capability not in (*allow, *map(capability_name, allow)):
+        if normal_name(task.capability) not in map(normal_name, allow):
             message = f"{quoted(task.capability)} is not among the tools that {agent.name} allows"
             hint = nearest(task.capability, allow) or f"add it to `allow` of {agent.name}"
             yield _problem("check.capability", task.position, message, hint)

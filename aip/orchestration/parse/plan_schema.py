@@ -230,7 +230,7 @@ def _task() -> Schema:
     )
     compensate = {
         "agent": {"type": "string"},
-        "capability": _text(v.CAPABILITY_FORM),
+        "capability": _text(v.TOOL_FORM),
         "with": {"type": "object"},
         "retry": {"$ref": "#/$defs/retry"},
         "timeout": _text(DURATION_FORM),
@@ -308,7 +308,7 @@ def _work() -> Schema:
     }
     return {
         "agent": {"type": "string"},
-        "capability": _text(v.CAPABILITY_FORM),
+        "capability": _text(v.TOOL_FORM),
         "with": {"type": "object"},
         "needs": {"$ref": "#/$defs/names"},
         "for_each": {"anyOf": [EXPRESSION, {"type": "array"}]},

@@ -59,6 +59,7 @@ from .vocabulary import (
     PRIORITIES,
     RESERVED_LABELS,
     RETRY_ON,
+    TOOL_FORM,
     USD_MAX,
     VOTE_METHODS,
     VOTERS_MAX,
@@ -73,7 +74,7 @@ LAST_TIMEOUT_S = 300.0
 # Long enough to look at the work, short enough that a lost bidder does not delay it for long.
 BID_TIMEOUT_S = 5.0
 
-_CAPABILITY_HINT = "write a name or domain.name in lower case"
+_CAPABILITY_HINT = "write a name or domain.name in lower case, or a tool as its server names it"
 _PLAN_FILE_HINT = "name a file beside this plan or in a folder below it, such as ./other.yaml"
 
 
@@ -129,7 +130,10 @@ def task(
         reader.is_kind(found["with"], dict, found.path("with"), "a map of arguments")
     when = found.choice("when", [str(one) for one in When])
     agent = _known_agent(found, agents)
-    capability = found.text("capability", CAPABILITY_FORM, _CAPABILITY_HINT)
+    # A named agent may be an MCP server, whose tools have their own spelling. `check` knows what other agents have.
+    capability = found.text(
+        "capability", TOOL_FORM if "agent" in found else CAPABILITY_FORM, _CAPABILITY_HINT
+    )
     if "gate" not in found and "plan" not in found:
         found.require("capability", "name what the agent has to do, or add a gate instead")
     _refuse_mixed_kinds(found)
@@ -339,7 +343,7 @@ def _compensation(
         references.extend(refers)
     return Compensation(
         agent,
-        how.text("capability", CAPABILITY_FORM, _CAPABILITY_HINT) or "",
+        how.text("capability", TOOL_FORM, _CAPABILITY_HINT) or "",
         arguments,
         retry(how, base.retry),
         how.duration_s("timeout") or base.timeout_s or LAST_TIMEOUT_S,
