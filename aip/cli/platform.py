@@ -96,9 +96,14 @@ def up(
     It keeps running after this command, and ends itself when it has been idle for a while. `aip down` ends it earlier.
     """
     from aip.actors.launch.ray_head import LaunchOptions
+    from aip.actors.launch.running import find
 
     if address and (dashboard or any(nodes)):
         raise click.UsageError("--address joins an existing Ray, so --nodes and --dashboard have no effect")
+    if not nodes[1] and (node_idle is not None or upscaling_speed is not None):
+        raise click.UsageError(
+            "--node-idle and --upscaling-speed need a range of nodes, such as --nodes 0..5"
+        )
     session = current_session()
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node
@@ -113,8 +118,13 @@ def up(
         options["options"] = launch
     if idle_stop is not None:
         options["idle_stop_s"] = idle_stop
+    running = find(session.home)
     with closing(session.client.connect(session.home, **options)) as platform:
         status = platform.status()
+    if running is not None:
+        from aip.actors.launch.unmet_options import refuse_unmet
+
+        refuse_unmet(running, launch, idle_stop not in (None, status.get("idle_stop_s")))
     line = f"platform {status.get('platform_id')} at {status.get('address')}"
     show_value(session, status, lambda: session.write(line))
     if status.get("dashboard_url"):
