@@ -299,7 +299,7 @@ class Broker(Process):
         if type_of(message.recipient) == TOPIC:
             return await self._publish(message, credential)
         sent = {"message": message.id, "sender": message.sender, "content": codec.decode(message.payload)}
-        headers, body = request("message.sent", sent, message.id, self.clock())
+        headers, body = request("message.sent", sent, message.id, self.clock(), message.accepted_at)
         await self.webhook_sender.post(message.tenant, message.recipient, headers, body)
         return b""
 

@@ -29,6 +29,7 @@ from aip.governance.effects.destination import (
     resolve,
 )
 from aip.governance.effects.http import WebClient, WebConfig
+from aip.governance.effects.proxy import Proxy
 from aip.governance.effects.vault import Vault
 from aip.governance.effects.webhook import signatures
 from aip.messaging.webhooks import Form
@@ -60,14 +61,17 @@ def standard_webhook(
     message: Mapping[str, Any], id: str, now: float, config: Mapping[str, Any]
 ) -> tuple[dict[str, str], bytes]:
     """The message as `GET /v1/messages/MESSAGE` shows it, as Standard Webhooks 1.0 says; signed where there is a secret."""
-    headers, body = request(f"message.{message['state']}", message, id, now)
+    headers, body = request(f"message.{message['state']}", message, id, now, message["changed_at"])
     if secret := config.get("secret"):
         headers["webhook-signature"] = signatures(secret, id, int(now), body)
     return headers, body
 
 
-def request(type: str, data: Mapping[str, Any], id: str, now: float) -> tuple[dict[str, str], bytes]:
-    body = msgspec.json.encode(as_json({"type": type, "timestamp": int(now), "data": data}))
+def request(
+    type: str, data: Mapping[str, Any], id: str, now: float, at: float
+) -> tuple[dict[str, str], bytes]:
+    """`at` is the time of the event, for the body; the header has that of the attempt."""
+    body = msgspec.json.encode(as_json({"type": type, "timestamp": int(at), "data": data}))
     return {"webhook-id": id, "webhook-timestamp": str(int(now))}, body
 
 
@@ -75,17 +79,22 @@ class WebhookSender:
     def __init__(self, home: Home, resolve: Resolve = resolve) -> None:
         self._projects = ProjectStore(home)
         self._resolve = resolve
+        self._proxy = Proxy(home, resolve)
         self._paused: dict[
             tuple[str, str], tuple[float, int]
         ] = {}  # By project and URL: until when, and the status.
         vault = Vault(str, time.time)  # There are no secrets in these requests that an answer could repeat.
         self._client = lru_cache(64)(
-            lambda private: WebClient(WebConfig(private=private, response_bytes_max=0), vault, resolve)
+            lambda private: WebClient(
+                WebConfig(private=private, response_bytes_max=0), vault, resolve, self._proxy
+            )
         )
 
     async def check(self, tenant: str, url: str) -> None:
         """Raises `Denied` for a URL to which the project may not send, and `UsageError` for what is none."""
         read = self._granted(tenant, url)
+        if self._proxy.settings.resolves(read.scheme, read.host):
+            return  # Only the proxy knows its address.
         try:
             found = [read.host] if ip_literal(read.host) else await self._resolve(read.host, read.port)
         except OSError as error:

@@ -106,6 +106,7 @@ async def test_each_change_of_a_message_is_posted_in_order_also_by_the_next_brok
     )
     assert headers["webhook-signature"] == signed
     assert body["data"]["message"] == id
+    assert all(one["timestamp"] == int(one["data"]["changed_at"]) for _, one in heard)
 
 
 async def until(condition: Callable[[], Any]) -> None:
