@@ -41,10 +41,11 @@ from aip.actors.client_cell import sender_of
 from aip.actors.name_resolution import unknown
 
 from ..errors import NotFound
-from ..ids import base_type, key_of
+from ..ids import base_type
 from ..projects import Role
 from ..protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, agent_card, sign_card
 from ..protocols.a2a.integers import protected_body, restored_body
+from ..runtime.conversations import conversation_key
 from .auth import Caller
 from .disconnect import while_connected
 from .mount import OWN_NAMES, Mount
@@ -59,12 +60,9 @@ if TYPE_CHECKING:
 CARDS_PER_S = 5.0  # Of one address. A card is some kilobytes, and clients may keep it.
 CARD_S = 60  # How long a client may keep a card: after an upgrade it can be outdated so long.
 A2A_JSON, JSON = "application/a2a+json", "application/json"
-KEY_CHARS = 32  # Of a conversation's hash: 128 bits.
-PERSON_CHARS_MAX = 64  # Of the person's name in an agent's key, for people who read it.
 VERSION_HEADER = "A2A-Version"
-EVENT_DATA = re.compile(
-    rb"^(data: ?)([^\r\n]+)", re.MULTILINE
-)  # The SDK writes the JSON of an event on one line.
+# The SDK writes the JSON of an event on one line.
+EVENT_DATA = re.compile(rb"^(data: ?)([^\r\n]+)", re.MULTILINE)
 
 Json = dict[str, Any]
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -87,7 +85,9 @@ class CallersMessages:
     async def send(
         self, message: Mapping[str, Any], capability: str, *, wait: bool, webhook: Json | None = None
     ) -> Json:
-        target = f"{(await self._type()).name}/{agent_key(self._caller.person, message['conversation'])}"
+        target = (
+            f"{(await self._type()).name}/{conversation_key(self._caller.person, message['conversation'])}"
+        )
         # Without a key: a client's repetition is another message.
         return await self._service.exchange_message(
             self._caller, target, message, capability, wait=wait, webhook=webhook
@@ -142,12 +142,6 @@ class CallersMessages:
     async def _ask(self, method: str, **arguments: Any) -> Json:
         found: Json = await self._service.ask_broker(self._caller, method, sender=self._sender, **arguments)
         return found
-
-
-def agent_key(person: str, conversation: str) -> str:
-    """The key of the agent that has a person's conversation. Nobody else's conversation has the same."""
-    about = hashlib.sha256(f"{person}\0{conversation}".encode()).hexdigest()[:KEY_CHARS]
-    return f"{key_of(person)[:PERSON_CHARS_MAX]}+{about}"
 
 
 # Cards -------------------------------------------------------------------------------------------------------------------

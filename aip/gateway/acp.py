@@ -28,7 +28,8 @@ from ..errors import (
 from ..ids import is_channel, new_id
 from ..messaging import addressed
 from ..projects import Role
-from .a2a import agent_key, place_of
+from ..runtime.conversations import conversation_key
+from .a2a import place_of
 from .auth import Caller
 from .disconnect import while_connected
 from .mount import Mount
@@ -110,7 +111,10 @@ class CallersRuns:
     async def _target(self, agent: str, message: Json) -> tuple[str, Json]:
         """The agent that has the conversation of a message, and its manifest. Raises `NotFound`."""
         found = (await self._service.offered(self._caller, agent))[agent]
-        return f"{found.name}/{agent_key(self._caller.person, message['conversation'])}", found.manifest
+        return (
+            f"{found.name}/{conversation_key(self._caller.person, message['conversation'])}",
+            found.manifest,
+        )
 
     async def call(self, agent: str, message: Json) -> Json:
         target, manifest = await self._target(agent, message)

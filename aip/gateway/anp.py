@@ -44,7 +44,7 @@ from .disconnect import while_connected
 from .mcp import error_response
 from .mount import Mount
 from .problem import WrongMethod
-from .service import allowed
+from .service import allowed, unnamed_agent
 from .settings import load
 
 if TYPE_CHECKING:
@@ -188,7 +188,7 @@ class AgentNetwork:
         found = (await self._service.offered(caller, name))[name]
         said = found.manifest["capabilities"].get(called.method, {})
         arguments = called.arguments(list((said.get("input") or {}).get("properties", ())))
-        target, limit_s = f"{found.name}/{ANY}", self._service.limits.call_s
+        target, limit_s = unnamed_agent(caller, found), self._service.limits.call_s
         return await self._service.call(caller, target, called.method, arguments, limit_s, "")
 
     async def _ask_registry(self, caller: Caller, called: rpc.Request) -> Any:
