@@ -125,6 +125,10 @@ class CallersRuns:
             ended["answer"] = await self._service.call(
                 self._caller, target, capability, arguments, self._service.limits.call_s, id
             )
+            if manifest["capabilities"].get(capability, {}).get("kind") == "stream":
+                from aip.actors.broker import joined  # Only this case needs the broker's modules here.
+
+                ended["answer"] = joined(ended["answer"])  # As in the other modes.
         except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.
             return await self._send(target, message, wait=True, id=id)
         except (Refused, UserError):

@@ -18,7 +18,9 @@ import pytest
 from processes_kit import POOL
 from test_a2a_server import Gateway, opened
 
+from aip.gateway import acp
 from aip.governance.kill.operations import raise_order
+from aip.messaging import addressed
 from aip.projects import ProjectStore, Role
 from aip.projects.project import mint
 from aip.protocols.acp import runs
@@ -134,6 +136,12 @@ async def test_the_run_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
             "code"
         ] == "invalid_input"
         await run_refused(gateway)
+
+        # The chunks of a streaming capability are one text. ACP cannot name a capability, so the test does.
+        with monkeypatch.context() as patch:
+            patch.setattr(acp, "addressed", lambda manifest, _, given: addressed(manifest, "words", given))
+            parts = (await run(gateway, "one two"))["output"][0]["parts"]
+        assert parts == [{"content_type": "text/plain", "content": "one two "}]
 
         # One that asks goes on as a message.
         session = str(uuid.uuid4())
