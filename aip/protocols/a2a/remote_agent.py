@@ -41,10 +41,12 @@ from ...errors import AgentFailed, AIPError, DeadlineExceeded, Denied, InputDecl
 from ...governance.effects.connector import EffectFailed
 from ...governance.effects.destination import Url, named_range, resolve
 from ...governance.effects.http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
+from ...governance.effects.proxy import Proxy
 from ...governance.effects.vault import Vault
 from ...ids import capability_name
 from ...message import Message as WholeMessage
 from ...model_tools import digest
+from ...settings import Home
 from ..mcp.untrusted import clean
 from .card import BINDINGS, LEGACY, VERSION, WELL_KNOWN
 from .interface import JSONRPC, Interface, Request, Unreadable, interfaces_of, read_card
@@ -106,7 +108,7 @@ class RemoteAgent(Agent):
         def client(bytes_max: int) -> WebClient:
             body_s = min(self.config.timeout_s, BODY_S_MAX)
             limits = WebConfig(private=private, response_bytes_max=bytes_max, body_s=body_s)
-            return WebClient(limits, self._vault, resolve)
+            return WebClient(limits, self._vault, resolve, Proxy(Home.find()))
 
         self._client = client(self.config.result_bytes_max)
         card, self._interface = await self._discover(client(CARD_BYTES_MAX))
