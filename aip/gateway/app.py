@@ -31,7 +31,7 @@ from .problem import WrongMethod, problem_response
 from .resource_metadata import ResourceMetadata
 from .routes import IDENTITY_PATHS, ROUTES, identity_routes
 from .service import Service
-from .signatures import SignatureMiddleware
+from .signatures import SignatureMiddleware, fetch_document
 
 V1_ROUTES = [*ROUTES, *KILL_ROUTES, *console.CONSOLE_ROUTES]
 OPENAPI, DOCUMENTATION = "/openapi.json", "/docs"
@@ -87,6 +87,7 @@ def application(
         refusals=service.refusals,
         public={*public_per_s, *OPEN_PATHS},
         respond=respond,
+        fetch=partial(fetch_document, home=home),
     )
 
     @asynccontextmanager

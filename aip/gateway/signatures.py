@@ -38,7 +38,7 @@ from ..identity.http_signature import INPUT, SignedRequest, read
 from ..identity.proof import DOCUMENT_BYTES_MAX, Json, read_document
 from ..projects import Role
 from ..projects.project import AccessKey, mint
-from ..settings import DEFAULT_LIMITS
+from ..settings import DEFAULT_LIMITS, Home
 from .auth import NotAllowed, Refusal, Refusals, bearer_of
 from .body import read_bytes
 from .credentials import KEY_S
@@ -94,15 +94,17 @@ class DidDocuments:
         return self._known[did][1]
 
 
-async def fetch_document(url: str, private: Sequence[str]) -> Json:
-    """A document from a public address, or from one in these ranges. Raises `ProofRefused`."""
+async def fetch_document(url: str, private: Sequence[str], home: Home | None = None) -> Json:
+    """A document from a public address, or from one in these ranges, through the proxy of `home`. Raises `ProofRefused`."""
     from ..governance.effects.destination import Url
 
     if urlsplit(url).hostname in LOCAL:
         url = f"http{url.removeprefix('https')}"
     try:
         async with asyncio.timeout(FETCH_S):
-            exchange = await _client(private).open(Url.of(url), "GET", {"Accept": "application/json"}, b"")
+            exchange = await _client(private, home).open(
+                Url.of(url), "GET", {"Accept": "application/json"}, b""
+            )
             try:
                 exchange.commit()
                 answer = await exchange.result()
@@ -117,13 +119,14 @@ async def fetch_document(url: str, private: Sequence[str]) -> Json:
     return read_document(answer["body"].encode())
 
 
-def _client(private: Sequence[str]) -> WebClient:
+def _client(private: Sequence[str], home: Home | None) -> WebClient:
     from ..governance.effects.destination import resolve
     from ..governance.effects.http import WebClient, WebConfig
+    from ..governance.effects.proxy import Proxy
     from ..governance.effects.vault import Vault
 
     config = WebConfig(private=tuple(private), response_bytes_max=DOCUMENT_BYTES_MAX, body_s=FETCH_S)
-    return WebClient(config, Vault(str, time.time), resolve)
+    return WebClient(config, Vault(str, time.time), resolve, Proxy(home) if home else None)
 
 
 class SignatureMiddleware:
