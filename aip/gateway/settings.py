@@ -10,20 +10,18 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Literal
 
-import yaml
 from pydantic import (
     AfterValidator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
     Field,
-    ValidationError,
     model_validator,
 )
 
-from ..errors import UsageError
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
 from ..settings import Home
+from ..settings.file import SettingsInvalid, read_whole
 
 FILE_NAME = "gateway.yaml"
 APP = "aip.gateway.app:replica"  # Each replica builds it.
@@ -174,17 +172,10 @@ class GatewaySettings(_Section):
 
 
 def load(home: Home) -> GatewaySettings:
-    """Raises `UsageError` that names the file and the field."""
-    path = home.root / FILE_NAME
-    if not path.exists():
-        return GatewaySettings()
-    data = path.read_bytes()
-    if len(data) > FILE_BYTES_MAX:
-        raise UsageError(f"{path} has {len(data)} bytes; {FILE_BYTES_MAX} are the most")
+    """Raises `SettingsInvalid` with the line of each problem."""
     try:
-        return GatewaySettings.model_validate(yaml.safe_load(data) or {})
-    except yaml.YAMLError as error:
-        raise UsageError(f"{path}: {' '.join(str(error).split())}") from None
-    except ValidationError as error:
-        told = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
-        raise UsageError(f"{path}: {told}") from None
+        return read_whole(home.root / FILE_NAME, GatewaySettings, FILE_BYTES_MAX)
+    except SettingsInvalid as error:
+        if error.hint == error.default_hint:  # That is about aip.yaml.
+            error.hint = "docs/gateway.md shows every setting"
+        raise
