@@ -1,9 +1,10 @@
-"""`aip agents list | find | show | call | announce | withdraw` and `aip upgrade`."""
+"""`aip agents list | find | show | call | erase | announce | withdraw` and `aip upgrade`."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ from .framework.arguments import (
 )
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Session, current_session
+from .framework.session import Format, Session, current_session, person
 
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
@@ -41,7 +42,7 @@ CALL_TIMEOUT_S = 60.0
     """,
 )
 def agents() -> None:
-    """Find, inspect and call agents: list, find, show, call, announce, withdraw."""
+    """Find, inspect and call agents: list, find, show, call, erase, announce, withdraw."""
 
 
 AGENT_COLUMNS = (
@@ -231,7 +232,7 @@ def call(
     answers: tuple[tuple[str, str], ...],
     timeout: float,
 ) -> None:
-    """Call an agent and print its answer.
+    """Call an agent and print its answer; an answer in parts as they come, one on each line.
 
     TARGET is an address such as greeter/ada, or module:Class in the current folder, which is deployed first.
     """
@@ -246,16 +247,18 @@ def call(
 
     target, capability = split_target(target, capability)
     given = collect_inputs(inputs)
-    if ":" in target:
-        entry = target.partition("/")[0]
-        manifest = session.client.inspect_code(Path.cwd(), [entry])[entry]
+    manifest = manifest_of_class(session, target)
+    if manifest:  # Wrong arguments start no platform.
+        parse_arguments(given, input_schema(target, capability, manifest))
+    with session.started_platform() if manifest else session.platform() as platform:
+        manifest = manifest or type_of(platform, target)
         arguments = parse_arguments(given, input_schema(target, capability, manifest))
-        with session.started_platform() as platform:
-            answer = platform.call(target, capability, arguments, timeout_s=timeout, on_question=on_question)
-    else:
-        with session.platform() as platform:
-            arguments = parse_arguments(given, input_schema(target, capability, type_of(platform, target)))
-            answer = platform.call(target, capability, arguments, timeout_s=timeout, on_question=on_question)
+        if manifest.get("capabilities", {}).get(capability, {}).get("kind") == "stream":
+            parts = platform.stream(target, capability, arguments, timeout_s=timeout, on_question=on_question)
+            with closing(parts):
+                _show_parts(session, parts)
+            return
+        answer = platform.call(target, capability, arguments, timeout_s=timeout, on_question=on_question)
     show_value(
         session,
         answer,
@@ -263,16 +266,68 @@ def call(
     )
 
 
+def _show_parts(session: Session, parts: Iterator[Any]) -> None:
+    if session.format is Format.JSON:
+        session.write(text.pretty_json(list(parts)))
+        return
+    for part in parts:
+        is_text = isinstance(part, str) and session.format is Format.TABLE
+        session.write(text.block(part) if is_text else text.compact_json(part))
+
+
+@agents.command(
+    "erase",
+    examples="""
+    aip agents erase user:ada
+    aip agents erase user:ada --project acme
+    """,
+)
+@click.argument("whom", metavar="PERSON")
+@click.option(
+    "--project", metavar="NAME", default="default", help="Those in this project instead of your own."
+)
+def erase(whom: str, project: str) -> None:
+    """Erase a person's conversations at the gateway: the states of their agents, and the messages to these."""
+    from ..client.conversations import erase_conversations
+    from ..projects import ProjectStore
+    from ..projects.project import check_member
+
+    session = current_session()
+    with session.local_platform() as platform:
+        tenant = ProjectStore(session.home).page().project(project).tenant
+        erased = erase_conversations(platform, check_member(whom), tenant, person())
+
+    def render() -> None:
+        session.write(
+            f"erased: {text.count(erased['agents'], 'agent')}, {text.count(erased['messages'], 'message')}"
+        )
+        session.say("not reached: memories, the logs and results of runs, backups")
+        session.say(text.line(f"next  aip memory erase {whom}"))
+
+    show_value(session, erased, render)
+
+
+def manifest_of_class(session: Session, target: str) -> Mapping[str, Any]:
+    """The manifest of `module:Class[/key]` in the current folder; empty for an address, whose key may have a colon."""
+    entry = target.partition("/")[0]
+    return session.client.inspect_code(Path.cwd(), [entry])[entry] if ":" in entry else {}
+
+
 def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
-    """An agent's type: its newest version, or the one with the digest in the address. Empty if it is unknown."""
+    """An agent's type, with `capabilities` as in a manifest: its newest version, or the one in the address. Empty if unknown."""
     from aip.actors.name_resolution import resolve
 
-    types = platform.types()
+    types = platform.types(schemas=True)
     try:
         kind = resolve(address, types).partition("/")[0]
     except NotFound:
         return {}
-    return next(known for known in types if known["type"] == kind)
+    # A memory is deployed by its first message. An older gateway sends only the names of capabilities.
+    found = next((known for known in types if known["type"] == kind), {})
+    return found and {
+        **found,
+        "capabilities": found.get("schemas") or {name: {} for name in found["capabilities"]},
+    }
 
 
 def split_target(target: str, capability: str | None) -> tuple[str, str]:

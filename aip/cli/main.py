@@ -81,7 +81,8 @@ SECTIONS = {
         "init": Listed("init:init", "Write a small plan, its agent and a test."),
         "submit": Listed("submit:submit", "Run a plan and follow it."),
         "agents": Listed(
-            "agents:agents", "Find, inspect and call agents: list, find, show, call, announce, withdraw."
+            "agents:agents",
+            "Find, inspect and call agents: list, find, show, call, erase, announce, withdraw.",
         ),
         "messages": Listed(
             "messages:messages",

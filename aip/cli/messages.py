@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ..errors import UsageError
+from ..ids import is_channel
 from .framework import text
-from .framework.arguments import DURATION, KEY_VALUE, collect_inputs
+from .framework.arguments import DURATION, KEY_VALUE, collect_inputs, parse_arguments
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ..client.interface import PlatformAPI
 
 STATES = ("accepted", "working", "asking", "done", "failed", "refused", "cancelled", "expired")
 
@@ -79,10 +83,23 @@ def send(
     if words is not None and inputs:
         raise UsageError("a message is a text or arguments, not both", hint="leave out TEXT or -i")
     session = current_session()
-    content = collect_inputs(inputs) if words is None else words
+    given = collect_inputs(inputs)
     with session.started_platform() as platform:
+        content = words if words is not None else _arguments(session, platform, target, capability, given)
         id = platform.send(target, content, capability, idempotency_key=key)
     show_value(session, {"message": id}, lambda: session.write(id))
+
+
+def _arguments(session: Session, platform: PlatformAPI, target: str, capability: str, given: Json) -> Json:
+    """Typed arguments as `aip agents call` reads them. Without a schema, as for a queue, they stay texts."""
+    from .agents import manifest_of_class, type_of
+
+    if not given or is_channel(target):
+        return given
+    known = (manifest_of_class(session, target) or type_of(platform, target)).get("capabilities", {})
+    name = capability or (next(iter(known)) if len(known) == 1 else "ask")
+    schema = known.get(name, {}).get("input")
+    return parse_arguments(given, schema) if schema else given
 
 
 @messages.command(

@@ -153,8 +153,8 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Run a task again, and all tasks that depend on it."""
         ...
 
-    def types(self) -> list[Json]:
-        """Every deployed agent type, with its capabilities."""
+    def types(self, *, schemas: bool = False) -> list[Json]:
+        """Every deployed agent type, with the names of its `capabilities`. `schemas` adds their descriptions, by name."""
         ...
 
     def reputations(self) -> list[Json]:
@@ -205,6 +205,20 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         on_question: OnQuestion | None = None,
     ) -> Any:
         """Call an agent, and return its answer. `on_question` answers its questions; without it they raise `InputNeeded`."""
+        ...
+
+    def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: Json | None = None,
+        *,
+        timeout_s: float = 60.0,
+        idempotency_key: str = "",
+        answers: Mapping[str, Any] | None = None,
+        on_question: OnQuestion | None = None,
+    ) -> Generator[Any, None, None]:
+        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call."""
         ...
 
     def send(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -254,6 +254,20 @@ class Double:
             return on_question(self.question)
         return self.answer
 
+    def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: Json | None = None,
+        *,
+        timeout_s: float = 60.0,
+        idempotency_key: str = "",
+        answers: Mapping[str, Any] | None = None,
+        on_question: OnQuestion | None = None,
+    ) -> Generator[Any, None, None]:
+        self.acts.append(("stream", target, capability, arguments, timeout_s))
+        yield from self.answer
+
     def send(
         self,
         target: str,
@@ -372,9 +386,20 @@ class Double:
         against = [{"run": "r-1", "at_s": T0, "person": "user:ada", "marks": {"quality": 0.25}}]
         return {**found, "against": against if found["score"] else []}
 
-    def types(self) -> list[Json]:
-        old = {**GREETER, "type": "greeter@000000000000", "capabilities": {}}
-        return [old, {**GREETER, "type": "greeter@3f2a9c01d2e4"}]
+    def types(self, *, schemas: bool = False) -> list[Json]:
+        new = {
+            **GREETER["capabilities"],
+            "recite": {"doc": "Recite.", "kind": "stream", "input": {}, "output": {}},
+        }
+        return [
+            {
+                "type": kind,
+                "doc": GREETER["doc"],
+                "capabilities": sorted(said),
+                **({"schemas": said} if schemas else {}),
+            }
+            for kind, said in (("greeter@000000000000", {}), ("greeter@3f2a9c01d2e4", new))
+        ]
 
 
 FOUND: list[Json] = [

@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -41,6 +41,15 @@ FILE_MARK = "@"
 FILE_BYTES_MAX = DEFAULT_LIMITS.payload_bytes_max  # The limit of a message.
 YAML_ENDINGS = (".yaml", ".yml")
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+_JSON_TYPES: Mapping[type, set[str]] = {
+    str: {"string"},
+    bool: {"boolean"},
+    int: {"integer", "number"},
+    float: {"number"},
+    list: {"array"},
+    dict: {"object"},
+    type(None): {"null"},
+}
 AGO = re.compile(r"(\d{1,9})([smhdw])")
 
 
@@ -168,7 +177,9 @@ def parse_arguments(given: Mapping[str, Any], schema: Mapping[str, Any]) -> dict
     """
     properties = schema.get("properties") or {}
     return {
-        key: _parse_argument(key, value, properties.get(key) or {}) if isinstance(value, str) else value
+        key: _parse_argument(key, value, schema_types(properties.get(key), schema))
+        if isinstance(value, str)
+        else value
         for key, value in given.items()
     }
 
@@ -184,14 +195,22 @@ def parse_value(value: Any) -> Any:
     return value if isinstance(found, str) or found is None else found
 
 
-def _parse_argument(key: str, value: str, schema: Mapping[str, Any]) -> Any:
-    types = _schema_types(schema)
-    if types == {"string"}:
+def text_or_json(value: str, types: Set[str]) -> Any:
+    """Typed text for a parameter that takes text: JSON only if it is a value of another of its types, as `null` is."""
+    try:
+        found = json.loads(value, parse_constant=str)
+    except (ValueError, RecursionError):
         return value
+    return found if (_JSON_TYPES[type(found)] - {"string"}) & types else value
+
+
+def _parse_argument(key: str, value: str, types: set[str]) -> Any:
+    if "string" in types:
+        return text_or_json(value, types)
     try:
         return json.loads(value)
     except ValueError:
-        if not types or "string" in types:
+        if not types:
             return value
         raise UsageError(
             f"{key} takes {' or '.join(sorted(types))}, not {text.line(value, 60)!r}",
@@ -199,13 +218,19 @@ def _parse_argument(key: str, value: str, schema: Mapping[str, Any]) -> Any:
         ) from None
 
 
-def _schema_types(schema: Mapping[str, Any]) -> set[str]:
-    """The JSON types that a schema allows; empty if it does not restrict them."""
+def schema_types(schema: Any, whole: Mapping[str, Any]) -> set[str]:
+    """The JSON types that a part of the `whole` schema allows; empty if it does not restrict them."""
     found: set[str] = set()
-    declared = schema.get("type")
-    found.update([declared] if isinstance(declared, str) else declared or ())
-    for branch in (*(schema.get("anyOf") or ()), *(schema.get("oneOf") or ())):
-        found |= _schema_types(branch)
+    waiting, definitions = [schema], dict(whole.get("$defs") or {})
+    while waiting:
+        if not isinstance(one := waiting.pop(), Mapping):
+            continue
+        declared = one.get("type")
+        found.update([declared] if isinstance(declared, str) else declared or ())
+        for value in () if declared else (one["const"],) if "const" in one else one.get("enum") or ():
+            found |= _JSON_TYPES[type(value)]
+        waiting += [*(one.get("anyOf") or ()), *(one.get("oneOf") or ())]
+        waiting.append(definitions.pop(str(one.get("$ref", "")).removeprefix("#/$defs/"), None))  # Each once.
     return found
 
 

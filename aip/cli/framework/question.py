@@ -12,7 +12,7 @@ import msgspec
 
 from ...errors import InputNeeded, UsageError
 from . import text
-from .arguments import parse_value
+from .arguments import parse_value, schema_types, text_or_json
 
 if TYPE_CHECKING:
     from ...runtime.question import Question
@@ -100,8 +100,8 @@ def _choices(schema: Mapping[str, Any]) -> dict[str, str]:
 
 def typed_answer(typed: str, schema: Mapping[str, Any]) -> Any:
     """The value of `--answer`: text for a text, else JSON."""
-    if schema.get("type") == "string":
-        return typed
+    if "string" in (types := schema_types(schema, schema)):
+        return text_or_json(typed, types)
     value = parse_value(typed)
     if "properties" in schema and not isinstance(value, dict):
         names = ", ".join(schema["properties"])

@@ -15,7 +15,7 @@ from ... import secret
 from ...errors import NotFound, UsageError
 from ...settings import Home
 from ..framework import text
-from ..framework.arguments import KEY_VALUE, YAML_ENDINGS, collect_inputs, parse_value
+from ..framework.arguments import KEY_VALUE, YAML_ENDINGS, collect_inputs, parse_value, schema_types
 from ..framework.command import Command, chosen_output
 from ..framework.output import show_value
 from ..framework.session import Session, current_session
@@ -94,7 +94,7 @@ def make(
     from ...orchestration.planner import make as make_plan
 
     session = current_session()
-    given = {name: parse_value(value) for name, value in collect_inputs(inputs).items()}
+    typed = collect_inputs(inputs)
     if origin and sources:
         raise UsageError("--agents and --from registry exclude each other", hint="keep one of them")
     if (model_url is None) != (model_name is None):
@@ -102,14 +102,25 @@ def make(
     folder, entries = (Path.cwd(), []) if origin else find_agents(sources)
     if origin:
         with session.platform() as platform:
-            offers = capabilities_of_registry(platform.types())
+            offers = capabilities_of_registry(
+                {**one, "capabilities": one["schemas"]} for one in platform.types(schemas=True)
+            )
     else:
         offers = capabilities_of(session.client.inspect_code(folder, entries))
+    given = {
+        name: value if _takes_text(offers, name) else parse_value(value) for name, value in typed.items()
+    }
     if model_url is not None and model_name is not None:
         made = _ask_model(session, goal, offers, given, (model_url, model_name, api_key))
     else:
         made = make_plan(goal, offers, read_methods(folder, methods_path), given, template=template)
     _write_plan(session, made, force)
+
+
+def _takes_text(offers: Capabilities, name: str) -> bool:
+    """Whether the parameters of this name take text, and no other value."""
+    types = {kind for one in offers for kind in schema_types(one.parameters.get(name), one.takes)}
+    return types - {"null"} == {"string"}
 
 
 def _write_plan(session: Session, made: MadePlan, force: bool) -> None:

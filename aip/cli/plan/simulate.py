@@ -77,7 +77,10 @@ def simulate(
 
     session = current_session()
     plan = parse_file(path)
-    given = {name: parse_value(value) for name, value in collect_inputs(inputs).items()}
+    texts = {name for name, spec in plan.inputs.items() if spec.schema.get("type") == "string"}
+    given = {
+        name: value if name in texts else parse_value(value) for name, value in collect_inputs(inputs).items()
+    }
     given = {**{name: spec.default for name, spec in plan.inputs.items() if not spec.required}, **given}
     measured = history(session, plan)
     by_time = weights(plan, measured, given) if rank_by == MEASURED else None
