@@ -25,7 +25,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from aip.errors import Denied, Killed
-from aip.ids import KEY, TYPE, base_type, is_well_known, name_in_plan, plain_type, project_of
+from aip.ids import (
+    KEY,
+    TYPE,
+    WELL_KNOWN,
+    base_type,
+    is_well_known,
+    name_in_plan,
+    plain_type,
+    project_of,
+    type_of,
+)
 from aip.runtime.conversations import conversation_owner, owner_name
 from aip.runtime.credential import CredentialInvalid, Credentials
 from aip.runtime.envelope import Envelope
@@ -94,7 +104,7 @@ class PrincipalCheck:
             return True  # `on_start` and `on_stop` have no credential.
         return (
             envelope.capability == ERASE
-            and is_well_known(envelope.recipient)
+            and (is_well_known(envelope.recipient) or type_of(envelope.recipient) in WELL_KNOWN)
             and envelope.sender.partition("/")[0] in PERSONS
             and (ADMIN in claims.roles or claims.person == self._credentials.owner)
         )

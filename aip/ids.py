@@ -38,6 +38,7 @@ PROJECT_PAYS = "project:"
 CALLS = "calls"  # The part of a project's account that all calls share.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
+_OF_CONVERSATION = re.compile(r"/user:.*\+[0-9a-f]{32}(?:\.|\Z)")
 _HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 _CONFIGURED = re.compile(r"\.[0-9a-f]{8}\Z")
 _NO_VERSION = "0" * 12
@@ -162,9 +163,10 @@ def person_name(person: str) -> str:
 def owner_of_memory(address: str) -> str:
     """The `person_name` of the person to whom a memory belongs; "" for one that is shared, and for other agents.
 
-    It belongs to a person if its name is the id of one: `user:ada`, or an address such as `ada@example.org`.
+    It belongs to a person if its name is the id of one: `user:ada`, or an address such as `ada@example.org`. That of a
+    conversation is not meant here: the guard keeps it to its person (`aip/runtime/conversations.py`).
     """
-    if not is_well_known(address):
+    if not is_well_known(address) or _OF_CONVERSATION.search(address):
         return ""
     name = name_of_key(address.partition("/")[2])
     return person_name(name) if name.startswith("user:") or "@" in name else ""

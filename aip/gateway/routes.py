@@ -24,6 +24,7 @@ from ..identity.did import DOCUMENT_PATH, ProofRefused, did_document, web_did
 from ..identity.outside_agents import CARD_BYTES_MAX
 from ..identity.proof import DOCUMENT_BYTES_MAX
 from ..projects import Role
+from ..projects.project import check_member
 from ..settings import Home
 from . import paid_calls
 from .auth import DISCOVERY, KEY_SET, Refusal
@@ -144,6 +145,14 @@ async def agent(request: Request) -> Response:
 async def card(request: Request) -> Response:
     caller = caller_of(request, "agents", Role.VIEWER)
     return json_response(await service_of(request).card(caller, "{type}/{key}".format(**request.path_params)))
+
+
+async def erase_conversations(request: Request) -> Response:
+    person = check_member(request.path_params["person"])
+    caller = caller_of(
+        request, "agents", Role.OPERATOR if person == request.state.caller.person else Role.ADMIN
+    )
+    return json_response(await service_of(request).erase_conversations(caller, person))
 
 
 async def find_agents(request: Request) -> Response:
@@ -363,6 +372,12 @@ ROUTES = [
     Operation("/agents", agents, "Agents in memory", parameters=[Parameter("run", "Only those of this run")]),
     Operation("/agents/{type}/{key}", agent, "One agent"),
     Operation("/agents/{type}/{key}/card", card, "The signed card of an agent"),
+    Operation(
+        "/conversations/{person}",
+        erase_conversations,
+        "Erase your conversations, or as an admin those of another person",
+        methods=["DELETE"],
+    ),
     Operation(
         "/keys",
         new_key,

@@ -37,6 +37,7 @@ from aip.actors.resource_updates import Updates
 from aip.actors.runs.spec import RunSpec, ownership
 
 from ..client import Platform, connect
+from ..client.conversations import erase_conversations
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
 from ..deployment.idempotency import first_run
@@ -403,6 +404,11 @@ class Service:
 
     async def card(self, caller: Caller, address: str) -> Json:
         return await self._in_thread(self.platform.card, await self.address(caller, address))
+
+    async def erase_conversations(self, caller: Caller, person: str) -> Json:
+        return await self._in_thread(
+            erase_conversations, self.platform, person, caller.project.tenant, caller.person
+        )
 
     # The registry of agents -------------------------------------------------------------------------------------------
 

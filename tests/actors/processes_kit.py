@@ -147,6 +147,15 @@ class Waiter(aip.Agent):
         finally:
             self.stopped.append(name)
 
+    async def on_start(self, ctx: aip.Context) -> None:
+        self._notes = ctx.restored or []
+
+    @aip.capability
+    async def note(self, text: str, ctx: aip.Context) -> list[str]:
+        self._notes.append(text)
+        await ctx.checkpoint(self._notes)
+        return list(self._notes)
+
     @aip.capability
     async def courses(self, ctx: aip.Context) -> AsyncIterator[str]:
         yield "bread"
@@ -292,7 +301,9 @@ class Processes:
         self, patch: pytest.MonkeyPatch, port: int = 0, public: Sequence[str] = ()
     ) -> AsyncIterator[tuple[FastAPI, dict[str, str]]]:
         """The gateway while it is open, and headers with a key. Its own `Platform` is a stub."""
-        client = SimpleNamespace(record=SimpleNamespace(in_force=self.site.limits), close=lambda: None)
+        client = self.platform = SimpleNamespace(
+            record=SimpleNamespace(in_force=self.site.limits), close=lambda: None
+        )
         patch.setattr(service, "connect", lambda home: client)
         patch.setattr(service, "sockets_of", lambda record: Path(self.site.sockets))
         record, shown = mint(DEFAULT, Role.OPERATOR, "user:ada", time.time())

@@ -23,6 +23,7 @@ from aip.actors.runs.log import RunLogs
 from aip.gateway.auth import Caller
 from aip.gateway.privacy import reads_line
 from aip.gateway.service import unnamed_agent
+from aip.governance.audit.feed import AuditFeed
 from aip.ids import KEY, key_of, memory_address, name_of_key, served_key
 from aip.projects import DEFAULT, Project, ProjectStore, Role
 from aip.projects.project import mint
@@ -182,6 +183,8 @@ async def test_no_route_takes_another_person_to_a_conversation(
         subscription = {"topic": "topic/news", "to": HERS}
         assert (await http.post("/acp/messages/subscriptions", json=subscription)).status_code == 201
 
+        noted: list[Any] = []
+        monkeypatch.setattr(AuditFeed, "note", lambda _, kind, subject, detail: noted.append((kind, detail)))
         letter = {"to": HERS, "letters": [["words", {"text": "a"}]]}
         for other in (bob, admin):
             for path, body in (
@@ -198,6 +201,9 @@ async def test_no_route_takes_another_person_to_a_conversation(
                 ("webhooks", {"url": "https://example.com"}),
             ):
                 assert (await http.post(f"{message}/{path}", json=body, headers=other)).status_code == 404
+
+        persons = [detail["person"] for kind, detail in noted if kind == "message.refused"]
+        assert persons == ["user:bob"] * 6 + ["user:eve"] * 6
 
         published = await http.post(
             "/v1/messages", json={"target": "topic/news", "message": "a"}, headers=bob

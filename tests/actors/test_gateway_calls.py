@@ -72,7 +72,7 @@ async def test_a_streaming_capability_answers_with_events_if_the_client_accepts_
             assert answer.text == 'data: "a "\n\ndata: "b "\n\nevent: end\ndata: {}\n\n'
         for accept in ("*/*", f"{EVENTS};q=0", f"application/json, {EVENTS};q=0.9"):
             answer = await http.post(words, json={"text": "a b"}, headers={"Accept": accept})
-            assert answer.headers["content-type"] == "application/json"
+            assert answer.json() == ["a ", "b "]
         wrong = await http.post(words, json={}, headers={"Accept": EVENTS})
         assert (wrong.status_code, wrong.json()["code"]) == (422, "payload.invalid")
         plain = await http.post(f"/v1/agents/echo@{POOL}/1/echo", json={"n": 3}, headers={"Accept": EVENTS})

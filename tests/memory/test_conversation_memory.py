@@ -1,0 +1,44 @@
+"""The memory of a person's conversation is that person's."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import aip.testing
+from aip.ids import owner_of_memory, well_known
+from aip.memory import Memory
+from aip.runtime.conversations import conversation_key
+from aip.runtime.credential import Claims
+
+KEY = conversation_key("user:ada", "c1")
+
+
+def sent_for(person: str, *roles: str) -> dict[str, Any]:
+    return {"credential": aip.testing.CREDENTIALS.issue(Claims(person, roles, expires_at=time.time() + 600))}
+
+
+async def test_it_is_listed_for_its_person_and_goes_whole_with_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AIP_HOME", str(tmp_path))
+    ada, bob, admin = sent_for("user:ada"), sent_for("user:bob"), sent_for("user:eve", "admin")
+    async with aip.testing.platform(Memory) as p:
+        await p.call(f"memory/{KEY}", "remember", text="I live in Elm Street", fields=ada)
+        assert [len(await p.call("memory/any", "memories", fields=one)) for one in (ada, bob, admin)] == [
+            1,
+            0,
+            1,
+        ]
+        assert await p.call(f"memory/{KEY}", "erase", person="user:bob", fields=admin) == 0
+        tried = await p.call(f"memory/{KEY}", "erase", person="ada", dry_run=True, report=True, fields=admin)
+        assert (tried["erased"], tried["erased_items"]) == (1, [])
+        assert await p.call(f"memory/{KEY}", "erase", person="user:ada", fields=admin) == 1
+        assert await p.call("memory/any", "memories", fields=ada) == []
+
+
+def test_the_policy_does_not_take_it_for_that_of_another_person() -> None:
+    assert owner_of_memory(f"{well_known('memory', 'acme')}/{KEY}") == ""
