@@ -84,7 +84,7 @@ class Output:
         fields = {alias: field for field, alias in aliases.items()}
         if value.keys() <= fields.keys():  # Its model has `serialize_by_alias`.
             aliases = {}
-        renamed = {aliases.get(name, name): item for name, item in value.items()}
+        renamed: dict[str, Any] = {aliases.get(name, name): item for name, item in value.items()}
         return {
             name: self._aliased(item, _member(one, name), _member(other, fields.get(name, name)))
             for name, item in renamed.items()
