@@ -1,4 +1,5 @@
-"""A checkpoint shard: the last states of agents, their fencing incarnations and their effects, in one journal.
+"""A checkpoint shard: the last states of agents, their fencing incarnations and their effects, in one journal. Its process
+also keeps the recorded steps of durable work (`step_store.py`).
 
 Every answer was journaled before (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents may start
 in one second. Effects wait for the fsync, states for the write. Intents and outcomes of effects come in batches too, each with
@@ -33,6 +34,7 @@ from aip.runtime.succession import ALL, Upgrade
 from .link import Handler
 from .membership import decode as decode_membership
 from .process import Process, rpc
+from .step_store import StepStore
 from .trial_watch import TrialWatch
 
 RECORD_KIND = 1
@@ -77,18 +79,28 @@ class CheckpointShard(Process):
 
     async def opened(self) -> None:
         folder = self.site.home.state / self.name
-        storage = DiskStorage(folder, holder=f"{self.name}#{self.generation}")
+        storage_holder = f"{self.name}#{self.generation}"
+        storage = DiskStorage(folder, holder=storage_holder)
         state = ShardState()
         self._journal = StateJournal(
             storage, state, form=FORM, snapshot_records=SNAPSHOT_RECORDS, start_task=self.task
         )
         self._table = state.table
+        self._steps = StepStore(
+            self.site.home.state,
+            storage_holder,
+            self.clock,
+            lambda agent: _only(agent, self._table.holder(agent)),
+            self.task,
+            self.feed.note,
+        )
         self.methods.update(
             # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
             activate=self._activate if self.replicas is None else self._durably(self._activate),
             save=self._save,
             release=self._release,
-            begin=self._durably(self._begin),
+            steps=self._steps.serve,
+            begin=self._durably(self._begin_after_steps),
             end=self._durably(self._end),
             begin_soon=self._begin,
             end_soon=self._end,
@@ -153,6 +165,11 @@ class CheckpointShard(Process):
             return answer
 
         return serve
+
+    async def _begin_after_steps(self, payload: bytes) -> bytes:
+        """A power cut must not take the answer of a model and leave the effect that it asked for (W5)."""
+        await self._steps.durable()
+        return await self._begin(payload)
 
     async def _begin(self, payload: bytes) -> bytes:
         """Record intents of effects. Each is granted or refused on its own."""
@@ -323,6 +340,7 @@ class CheckpointShard(Process):
         return membership
 
     async def closing(self) -> None:
+        await self._steps.close()
         await self._journal.close(snapshot=True)
 
 

@@ -35,7 +35,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
-from aip.agent import Agent, Context
+from aip.agent import PLAIN, Agent, Approval, Context, Terms
 from aip.compute.sandbox import (
     Demand,
     HostFeatures,
@@ -68,6 +68,9 @@ class KnownCapability(BaseModel):
     kind: Literal["async", "sync", "stream"]
     cost: dict[str, NonNegativeInt] = Field(default_factory=dict, max_length=64)
     timeout_s: PositiveFloat | None = None
+    durable: bool = False
+    effect: bool = False
+    approval: dict[str, Any] | None = None
 
 
 class KnownManifest(BaseModel):
@@ -157,6 +160,13 @@ class Sandboxed(Agent):
 
     def describe(self) -> Mapping[str, Any]:
         return self.config.manifest
+
+    def terms_of(self, capability: str) -> Terms:
+        known = self._known.capabilities.get(capability)
+        if known is None:
+            return PLAIN
+        approval = None if known.approval is None else Approval.from_json(known.approval)
+        return Terms(known.durable, known.effect, approval)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         known = await self._admit(capability, ctx)

@@ -10,7 +10,7 @@ from . import former_names
 from .settings import VERSION
 
 if TYPE_CHECKING:
-    from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
+    from .agent import Agent, AgentRef, Approval, Context, Principal, Reservation, agent_of, capability
     from .client import Platform, connect
     from .errors import AgentFailed, AIPError
     from .message import Message
@@ -24,6 +24,7 @@ __all__ = [
     "Agent",
     "AgentFailed",
     "AgentRef",
+    "Approval",
     "Context",
     "LLMAgent",
     "Message",

@@ -41,7 +41,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar, overload
 
@@ -50,10 +50,16 @@ from .ids import check_capability, memory_address
 from .message import MESSAGE_FIELD, Message, text_message
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from .runtime.question import Question
     from .runtime.turn_keys import TurnKeys
 
 F = TypeVar("F", bound=Callable[..., Any])
+STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")  # Part of idempotency keys, which go into headers.
+APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
+APPROVERS_MAX = 64  # As for an approval that the policy demands.
+WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that waits are kept for longer.
 
 
 class Turn(Protocol):
@@ -74,6 +80,8 @@ class Turn(Protocol):
     def principal(self) -> Principal: ...
     @property
     def keys(self) -> TurnKeys: ...
+    @property
+    def is_durable(self) -> bool: ...
     def remaining_s(self) -> float: ...
     async def call(
         self,
@@ -95,6 +103,8 @@ class Turn(Protocol):
     def stream(
         self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
     ) -> AsyncIterator[Any]: ...
+    async def step(self, name: str, action: Callable[[], Any]) -> Any: ...
+    async def sleep(self, name: str, duration_s: float) -> None: ...
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]: ...
     async def ask_caller(self, asked: Question) -> Any: ...
     async def spawn(self, kind: str, key: str | None) -> str: ...
@@ -234,6 +244,34 @@ class Context:
     ) -> AsyncIterator[Any]:
         """Iterate over the parts of a streaming capability as they come. Close the iterator to cancel it."""
         return self._turn.stream(target, capability, arguments or {}, timeout_s)
+
+    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+        """Run a function once in a piece of durable work: a repeated attempt gets its recorded result (docs/durable.md).
+
+            now = await ctx.step("now", time.time)
+
+        It is for what would differ the next time: the clock, chance, a file, a web page. The function takes no arguments; a
+        synchronous one runs in a thread. Its result is a value as in messages. A step that was cut off, or has raised, runs
+        again, so changes outside belong in `effect`. Steps of one name are told apart by their order.
+        """
+        from .runtime.turn_keys import Scope
+
+        if not isinstance(name, str) or not STEP.match(name):
+            raise UsageError(f"step({name!r}): a step has a short name", hint="such as now or load-prices")
+        if not callable(function):
+            raise UsageError(f"step({name!r}) takes a function, not its result", hint="write `lambda: …`")
+        keys = self._turn.keys
+        numbered = keys.numbered(name)
+        with keys.within(Scope(numbered)):
+            return await self._turn.step(numbered, function)
+
+    async def sleep(self, duration: str | float | timedelta) -> None:
+        """Wait in durable work, for seconds or a text such as `3d`: the time is recorded, and survives restarts.
+
+        A short wait is spent here. A longer one ends the turn with `Sleeping`, and holds no process: the run or the broker sends
+        the message again when it is due, and the work goes on behind its recorded steps.
+        """
+        await self._turn.sleep(self._turn.keys.numbered("sleep"), seconds_of(duration, "sleep"))
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Say how far this turn is (0 to 1, or None for unknown) to whoever waits for it. Cheap; may be coalesced.
@@ -536,6 +574,93 @@ class CapabilityRef:
         return CapabilityRef(self._context, self._address, f"{self._capability}.{name}")
 
 
+@dataclass(frozen=True, slots=True, init=False)
+class Approval:
+    """A person's approval that each call of a capability needs first (docs/durable.md).
+
+        aip.Approval("role:editor", "user:ada", when="usd > 50", question="Refund this?", expires="24h")
+
+    One of the approvers is enough. `when` is a condition on the arguments in CEL; where it cannot be evaluated, the approval is
+    needed. After `expires` the call counts as denied.
+    """
+
+    approvers: tuple[str, ...]
+    when: str
+    question: str
+    expires_s: float | None
+
+    def __init__(
+        self,
+        *approvers: str,
+        when: str = "",
+        question: str = "",
+        expires: str | float | timedelta | None = None,
+    ) -> None:
+        if not 0 < len(approvers) <= APPROVERS_MAX or not all(
+            isinstance(one, str) and APPROVER.match(one) for one in approvers
+        ):
+            raise UsageError(
+                f"Approval{approvers!r}: name 1 to {APPROVERS_MAX} approvers",
+                hint='such as "role:editor" or "user:ada"',
+            )
+        if not isinstance(when, str) or not isinstance(question, str):
+            raise UsageError("Approval: `when` and `question` are texts", hint='such as when="usd > 50"')
+        expires_s = None if expires is None else seconds_of(expires, "Approval(expires=…)")
+        if expires_s == 0:
+            raise UsageError("Approval(expires=…) leaves no time to decide", hint='such as "24h"')
+        for name, value in zip(self.__slots__, (approvers, when, question, expires_s), strict=True):
+            object.__setattr__(self, name, value)
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "approvers": list(self.approvers),
+            "when": self.when,
+            "question": self.question,
+            "expires_s": self.expires_s,
+        }
+
+    @classmethod
+    def from_json(cls, given: Mapping[str, Any]) -> Approval:
+        texts = {name: given.get(name, "") for name in ("when", "question")}
+        approvers = given.get("approvers")
+        return cls(
+            *(approvers if isinstance(approvers, list) else ()), **texts, expires=given.get("expires_s")
+        )
+
+
+def seconds_of(duration: str | float | timedelta, where: str) -> float:
+    """The seconds of a duration: a number of them, a `timedelta`, or a text such as `1h30m`. Raises `UsageError`."""
+    from datetime import timedelta
+
+    from .amounts import duration_s
+
+    found: Any = duration_s(duration) if isinstance(duration, str) else duration
+    found = found.total_seconds() if isinstance(found, timedelta) else found
+    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 <= found <= WAIT_S_MAX:
+        raise UsageError(
+            f"{where}: {duration!r} is no duration from 0 to {WAIT_S_MAX // 86_400:g} days",
+            hint='give seconds, a timedelta, or a text such as "90s" or "3d"',
+        )
+    return float(found)
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """How a capability is run, as `@capability` describes."""
+
+    durable: bool = False
+    effect: bool = False
+    approval: Approval | None = None
+
+    def as_json(self) -> dict[str, Any]:
+        """As in a manifest, which has only those that are set."""
+        flags = {name: True for name in ("durable", "effect") if getattr(self, name)}
+        return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}
+
+
+PLAIN = Terms()
+
+
 @dataclass(frozen=True, slots=True)
 class AgentCard:
     """The description of an agent class, from which `aip.network.A2AProtocol` deploys and publishes it."""
@@ -572,6 +697,8 @@ class Agent:
             mark: _Mark | None = getattr(value, "__aip_capability__", None)
             if mark is not None:
                 spec = Capability.of(cls, name, value, mark)
+                if mark.durable is None and spec.name in found:  # As the one that it overrides.
+                    spec.terms = replace(spec.terms, durable=found[spec.name].terms.durable)
                 if spec.name in found and found[spec.name].method != name:
                     raise UsageError(f"{cls.__name__} has two capabilities named {spec.name!r}")
                 found[spec.name] = spec
@@ -603,6 +730,10 @@ class Agent:
         """The same for who reads it with `ctx.stream`: part by part. An answer that has no parts is the only one."""
         yield await self.handle(capability, arguments, ctx)
 
+    def terms_of(self, capability: str) -> Terms:
+        """How a capability that `handle` takes is run."""
+        return PLAIN
+
     def describe(self) -> Mapping[str, Any]:
         """The capabilities of this agent, as in its manifest. Override it where they are only known at run time."""
         return manifest(type(self))
@@ -615,6 +746,9 @@ class _Mark:
     timeout_s: float | None
     resource: str | None
     prompt: bool
+    durable: bool | None = None
+    effect: bool = False
+    approval: Approval | None = None
 
 
 @overload
@@ -628,6 +762,9 @@ def capability(
     timeout_s: float | None = None,
     resource: str | None = None,
     prompt: bool = False,
+    durable: bool | None = None,
+    effect: bool = False,
+    approval: Approval | None = None,
 ) -> Callable[[F], F]: ...
 def capability(
     function: Any = None,
@@ -637,10 +774,17 @@ def capability(
     timeout_s: float | None = None,
     resource: str | None = None,
     prompt: bool = False,
+    durable: bool | None = None,
+    effect: bool = False,
+    approval: Approval | None = None,
 ) -> Any:
     """Mark a method as a capability: `@capability`, or `@capability("domain.name", cost={"tool_calls": 1}, timeout_s=30)`.
 
     `cost` is charged to the caller's budget on every call before it starts; `timeout_s` is the default of its calls.
+
+    With `durable=True` the answers of its calls, effects and steps are recorded, and a repeated attempt continues behind them.
+    With `effect=True` the whole method is one effect: it runs once for an idempotency key. With `approval` a call waits until a
+    person has approved it (docs/durable.md).
 
     For MCP clients a capability is a tool, unless it is marked as something else (docs/mcp.md). With `resource="notes://{name}"`
     they read it at these URIs, whose variables are the method's arguments. With `prompt=True` it returns a text or messages for a
@@ -649,9 +793,15 @@ def capability(
     name = function if isinstance(function, str) else None
     if name is not None:
         check_capability(name)
+    if approval is not None and not isinstance(approval, Approval):
+        raise UsageError(
+            f"approval={approval!r} is no Approval", hint='write approval=aip.Approval("role:editor")'
+        )
 
     def mark(method: Any) -> Any:
-        method.__aip_capability__ = _Mark(name, dict(cost or {}), timeout_s, resource, prompt)
+        method.__aip_capability__ = _Mark(
+            name, dict(cost or {}), timeout_s, resource, prompt, durable, effect, approval
+        )
         return method
 
     return mark(function) if callable(function) else mark
@@ -670,6 +820,7 @@ class Capability:
     context_parameter: str | None
     owner: type[Agent]
     offered_as: Mapping[str, Any]  # Its marks for MCP clients, as in the manifest; most have none.
+    terms: Terms = PLAIN
     _takes: Any = field(default=None, repr=False)
     _gives: Any = field(default=None, repr=False)
 
@@ -695,7 +846,15 @@ class Capability:
                 context_parameter = parameter.name
         doc = inspect.getdoc(function) or ""
         offered_as = _offered_as(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
-        return cls(name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as)
+        if mark.effect and kind == "stream":
+            raise UsageError(
+                f"{owner.__name__}.{method}: an effect has one result",
+                hint="return it whole instead of yielding parts",
+            )
+        terms = Terms(bool(mark.durable), mark.effect, mark.approval)
+        return cls(
+            name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
+        )
 
     def _build(self) -> None:
         # Not at class definition: annotations may name things that are defined further down.
@@ -738,6 +897,14 @@ class Capability:
             self._build()
         bound: dict[str, Any] = _validated(self._takes, arguments, self.name, "takes")
         return bound
+
+    def with_defaults(self, arguments: Any) -> dict[str, Any]:
+        """The arguments with which the method would run. Raises `InvalidPayload`."""
+        parameters = inspect.signature(inspect.unwrap(getattr(self.owner, self.method))).parameters
+        defaults = {name: one.default for name, one in parameters.items() if one.default is not one.empty}
+        defaults.pop(self.context_parameter or "", None)
+        bound = self.bind(arguments)
+        return bound | {name: value for name, value in defaults.items() if name not in bound}
 
     def promised(self, result: Any) -> Any:
         """The result, held to the return annotation. Raises `AgentFailed` where the agent broke its own word."""
@@ -891,6 +1058,7 @@ def manifest(kind: type[Agent]) -> dict[str, Any]:
                 "input": spec.input_schema(),
                 **_outputs(spec),
                 **spec.offered_as,
+                **spec.terms.as_json(),
             }
             for spec in kind.capabilities.values()
         },

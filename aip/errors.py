@@ -13,6 +13,7 @@ same details: no program has to parse their texts.
     │  ├─ MailboxFull · AgentLost · DeadlineExceeded · Cancelled · Fenced · Deadlock · PlatformUnavailable
     ├─ AgentFailed          the agent's own code raised; carries the type, the arguments and the user's own file:line
     ├─ InputNeeded          an agent asks its caller, who calls again with the answers; InputDeclined: there is none
+    ├─ Sleeping             durable work waits for a time, when its caller calls again
     ├─ EffectInDoubt        an effect was started and its outcome is not known
     └─ Corrupt              stored state is damaged; AIP does not guess
 
@@ -118,6 +119,12 @@ class ApprovalNeeded(Refused):
     default_hint = "only a run can ask a person: let a task of a plan do it"
 
 
+class ApprovalDenied(Denied):
+    """A person has denied this call, or nobody has approved it in time. Details: `by`, `comment`."""
+
+    code = "refused.denied.approval"
+
+
 class CircuitOpen(Refused):
     code = "refused.circuit_open"
     retryable = True
@@ -221,6 +228,15 @@ class InputDeclined(AIPError):
     """The caller does not answer an agent's question, or cannot."""
 
     code = "input.declined"
+
+
+class Sleeping(AIPError):
+    """Durable work waits in `ctx.sleep`. Call again at `details["until_s"]`, with `details["idempotency_key"]`."""
+
+    code = "work.sleeping"
+    default_hint = (
+        "a task of a plan and a message that was sent go on by themselves; call again then, with the same key"
+    )
 
 
 class EffectInDoubt(AIPError):

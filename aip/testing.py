@@ -4,7 +4,7 @@
         assert await p.call("greeter/ada", "greet", name="Ada") == "hello, Ada"
 
 Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things differ:
-cells call each other as functions, and checkpoints are kept in memory.
+cells call each other as functions, and checkpoints and recorded steps are kept in memory.
 
     platform(Greeter, cells=2)                        spreads the agents over two cells
     platform(configured(Writer, "critic", tone=1))    hosts a class under a name and with a configuration, like an agent of a plan
@@ -48,6 +48,7 @@ from .governance.kill import KillCheck, KillOrder, KillOrders, Level, check_targ
 from .ids import check_address, project_of
 from .orchestration.budget import BudgetCheck, Ledger
 from .orchestration.budget import BudgetLeases as BudgetLeases
+from .orchestration.conditions import holds
 from .orchestration.parse.plan_file import added_source
 from .runtime import codec
 from .runtime.activation import AgentType
@@ -61,6 +62,7 @@ from .runtime.guard import Check, Guard, Permit
 from .runtime.placement import CellRecord, Membership, Placement
 from .runtime.ports import CellLost, EffectGrant, NotSent
 from .runtime.question import encode_answers
+from .runtime.step_log import MemorySteps
 from .settings import DEFAULT_LIMITS, Limits
 
 Outside = Callable[[Any], Any | Awaitable[Any]]
@@ -397,6 +399,7 @@ class TestPlatform:
         self.answers = dict(answers)
         self.audit = MemoryAudit()
         self.checkpoints = MemoryCheckpoints()
+        self.steps = MemorySteps()
         self.cells: dict[str, Cell] = {}
         self.limits = limits
         self._kinds = kinds
@@ -443,6 +446,8 @@ class TestPlatform:
             effects=LocalEffects(self._gateway, name, generation, self._orders.revision, time.time),
             credentials=CREDENTIALS,
             labels=self._labels,
+            steps=self.steps,
+            holds=holds,
             clock=time.time,
             rng=random.Random(generation),
             limits=self.limits,

@@ -119,13 +119,13 @@ class AdaptedAgent(Agent):
         self._steps_max = config.steps_max or kind.steps_max
         self._offered: dict[str, Tool] | None = None
 
-    @capability
+    @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context) -> Any:
         """Answer a question: text, or the value of the framework's output type."""
         async with self.working(ctx) as (turn, report):
             return await self.answer(prompt, turn, report)
 
-    @capability
+    @capability(durable=True)
     async def ask_stream(self, prompt: str, ctx: Context) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage"}` last."""
         async with self.working(ctx) as (turn, report), aclosing(self.parts(prompt, turn, report)) as parts:

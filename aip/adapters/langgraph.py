@@ -47,13 +47,13 @@ class LangGraphAgent(AdaptedAgent):
         self._threads = Threads(ctx.restored)
         self._graph: Any = None
 
-    @capability
+    @capability(durable=True)
     async def invoke(self, input: Any, ctx: Context, thread: str = "") -> dict[str, Any]:
         """Run the graph: `{"output", "interrupts", "thread"}`. A `thread` that is named keeps its state for the next call."""
         async with self.working(ctx) as (turn, report):
             return await self._outcome(turn, report, input, thread)
 
-    @capability
+    @capability(durable=True)
     async def resume(self, thread: str, answer: Any, ctx: Context) -> dict[str, Any]:
         """Go on with a graph that waits: `answer` is what `interrupt` returns. By interrupt id where several wait."""
         from langgraph.types import Command
@@ -61,7 +61,7 @@ class LangGraphAgent(AdaptedAgent):
         async with self.working(ctx) as (turn, report):
             return await self._outcome(turn, report, Command(resume=answer), thread)
 
-    @capability
+    @capability(durable=True)
     async def stream(
         self, input: Any, ctx: Context, thread: str = ""
     ) -> AsyncGenerator[dict[str, Any], None]:

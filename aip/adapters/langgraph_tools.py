@@ -66,13 +66,13 @@ class ToolGuard(BaseCallbackHandler):
         admitted: asyncio.Future[None] = loop.create_future()
         ended: asyncio.Future[Exception | None] = loop.create_future()
 
-        async def run() -> Any:
+        async def run() -> None:
             admitted.set_result(None)
             if (failure := await ended) is not None:
                 raise failure
-            return NotImplemented  # No value of a message: the graph keeps the result, and a record could not stand for it.
 
-        call = loop.create_task(self._turn.own_tool(name, arguments, run))
+        # A callback cannot hand a recorded result to the graph, whose thread keeps those of finished tasks.
+        call = loop.create_task(self._turn.own_tool(name, arguments, run, lambda _: NotImplemented))
         self._calls[run_id] = call, ended
         await asyncio.wait([call, admitted], return_when=asyncio.FIRST_COMPLETED)
         if not admitted.done():

@@ -168,12 +168,23 @@ def _guarded_tool(tool: Any, turn: TurnLimits) -> Any:
         given = _object(arguments)
         shown = {"arguments": arguments} if given is None else given
         try:
-            return await turn.own_tool(tool.name, shown, lambda: invoke(context, arguments))
+            return await turn.own_tool(tool.name, shown, lambda: invoke(context, arguments), _as_read)
         except NotRun as refused:
             return str(refused)
 
     setattr(holder, name, use)
     return made
+
+
+def _as_read(result: Any) -> Any:
+    """The result of a tool if it is plain JSON, else the text that the SDK sends; `NotImplemented` for the SDK's own parts."""
+    parts = result if isinstance(result, list | tuple) else [result]
+    if any(type(one).__module__.partition(".")[0] == "agents" for one in parts):
+        return NotImplemented
+    try:
+        return result if str(json.loads(json.dumps(result))) == str(result) else str(result)
+    except (TypeError, ValueError):
+        return str(result)
 
 
 def _object(arguments: str) -> dict[str, Any] | None:

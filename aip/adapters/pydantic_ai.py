@@ -144,11 +144,24 @@ def _guard_class() -> Any:
             if call.tool_name in self.turn.tools:
                 return await handler(args)
             try:
-                return await self.turn.own_tool(call.tool_name, args, lambda: handler(args))
+                return await self.turn.own_tool(call.tool_name, args, lambda: handler(args), _as_read)
             except NotRun as refused:
                 return str(refused)
 
     return Guard
+
+
+def _as_read(result: Any) -> Any:
+    """The result of a tool in the plain values that pydantic-ai would send; `NotImplemented` for files and `ToolReturn`s."""
+    from pydantic_ai import messages
+
+    parts = result if isinstance(result, list) else [result]
+    if any(isinstance(one, messages.ToolReturn | messages.BinaryContent | messages.FileUrl) for one in parts):
+        return NotImplemented
+    try:
+        return messages.tool_return_ta.dump_python(result, mode="json", by_alias=True)
+    except ValueError:
+        return NotImplemented
 
 
 def _tool(turn: TurnLimits, name: str) -> Any:

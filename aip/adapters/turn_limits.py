@@ -30,8 +30,9 @@ from typing import Any, NoReturn, TypeVar
 from ..agent import Context, turn_of
 from ..errors import AIPError, InvalidPayload, UsageError
 from ..ids import capability_name
-from ..model_tools import ENDS_THE_TURN, Pictures, Tool, digest, error_text
+from ..model_tools import Pictures, Tool, digest, error_text
 from ..runtime import codec
+from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.turn import CURRENT
 from ..runtime.turn_keys import Scope
 
@@ -172,17 +173,22 @@ class TurnLimits:
             return self.pictures.result_text(
                 await self.ctx.call(tool.agent, tool.capability, arguments, idempotency_key=key)
             )
-        except ENDS_THE_TURN as error:
+        except ENDS_THE_ATTEMPT as error:
             self._end(error)
         except AIPError as error:
             return error_text(error)
 
     async def own_tool(
-        self, name: str, arguments: Mapping[str, Any], run: Callable[[], Awaitable[Any]]
+        self,
+        name: str,
+        arguments: Mapping[str, Any],
+        run: Callable[[], Awaitable[Any]],
+        as_read: Callable[[Any], Any],
     ) -> Any:
         """Run a tool of the author as a call of this agent, and return its result or raise its exception.
 
-        Raises `NotRun` if the guard refuses it.
+        A repeated attempt gets `as_read(result)`, of which the model must read the same; if that is `NotImplemented`, the tool
+        runs again. Raises `NotRun` if the guard refuses it.
         """
         self.check()
         given = _plain(arguments)
@@ -197,12 +203,12 @@ class TurnLimits:
             except Exception as error:
                 failures.append(error)
                 raise
-            return _as_record(results[0])
+            return _as_record(as_read(results[0]))
 
         key = f"{self.ctx.idempotency_key}:{scope.name}"
         try:
             recorded = await turn_of(self.ctx).call_own(capability_name(name), given, key, action)
-        except ENDS_THE_TURN as error:
+        except ENDS_THE_ATTEMPT as error:
             self._end(error)
         except AIPError as error:
             if failures:
@@ -237,7 +243,7 @@ class TurnLimits:
         """Raise `error`, unless the question is to be asked again without the pictures that were refused."""
         if not begun and self.pictures.refused(error):
             return
-        if isinstance(error, ENDS_THE_TURN):
+        if isinstance(error, ENDS_THE_ATTEMPT):
             self._end(error)
         raise error
 

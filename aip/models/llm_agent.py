@@ -28,6 +28,9 @@ In one ask the agent calls its model, makes the tool calls that the model asks f
 model answers or an error ends the ask. Tool calls are messages of this agent, also those of its own capabilities, so the guard
 decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
+An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and goes on
+behind them (`runtime/recorder.py`).
+
 A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
 reads. `AskLimits` checks each of its tool calls before anything is called:
 
@@ -38,9 +41,9 @@ reads. `AskLimits` checks each of its tool calls before anything is called:
     the same call with the same arguments      made                    made; the third time Looped
     more calls at once than CALLS_AT_ONCE_MAX  answered `refused: …`   the same; it is counted
 
-A call that was made and failed either ends the ask (the budget, a kill, a cancellation, an effect in doubt), or the model reads
-the error and can do something else. AIP does not promise that a model does what it is told: the list of tools and the guard
-decide what it can do at all, and no text that it reads changes either.
+A call that was made and failed either ends the ask (the budget, a kill, a cancellation, a lost process, an effect in doubt), or
+the model reads the error and can do something else. AIP does not promise that a model does what it is told: the list of tools and
+the guard decide what it can do at all, and no text that it reads changes either.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ from typing import Any, ClassVar
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
-from ..agent import Agent, Context, capability
+from ..agent import Agent, Context, capability, turn_of
 from ..errors import AgentFailed, AIPError, InvalidPayload, Refused, UsageError
 from ..ids import name_in_plan, plain_type
 from ..model_tools import (
@@ -73,6 +76,8 @@ from ..model_tools import (
     offered,
     result_text,
 )
+from ..runtime.recorder import ENDS_THE_ATTEMPT
+from ..runtime.turn_keys import Scope
 from . import chat, structured_output
 from .chat import ToolCall
 
@@ -178,7 +183,7 @@ class LLMAgent(Agent):
         self._memory = Conversation(config.memory.turns_max, config.memory.bytes_max)
         self._memory.restore(ctx.restored)
 
-    @capability
+    @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context) -> Any:
         """Answer a question, with tools if need be: text, or the value that the output schema asks for."""
         async with aclosing(self._ask(prompt, ctx, streamed=False)) as parts:
@@ -187,7 +192,7 @@ class LLMAgent(Agent):
                     return part["answer"]
         raise AssertionError("an ask ends in an answer or an error")
 
-    @capability
+    @capability(durable=True)
     async def ask_stream(self, prompt: str, ctx: Context) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage", "steps"}` last."""
         async with aclosing(self._ask(prompt, ctx, streamed=True)) as parts:
@@ -250,11 +255,12 @@ class LLMAgent(Agent):
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Call the model once: give the deltas where `streamed`, and the whole answer last."""
         given = {name: getattr(self.config, name) for name in ("max_output_tokens", "temperature")}
+        scope = Scope(turn_of(ctx).keys.numbered("model"), single=True)
         while True:
             begun, messages = False, pictures.shown(request["messages"])
             asked = {**request, **given, "messages": messages, "limit": spent.left()}
             try:
-                async with aclosing(self._asked(ctx, asked, streamed)) as parts:
+                async with aclosing(self._asked(ctx, scope, asked, streamed)) as parts:
                     async for part in parts:
                         begun = True
                         if "delta" not in part:
@@ -266,15 +272,18 @@ class LLMAgent(Agent):
                     raise
 
     async def _asked(
-        self, ctx: Context, asked: dict[str, Any], streamed: bool
+        self, ctx: Context, scope: Scope, asked: dict[str, Any], streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         given = {name: value for name, value in asked.items() if value is not None}
         timeout_s = min(ctx.remaining_s, CALL_S_MAX)
         if not streamed:
-            yield await ctx.call(self._model, "chat", given, timeout_s=timeout_s)
+            with turn_of(ctx).keys.within(scope):
+                answer = await ctx.call(self._model, "chat", given, timeout_s=timeout_s)
+            yield answer
             return
-        # A stream is an async generator, so that leaving it early cancels it at its source.
-        parts: Any = ctx.stream(self._model, "chat_stream", given, timeout_s=timeout_s)
+        with turn_of(ctx).keys.within(scope):
+            # A stream is an async generator, so that leaving it early cancels it at its source.
+            parts: Any = ctx.stream(self._model, "chat_stream", given, timeout_s=timeout_s)
         async with aclosing(parts):
             async for part in parts:
                 yield part
@@ -332,9 +341,12 @@ class LLMAgent(Agent):
                     ctx.log.warning("it could not remember this: %s", error.message)
 
     async def _remember(self, ctx: Context, prompt: str, value: Any, extra: dict[str, Any]) -> None:
-        if self.config.memory.turns_max:
+        async def add_turn() -> None:
             self._memory.add(prompt, result_text(value), extra)
             await ctx.checkpoint(self._memory.to_state())
+
+        if self.config.memory.turns_max:
+            await (ctx.step("conversation", add_turn) if turn_of(ctx).is_durable else add_turn())
         await self._keep(prompt, result_text(value), ctx)
 
     # Acting ---------------------------------------------------------------------------------------------------------
@@ -381,7 +393,8 @@ class LLMAgent(Agent):
 
     async def _call(self, ctx: Context, call: CheckedCall) -> Any:
         assert call.tool is not None
-        key = f"{ctx.idempotency_key}:{call.key}"
+        # Counted in the turn, which may have several asks.
+        key = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key.rpartition('-')[0])}"
         if call.tool.agent == "":
             return await ctx.call_own(call.tool.capability, call.arguments, idempotency_key=key)
         return await ctx.call(call.tool.agent, call.tool.capability, call.arguments, idempotency_key=key)
@@ -544,7 +557,7 @@ class AskLimits:
     def failed(self, call: CheckedCall, error: AIPError) -> str:
         """The text that the model reads for a failed call. Raises the error if it ends the ask."""
         assert call.tool is not None
-        if isinstance(error, ENDS_THE_TURN):
+        if isinstance(error, ENDS_THE_ATTEMPT):
             raise error
         if isinstance(error, InvalidPayload):
             self._strike(call.tool, error.message)

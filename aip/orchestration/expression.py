@@ -82,7 +82,8 @@ class Expression:
 
     __slots__ = ("_functions", "_program", "_projection", "is_path", "references", "text", "tree")
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, roots: tuple[str, ...] | None = ROOTS) -> None:
+        """`roots`: the names that it may read, if they are not those of a plan; None for any."""
         self.text = text
         self._program: Program | None = None
         self._functions: dict[str, Any] = {}
@@ -99,8 +100,10 @@ class Expression:
                 raise ExpressionInvalid(problem.message, text, problem.at, hint=problem.hint) from None
             self.references = tuple(_references(self.tree, frozenset(), text))
         for reference in self.references:
-            _check_reference(reference, text)
-        self._projection = frozenset(_projected(reference.path) for reference in self.references)
+            _check_reference(reference, text, roots)
+        self._projection = frozenset(
+            _projected(one.path) if roots is ROOTS else one.path[:1] for one in self.references
+        )
         if self.tree is not None:
             self._compile()
 
@@ -240,16 +243,18 @@ def _references(node: Node, bound: frozenset[str], text: str, tested: bool = Fal
         yield from _references(child, bound, text)
 
 
-def _check_reference(reference: Reference, text: str) -> None:
+def _check_reference(reference: Reference, text: str, roots: tuple[str, ...] | None) -> None:
     root, *rest = reference.path
     at = reference.at
-    if root not in ROOTS:
+    if roots is not None and root not in roots:
         raise ExpressionInvalid(
             f"unknown name `{root}`",
             text,
             at,
-            hint=nearest(root, ROOTS) or f"known are {', '.join(ROOTS)}; put texts in quotes",
+            hint=nearest(root, roots) or f"known are {', '.join(roots)}; put texts in quotes",
         )
+    if roots is not ROOTS:
+        return
     if root == "tasks" and len(rest) < 2:
         missing = "a task's name" if not rest else f"one of {', '.join(TASK_FIELDS)}"
         raise ExpressionInvalid(f"`{'.'.join(reference.path)}` must be followed by {missing}", text, at)

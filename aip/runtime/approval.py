@@ -6,22 +6,37 @@
 
 The digest covers run, sender, recipient, capability and payload, byte for byte: another recipient or another amount needs another
 approval. Sender and recipient are agents of the plan, in any replica or incarnation; an agent that they spawned counts as them.
+
+A capability with an `Approval` of its own is refused in the same way, by the cell that hosts it, after the guard has admitted the
+message (`demand`). Its digest also covers the approvers, and the idempotency key that an agent gave the call.
+
+Durable work goes on after a denial (`Asked.goes_on`): its message is sent again, with a `denial` among its answers under the
+digest, and the step that asked fails with `ApprovalDenied`. Any caller can write answers, and so deny, but not approve.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from typing import Any, Literal
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from ..errors import ApprovalNeeded, ErrorRecord
+from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, ErrorRecord, InvalidPayload
+from ..ids import name_in_plan, plain_type
 from .envelope import OWN, Envelope
+
+if TYPE_CHECKING:
+    from ..agent import Approval
 
 APPROVED = "approved"  # The label. A plan cannot write it; a run writes it last.
 DIGEST_CHARS = 40  # 160 bits in hex: an attempt may carry dozens.
 QUESTION_CHARS_MAX = 2_000  # What a person reads before they answer.
+SHOWN_CHARS_MAX = 1_200  # Of the arguments in a question. `Asked.arguments` has them all.
+ARGUMENTS_CHARS_MAX = 128 * 2**10  # Of a call that a person is asked to approve.
+PIECE_CHARS = 4_000  # Errors cut longer texts.
+COMMENT_CHARS_MAX = 500
 SERVERS = ("tools", "models")  # Agents of a plan with a dot in their names.
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -40,6 +55,17 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
+    agent: str = (
+        ""  # With `capability` and `pieces`: the call, where a capability demands the approval itself.
+    )
+    capability: str = ""
+    pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
+    goes_on: bool = False
+
+    @property
+    def arguments(self) -> Any:
+        """The exact arguments of the call; None if only the question has them."""
+        return json.loads("".join(self.pieces)) if self.pieces else None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
@@ -101,3 +127,70 @@ def asked(error: ErrorRecord, run: str) -> Asked | None:
     except msgspec.ValidationError:
         return None  # The error is not from a guard.
     return found if found.run == run else None
+
+
+def demand(
+    approval: Approval, envelope: Envelope, arguments: Any, holds: Callable[[str, Any], bool] | None
+) -> None:
+    """Raise `ApprovalNeeded` unless this call is approved, or needs no approval. `arguments` are plain JSON."""
+    unclear = ""
+    if approval.when and holds is not None:
+        try:
+            if not holds(approval.when, arguments):
+                return
+        except AIPError as error:
+            unclear = f" (Asked since `{approval.when}` could not be evaluated: {error.message[:200]})"
+    agent, capability = (
+        name_in_plan(envelope.recipient) or plain_type(envelope.recipient),
+        envelope.capability,
+    )
+    # The key of a client's own call is the same for the repetition, if the client gave one at all.
+    key = envelope.idempotency_key if envelope.chain else ""
+    whom = agent if name_in_plan(envelope.recipient) else f"{agent}/{envelope.recipient.partition('/')[2]}"
+    text = json.dumps(arguments, ensure_ascii=False)
+    call = (envelope.run, whom, capability, envelope.payload, text, key, approval.approvers)
+    mark = hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]
+    if not set(given(claimed(envelope), mark)).isdisjoint(approval.approvers):
+        return
+    if len(text) > ARGUMENTS_CHARS_MAX:
+        raise InvalidPayload(
+            f"{capability} needs an approval, and its arguments have {len(text)} characters: "
+            f"a person is shown {ARGUMENTS_CHARS_MAX} at most"
+        )
+    # The note stands before the arguments, where these cannot push it off the screen.
+    cut = f"{len(text)} characters, of which these are the first: " if len(text) > SHOWN_CHARS_MAX else ""
+    question = f"{approval.question[:400] or 'May this be done?'}{unclear} {agent}.{capability} with {cut}"
+    needed = Asked(
+        run=envelope.run,
+        digest=mark,
+        question=(question + text[:SHOWN_CHARS_MAX])[:QUESTION_CHARS_MAX],
+        approvers=approval.approvers,
+        expires_s=approval.expires_s,
+        agent=whom,
+        capability=capability,
+        pieces=tuple(text[start : start + PIECE_CHARS] for start in range(0, len(text), PIECE_CHARS)),
+    )
+    raise ApprovalNeeded(
+        f"{agent}.{capability} needs the approval of {', '.join(approval.approvers)}",
+        hint="`aip approve` lists what waits for you",
+        approval=msgspec.to_builtins(needed),
+    )
+
+
+def denial(by: str, comment: str) -> dict[str, str]:
+    """The answer that tells durable work of a denial. `by` is "" for an approval that has expired."""
+    return {"denied_by": by, "comment": comment[:COMMENT_CHARS_MAX]}
+
+
+def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPError:
+    """The error for a step of durable work that needs an approval: its denial, if that is among the answers."""
+    told = needed.details.get("approval")
+    if not isinstance(told, dict):
+        return needed
+    answer = answers.get(str(told.get("digest")))
+    if not isinstance(answer, dict) or "denied_by" not in answer:
+        told["goes_on"] = True
+        return needed
+    by, comment = str(answer["denied_by"]), str(answer.get("comment", ""))[:COMMENT_CHARS_MAX]
+    what = f"{by} denied this" if by else "nobody approved this in time"
+    return ApprovalDenied(f"{what}: {comment}" if comment else what, by=by, comment=comment)

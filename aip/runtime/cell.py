@@ -69,6 +69,7 @@ from .ports import (
     Effects,
     Locator,
     Resolver,
+    Steps,
     Transport,
 )
 from .router import Router
@@ -102,6 +103,8 @@ class Cell:
         labels: DataLabels | None = None,
         quota: AgentQuota | None = None,
         wake: Callable[[str], None] | None = None,
+        steps: Steps | None = None,
+        holds: Callable[[str, Any], bool] | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """`wake` is called with the address of an agent whose pool has no cell while messages wait for it."""
@@ -109,11 +112,12 @@ class Cell:
         self.generation = generation
         self.locator = locator
         self.checkpoints = checkpoints
+        self.steps = steps
         self.audit = audit
         self.guard = guard
         self.clock = clock
         self.limits = limits
-        self.services = TurnServices(audit, resolver, budgets, effects, credentials, labels)
+        self.services = TurnServices(audit, resolver, budgets, effects, credentials, labels, holds)
         self.tasks = Tasks(name, audit)
         self.threads = Threads(limits, executor)
         self.took = Durations()  # Of calls, from their guard to their outcome.

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from ..errors import AIPError
 from .envelope import Envelope
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from .transcript import State, Work
 
 
 class NotSent(Exception):
@@ -67,6 +72,18 @@ class Checkpoints(Protocol):
         self, agent: str, incarnation: int, key: str, name: str, idempotent: bool
     ) -> EffectGrant: ...
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None: ...
+
+
+class Steps(Protocol):
+    """The entries of the transcripts of durable work (semantics W1)."""
+
+    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
+        """Begin an attempt: its number, and the entries of those before it."""
+        ...
+
+    def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
+        """Done when the entry survives `kill -9`. Entries are written in the order of these calls. Fails with `Superseded`."""
+        ...
 
 
 class Audit(Protocol):

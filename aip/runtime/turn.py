@@ -9,18 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import inspect
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
 
 import msgspec
 
-from ..agent import Agent, Capability, Context, Principal, unknown_capability
+from ..agent import Agent, Capability, Context, Principal, Terms, Turn, unknown_capability
 from ..errors import (
+    AgentFailed,
+    AgentLost,
     AIPError,
     DeadlineExceeded,
     EffectInDoubt,
@@ -30,9 +33,9 @@ from ..errors import (
     Upgraded,
     UsageError,
 )
-from ..ids import WELL_KNOWN, check_address, is_channel, project_of, well_known
+from ..ids import WELL_KNOWN, base_type, check_address, is_channel, project_of, well_known
 from ..settings import Limits
-from . import codec, question
+from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
 from .agent_error import sendable
@@ -43,16 +46,20 @@ from .credential import MAY, condition, end_after, person_of
 from .envelope import OWN, Envelope, Kind, Part, Progress
 from .executor import Tasks, Threads
 from .guard import RULED, Guard
-from .ports import Audit, Checkpoints, Clock, Locator
+from .ports import Audit, Checkpoints, Clock, Locator, Steps
 from .question import Question
 from .router import Router
 from .succession import MOVES_MAX
 from .turn_keys import TurnKeys
 from .turn_services import TurnServices
 
+if TYPE_CHECKING:
+    from .recorder import Recorder
+
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # Whose log lines these are.
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
+SENT = "aip.send"
 OWN_CALL_S_MAX = 3_600.0  # The time limit of an own call in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers take no longer ones.
 PARTS_MAX = 256  # Of one turn. More is a loop that forgot that a part can be used again.
@@ -64,6 +71,7 @@ class TurnCell(Protocol):
     name: str
     locator: Locator
     checkpoints: Checkpoints
+    steps: Steps | None
     audit: Audit
     guard: Guard
     clock: Clock
@@ -80,7 +88,7 @@ class TurnCell(Protocol):
         self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[Any]] | None
     ) -> bytes: ...
     async def dispatch_tell(self, envelope: Envelope) -> None: ...
-    def dispatch_stream(self, envelope: Envelope) -> AsyncIterator[bytes]: ...
+    def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]: ...
     def fence_out(self, activation: Activation, error: AIPError) -> None: ...
 
 
@@ -110,8 +118,8 @@ class CellTurn:
         "envelope",
         "parts",
         "questions",
+        "recorder",
         "restored",
-        "sent",
         "started",
         "stopped",
         "task",
@@ -131,14 +139,22 @@ class CellTurn:
         self.credited = 0
         self.wake: asyncio.Event | None = None
         self.parts: dict[str, None] = {}  # Accounts that were split off the turn's own.
-        self.sent = 0  # Messages for the broker.
         self.questions: dict[str, Question] | None = None  # That it has asked its caller, by their ids.
         self._keys: TurnKeys | None = None
+        self.recorder: Recorder | None = None  # Of a durable capability, while it runs.
 
     @property
     def context(self) -> Context:
         """The turn as its agent sees it."""
-        return Context(self)
+        if self.recorder is None:
+            return Context(self)
+        from .durable_turn import DurableTurn
+
+        return Context(cast(Turn, DurableTurn(self, self.recorder)))
+
+    @property
+    def is_durable(self) -> bool:
+        return False
 
     @property
     def keys(self) -> TurnKeys:
@@ -230,16 +246,42 @@ class CellTurn:
             return self._reply(instance.describe())
         given = codec.decode(envelope.payload)
         spec = type(instance).capabilities.get(envelope.capability)
+        if spec is None and not instance.open_ended:
+            raise unknown_capability(type(instance), envelope.capability)
+        terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
+        if terms.approval is not None:
+            arguments = codec.as_json(given if spec is None else spec.with_defaults(given))
+            approval.demand(terms.approval, envelope, arguments, cell.services.holds)
+        if not terms.durable or cell.steps is None:
+            return await self._handle(instance, spec, terms, given)
+        from .recorder import Recorder  # Cells without durable work do without it.
+
+        recorder = self.recorder = await Recorder.open(
+            self, cell.steps, cell.clock, cell.services.person(envelope)
+        )
+        try:
+            answer = await self._handle(instance, spec, terms, given)
+        except BaseException as raised:
+            self.recorder = None
+            if not cell.tasks.ends(raised, self.task):
+                await recorder.close(None, self.stopped or agent_error(raised, activation.kind.code_root))
+            raise
+        self.recorder = None
+        await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
+        return answer
+
+    async def _handle(self, instance: Agent, spec: Capability | None, terms: Terms, given: Any) -> bytes:
+        cell, envelope = self.cell, self.envelope
         if spec is None:
-            if not instance.open_ended:
-                raise unknown_capability(type(instance), envelope.capability)
+            name = envelope.capability
+            if terms.effect:
+                return await self._as_effect(lambda: instance.handle(name, given, self.context), None)
             if envelope.kind == Kind.STREAM:
-                parts = instance.handle_stream(envelope.capability, given, self.context)
-                return await self._send_parts(_unchecked, parts)
-            return self._reply(await instance.handle(envelope.capability, given, self.context))
+                return await self._send_parts(_unchecked, instance.handle_stream(name, given, self.context))
+            return self._reply(await instance.handle(name, given, self.context))
         if spec.cost:
             await cell.services.spend(envelope.budget, spec.cost)
-        if spec.timeout_s is None:
+        if spec.timeout_s is None or terms.effect:
             return await self._invoke(instance, spec, given)
         try:
             async with asyncio.timeout(spec.timeout_s) as time:
@@ -257,13 +299,42 @@ class CellTurn:
         method = getattr(instance, spec.method)
         if spec.kind == "stream":
             return await self._send_parts(spec.promised, method(**arguments))
+        if spec.terms.effect:
+            act = functools.partial(method, **arguments)
+            return await self._as_effect(act if spec.kind == "async" else lambda: self.in_thread(act), spec)
         if spec.kind == "async":
             result = await method(**arguments)
         else:
-            result = await self.cell.threads.run(
-                CURRENT.get(), lambda: method(**arguments), self._check_in_thread
-            )
+            result = await self.in_thread(lambda: method(**arguments))
         return self._reply(spec.promised(result))
+
+    async def _as_effect(self, act: Callable[[], Awaitable[Any]], spec: Capability | None) -> bytes:
+        """Run a whole capability as one effect (E2″)."""
+        name = self.envelope.capability
+
+        async def action() -> Any:
+            try:
+                result = await act()
+            except (AgentLost, DeadlineExceeded) as cut:  # No word of the author's that nothing has happened.
+                raise EffectInDoubt(
+                    f"{name} was cut off, and its outcome is not known: {cut.message}"
+                ) from cut
+            try:
+                return result if spec is None else spec.promised(result)
+            except AgentFailed as broken:
+                raise EffectInDoubt(
+                    f"{name} has run, and its answer cannot be used: {broken.message}"
+                ) from None
+
+        timeout_s = None if spec is None else spec.timeout_s
+        done = await self.keys.effect(
+            name, action, lambda key: self.effect(name, action, key, False, timeout_s)
+        )
+        return self._reply(done)
+
+    def in_thread(self, action: Callable[[], Any]) -> Awaitable[Any]:
+        """Run blocking code of the agent."""
+        return self.cell.threads.run(CURRENT.get(), action, self._check_in_thread)
 
     def _check_in_thread(self) -> None:
         """There may have been a wait for the thread: an order or an end that came meanwhile still comes in time (K1)."""
@@ -348,7 +419,9 @@ class CellTurn:
         content = codec.encode(message, self.cell.limits)
         # The same in another attempt at this turn, perhaps by another replica. A model may write another text then.
         work = (question.asker(self.agent, self.run), cause.capability, cause.payload, self.idempotency_key)
-        about = (*work, self._count_sent(), target, capability, content)
+        name, number = self.keys.count(SENT)  # In its scope, since a repeated attempt may skip others.
+        to = f"{base_type(target)}/{target.partition('/')[2]}"  # The same after an upgrade.
+        about = (*work, number if name == SENT else (name, number), to, capability, content)
         key = hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()
         return await services.send(
             {
@@ -364,25 +437,56 @@ class CellTurn:
             }
         )
 
-    def _count_sent(self) -> int:
-        self.sent += 1
-        return self.sent
-
     async def stream(
-        self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
-    ) -> AsyncIterator[Any]:
+        self,
+        target: str | None,
+        capability: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float | None,
+        key: str = "",
+    ) -> AsyncGenerator[Any, None]:
         if not _is_placed(target):
             target = await self._find(target, capability)
         for move in range(MOVES_MAX + 1):
-            envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, "")
+            envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, key)
             try:
-                async for part in self.cell.dispatch_stream(envelope):
-                    yield codec.decode(part)
+                async with aclosing(self.cell.dispatch_stream(envelope)) as parts:
+                    async for part in parts:
+                        yield codec.decode(part)
                 return
             except Upgraded as moved:  # Before its first part.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
+
+    async def step(self, name: str, action: Callable[[], Any]) -> Any:
+        raise self._not_durable("ctx.step")
+
+    async def sleep(self, name: str, duration_s: float) -> None:
+        raise self._not_durable("ctx.sleep")
+
+    def _not_durable(self, what: str) -> UsageError:
+        return UsageError(
+            f"{what}: {self.envelope.capability} of {self.agent} records no steps",
+            hint="mark the capability: @aip.capability(durable=True)",
+        )
+
+    def check_orders(self, target: str, capability: str) -> None:
+        """Raise what has stopped this turn, or the kill order that would refuse this message."""
+        self._check(capability or "step")
+        if target and (
+            refusal := self.cell.guard.fence.enters(self._as_call(target, capability), self.cell.clock())
+        ):
+            note_refusal(self.cell.audit, self._as_call(target, capability), refusal)
+            raise refusal
+
+    def _as_call(self, target: str, capability: str) -> Envelope:
+        chain = (*self.envelope.chain, self.agent)
+        fields = {"sender": self.agent, "recipient": target, "capability": capability, "run": self.run}
+        return msgspec.structs.replace(self.envelope, chain=chain, **fields)
+
+    def seen_labels(self, more: Sequence[str]) -> Sequence[str]:
+        return self.cell.services.seen_labels(self._as_call(self.agent, ""), more)
 
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         reported = self.reported
@@ -662,6 +766,9 @@ class CellTurn:
 
     # Envelopes ------------------------------------------------------------------------------------------------------
 
+    async def find(self, target: str | None, capability: str) -> str:
+        return target if _is_placed(target) else await self._find(target, capability)
+
     async def _find(self, target: str | None, capability: str) -> str:
         """The address of an agent with the capability, or of one by its name in the plan or by its type without a digest."""
         self._check(capability)
@@ -749,9 +856,6 @@ class PartTurn(CellTurn):
 
     async def ask_caller(self, asked: Question) -> Any:
         return await self.whole.ask_caller(asked)
-
-    def _count_sent(self) -> int:
-        return self.whole._count_sent()
 
     def _check(self, capability: str) -> None:
         if self.whole.stopped is not None:

@@ -61,9 +61,13 @@ class TurnKeys:
 
     def numbered(self, name: str) -> str:
         """`name` within the current scope, with the number of this use of it there."""
+        return "{}-{}".format(*self.count(name))
+
+    def count(self, name: str) -> tuple[str, int]:
+        """The same, as the name within the scope, and the number."""
         whole = _joined(self.scope().name, name)
         self._counts[whole] += 1
-        return f"{whole}-{self._counts[whole]}"
+        return whole, self._counts[whole]
 
     @contextmanager
     def within(self, scope: Scope) -> Iterator[None]:

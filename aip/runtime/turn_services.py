@@ -6,7 +6,7 @@ A cell may lack any of them. Then the error says so.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ..errors import AIPError, BudgetExceeded, NotFound, UsageError
@@ -27,7 +27,9 @@ class TurnServices:
         effects: Effects | None,
         credentials: Credentials | None,
         labels: DataLabels | None,
+        holds: Callable[[str, Any], bool] | None = None,
     ) -> None:
+        self.holds = holds  # Evaluates the condition of an approval. Without it each call needs the approval.
         self._audit = audit
         self._credentials = credentials
         self._resolver = resolver
@@ -61,6 +63,14 @@ class TurnServices:
         if self._labels is None:
             raise UsageError("this cell has no policy: it does not know what data its runs have seen")
         return self._labels.data_labels(envelope, more)
+
+    def seen_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+        """The same for the record of a step, whose labels were checked before. A cell without a policy knows none."""
+        if self._labels is None:
+            return ()
+        seen = self._labels.data_labels(envelope, ())
+        missing = [label for label in more if label not in seen]
+        return self._labels.data_labels(envelope, missing) if missing else seen
 
     async def resolve(self, capability: str, person: str) -> str:
         if self._resolver is None:

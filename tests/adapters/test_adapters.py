@@ -59,7 +59,7 @@ async def test_its_tools_are_capabilities_of_other_agents_called_through_the_gua
 
 
 @each_framework
-async def test_a_repeated_attempt_calls_its_tools_under_the_same_keys(framework: Any) -> None:
+async def test_a_repeated_attempt_does_not_call_its_tools_again(framework: Any) -> None:
     with scripted(
         Say(calls=(find("A"),)), Say(calls=(find("A"),)), Raw(b"?"), Say(calls=(find("A"),)), Say("x")
     ) as server:
@@ -69,10 +69,7 @@ async def test_a_repeated_attempt_calls_its_tools_under_the_same_keys(framework:
             await p.call("reader/a", "ask", prompt="x", fields={"idempotency_key": "task-1"})
             first, second, *again = await p.call("library/any", "keys_seen")
     assert first != second, "of one attempt, the same call twice is two pieces of work"
-    if str(framework) == "langgraph":  # Its thread goes on, so this is a third call.
-        assert not set(again) & {first, second}
-    else:
-        assert set(again) <= {first, second}
+    assert len({first, second, *again}) == 3, "it goes on behind them, with a third call"
 
 
 @each_framework

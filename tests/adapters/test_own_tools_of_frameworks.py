@@ -93,6 +93,7 @@ async def test_each_refund_is_paid_once_also_across_a_question(framework: str) -
             p.answers["really"] = True
             assert await p.call("clerk/a", "ask", prompt="Go.", fields=again) == "ok"
     assert done == ["refund A", "refund dear", "refund B"]
+    assert len(server.requests) == 4, "W1: no answer of the model is paid twice"
 
 
 async def test_the_tools_behind_a_handoff_are_guarded() -> None:

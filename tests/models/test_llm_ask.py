@@ -17,6 +17,7 @@ from aip.errors import (
     AIPError,
     BudgetExceeded,
     Cancelled,
+    DeadlineExceeded,
     Denied,
     EffectInDoubt,
     InvalidPayload,
@@ -107,7 +108,9 @@ def test_steps_end() -> None:
         ask.begin_step()
 
 
-@pytest.mark.parametrize("error", [BudgetExceeded("x"), Killed("x"), Cancelled("x"), EffectInDoubt("x")])
+@pytest.mark.parametrize(
+    "error", [BudgetExceeded("x"), Killed("x"), Cancelled("x"), EffectInDoubt("x"), AgentLost("x")]
+)
 def test_what_no_model_may_talk_itself_around_ends_the_ask(error: AIPError) -> None:
     ask = AskLimits(LOOK, 8)
     (call,) = ask.check((wants(),))
@@ -120,7 +123,7 @@ def test_what_no_model_may_talk_itself_around_ends_the_ask(error: AIPError) -> N
     [
         (Denied("not for you"), "refused: not for you", 1),
         (AgentFailed("ValueError: no page"), "error: ValueError: no page", 0),
-        (AgentLost("gone"), "error: gone", 0),
+        (DeadlineExceeded("late"), "error: late", 0),
     ],
 )
 def test_other_failures_are_told_to_the_model(error: AIPError, reply: str, refused: int) -> None:

@@ -20,7 +20,7 @@ KNOWN = {
     "aip/runtime/host.py:_run:perform",
     "aip/runtime/cell.py:dispatch_own:turn",
     "aip/runtime/own_call.py:_outcome:perform",
-    "aip/runtime/turn.py:_answer:handle",
+    "aip/runtime/turn.py:_handle:handle",
     "aip/runtime/turn.py:_invoke:method",
     # In a sandbox, for a turn of its cell.
     "aip/compute/sandbox/guest.py:_load:instance",
@@ -31,6 +31,7 @@ KNOWN = {
     # These read the signature, or wrap the method for a debugger, and call nothing.
     "aip/agent.py:_build:method",
     "aip/agent.py:input_schema:method",
+    "aip/agent.py:with_defaults:method",
     "aip/cli/run/replay/attempt.py:attach:method",
 }
 

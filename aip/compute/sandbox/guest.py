@@ -33,13 +33,13 @@ from ...runtime.agent_error import agent_error
 from ...runtime.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
-from ...runtime.turn_keys import TurnKeys
+from ...runtime.turn_keys import Scope, TurnKeys
 from . import wire
 from .confinement import CODE
 from .limits import EFFECTS_MAX, ERROR_BYTES_MAX, HOST_CALLS_MAX, LOG_CHARS_MAX, NESTING_MAX, STREAM_WINDOW
 
 Stream = Literal["stdout", "stderr"]
-NESTING = ("call_own",)  # Host calls during which code of the agent runs, and makes further ones.
+NESTING = ("call_own", "step")  # Host calls during which code of the agent runs, and makes further ones.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
 
 
@@ -231,9 +231,7 @@ class Guest:
             number = next(self._numbers)
             if action is not None:
                 self._actions[number] = action, contextvars.copy_context()
-            self.send(
-                wire.HostCall(turn.number, number, turn.part, verb, codec.encode(arguments), turn.narrowed)
-            )
+            self.send(turn.host_call(number, verb, arguments, turn.keys.scope()))
             try:
                 return await self._answer(number)
             finally:
@@ -258,14 +256,10 @@ class Guest:
             raise from_record(answer.error)
         return answer
 
-    async def parts(self, turn: GuestTurn, arguments: Any) -> AsyncIterator[Any]:
+    async def parts(self, turn: GuestTurn, scope: Scope, arguments: Any) -> AsyncIterator[Any]:
         async with self._asking:
             number = next(self._numbers)
-            self.send(
-                wire.HostCall(
-                    turn.number, number, turn.part, "stream", codec.encode(arguments), turn.narrowed
-                )
-            )
+            self.send(turn.host_call(number, "stream", arguments, scope))
             try:
                 while not (answer := await self._frame(number)).last:
                     yield codec.decode(answer.value or b"\xc0")
@@ -336,6 +330,7 @@ class GuestTurn:
         self.run = about.run
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key)
+        self.is_durable = about.is_durable
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
         self.context = Context(self)
@@ -346,6 +341,12 @@ class GuestTurn:
 
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
+
+    def host_call(self, number: int, verb: str, arguments: Any, scope: Scope) -> wire.HostCall:
+        data = codec.encode(arguments)
+        return wire.HostCall(
+            self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single
+        )
 
     def _host_call(self, verb: str, *arguments: Any) -> Awaitable[Any]:
         return self._guest.host_call(self, verb, arguments)
@@ -376,7 +377,13 @@ class GuestTurn:
     def stream(
         self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
     ) -> AsyncIterator[Any]:
-        return self._guest.parts(self, (target, capability, dict(arguments), timeout_s))
+        return self._guest.parts(self, self.keys.scope(), (target, capability, dict(arguments), timeout_s))
+
+    async def step(self, name: str, action: Callable[[], Any]) -> Any:
+        return await self._guest.host_call(self, "step", (name,), action)
+
+    async def sleep(self, name: str, duration_s: float) -> None:
+        await self._host_call("sleep", name, duration_s)
 
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         self._guest.from_any_thread(wire.Progress(self.number, fraction, text[:LOG_CHARS_MAX]))

@@ -5,6 +5,8 @@
     call_own     capability, arguments, key, has_action          ctx.call_own; an action is done by the child
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
+    step         name                                            ctx.step, whose function is run by the child
+    sleep        name, duration_s                                ctx.sleep
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
@@ -34,7 +36,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
-from ...agent import Context, Reservation, turn_of
+from ...agent import WAIT_S_MAX, Context, Reservation, turn_of
 from ...errors import (
     TEXT_CHARS_MAX,
     AgentFailed,
@@ -45,6 +47,7 @@ from ...errors import (
     InputNeeded,
     InvalidPayload,
     MailboxFull,
+    Sleeping,
     UsageError,
     UserError,
     from_record,
@@ -53,6 +56,7 @@ from ...errors import (
 from ...runtime import codec
 from ...runtime.question import Question
 from ...runtime.turn import URI_CHARS_MAX
+from ...runtime.turn_keys import Scope
 from . import wire
 from .limits import (
     CODE_CHARS_MAX,
@@ -93,6 +97,15 @@ class _Tell(_Arguments, frozen=True):
     target: Text
     capability: Text
     arguments: Values
+
+
+class _Step(_Arguments, frozen=True):
+    name: Text
+
+
+class _Sleep(_Arguments, frozen=True):
+    name: Text
+    duration_s: Annotated[float, Meta(ge=0, le=WAIT_S_MAX)]
 
 
 class _AskCaller(_Arguments, frozen=True):
@@ -253,7 +266,7 @@ class HostCalls:
         except Exception as error:  # noqa: BLE001 - each error is the agent's to see
             failed = to_record(error)
             self._given.add(failed.code)
-            if failed.code in (ApprovalNeeded.code, InputNeeded.code):
+            if failed.code in (ApprovalNeeded.code, InputNeeded.code, Sleeping.code):
                 self._asking[failed.code] = failed
         await self._send(wire.Answer(call.number, value, failed))
 
@@ -270,7 +283,8 @@ class HostCalls:
         verb = _VERBS.get(call.verb)
         if verb is None:
             raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
-        return await verb(self, ctx, call)
+        with turn_of(ctx).keys.within(Scope(call.scope, call.single)):
+            return await verb(self, ctx, call)
 
     async def _call(self, ctx: Context, call: wire.HostCall) -> Any:
         given = _read(call, _Call)
@@ -300,6 +314,13 @@ class HostCalls:
                 wanted.clear()
                 await self._send(wire.Answer(call.number, codec.encode(part), last=False))
                 await wanted.wait()
+
+    async def _step(self, ctx: Context, call: wire.HostCall) -> Any:
+        return await turn_of(ctx).step(_read(call, _Step).name, self._action(call))
+
+    async def _sleep(self, ctx: Context, call: wire.HostCall) -> None:
+        given = _read(call, _Sleep)
+        await turn_of(ctx).sleep(given.name, given.duration_s)
 
     async def _ask_caller(self, ctx: Context, call: wire.HostCall) -> Any:
         asked = _read(call, _AskCaller).asked
@@ -428,6 +449,8 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "call_own": HostCalls._call_own,
     "tell": HostCalls._tell,
     "stream": HostCalls._stream,
+    "step": HostCalls._step,
+    "sleep": HostCalls._sleep,
     "ask_caller": HostCalls._ask_caller,
     "spawn": HostCalls._spawn,
     "kill": HostCalls._kill,

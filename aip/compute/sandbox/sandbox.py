@@ -33,7 +33,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from ...agent import Context
+from ...agent import Approval, Context, turn_of
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...ids import check_capability
 from ...runtime import codec
@@ -343,6 +343,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         ctx.principal.id,
         ctx.principal.roles,
         dict(ctx.principal.attributes),
+        turn_of(ctx).is_durable,
     )
 
 
@@ -359,6 +360,9 @@ class _Capability(msgspec.Struct):
     output_by_field: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     resource: str | msgspec.UnsetType = msgspec.UNSET
     prompt: bool | msgspec.UnsetType = msgspec.UNSET
+    durable: bool | msgspec.UnsetType = msgspec.UNSET
+    effect: bool | msgspec.UnsetType = msgspec.UNSET
+    approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Manifest(msgspec.Struct):
@@ -370,6 +374,7 @@ class _Manifest(msgspec.Struct):
     open_ended: bool
     config: dict[str, Any] | None
     capabilities: Annotated[dict[str, _Capability], Meta(max_length=1_000)]
+    keeps_conversation: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def inspect_sandboxed(
@@ -417,6 +422,8 @@ def _formed(entry: str, given: dict[str, Any]) -> dict[str, Any]:
         raise PlanInvalid(f"{entry} has an invalid manifest: {error}") from None
     for name, capability in formed.capabilities.items():
         check_capability(name)
+        if isinstance(capability.approval, dict):
+            capability.approval = Approval.from_json(capability.approval).as_json()
         if isinstance(capability.resource, str):
             UriTemplate.parse(capability.resource)
     plain: dict[str, Any] = msgspec.to_builtins(formed)

@@ -63,6 +63,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     person: str = ""
     roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
+    is_durable: bool = False
 
 
 class Begin(Frame, frozen=True):
@@ -115,6 +116,8 @@ class HostCall(Frame, frozen=True):
     verb: Name
     arguments: bytes
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
+    scope: Annotated[str, Meta(max_length=1_024)] = ""  # With `single`, a `Scope` of `turn_keys.py`.
+    single: bool = False
 
 
 class Drop(Frame, frozen=True):

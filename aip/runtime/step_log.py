@@ -1,0 +1,166 @@
+"""The entries of pieces of work that are at hand: a state machine of the checkpoint shard (semantics W1, W5).
+
+It keeps entries as bytes, in their order, and reads none of them (`transcript.py` does). `decide_*` return the record to journal.
+
+    open      a new attempt; those before it are `Superseded`
+    append    the next entry of the latest attempt; one that is there already changes nothing
+    filed     the work's file has all entries, and the work leaves memory
+
+A work that is opened again, or appended to after it was filed, comes back without the entries of its file: `first` counts them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import msgspec
+
+from ..errors import AIPError, BulkheadFull, Undelivered
+from .transcript import State, Work
+
+WORKS_MAX = 200_000  # At hand. As many as a cell has agents.
+
+
+class Superseded(Undelivered):
+    """A later attempt at the same piece of work has begun, or its records were erased."""
+
+    code = "undelivered.superseded"
+    retryable = True
+    default_hint = (
+        "calls with the same idempotency key and arguments are one piece of work: give each its own key"
+    )
+
+
+class StepsLost(AIPError):
+    """An entry did not reach the journal, so those behind it cannot be recorded."""
+
+    code = "steps.lost"
+    retryable = True
+
+
+class Log(msgspec.Struct, array_like=True):
+    """The entries of a work from number `first` on. In a file they are all there."""
+
+    work: Work
+    attempt: int = 0
+    first: int = 0
+    entries: list[bytes] = []
+    state: State = "running"
+    started_s: float = 0.0
+    touched_s: float = 0.0
+
+    @property
+    def count(self) -> int:
+        return self.first + len(self.entries)
+
+
+class OpenRecord(msgspec.Struct, frozen=True, array_like=True, tag="o"):
+    work: Work
+    attempt: int
+    count: int  # Of its entries so far.
+    started_s: float
+    at_s: float
+
+
+class EntryRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
+    id: str
+    entry: bytes
+    state: State
+    at_s: float
+
+
+class FiledRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
+    id: str
+
+
+Record = OpenRecord | EntryRecord | FiledRecord
+_encode = msgspec.msgpack.Encoder().encode
+_record: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+
+
+def encode_record(record: Record) -> bytes:
+    return _encode(record)
+
+
+def decode_record(data: bytes) -> Record:
+    return _record.decode(data)
+
+
+class StepTable:
+    def __init__(self) -> None:
+        self.logs: dict[str, Log] = {}
+
+    def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
+        """`filed`: the work's file, if there is one."""
+        known = self.logs.get(work.id) or filed
+        if work.id not in self.logs and len(self.logs) >= WORKS_MAX:
+            raise BulkheadFull(f"{WORKS_MAX} pieces of durable work are in progress, the limit")
+        if known is None:
+            return OpenRecord(work, 1, 0, now, now)
+        return OpenRecord(work, known.attempt + 1, known.count, known.started_s, now)
+
+    def decide_append(
+        self, id: str, attempt: int, number: int, entry: bytes, state: State, filed: Log | None, now: float
+    ) -> list[Record]:
+        """`number` is that of the entry in its work, from 0. `filed` is needed if the work is not at hand."""
+        known = self.logs.get(id) or filed
+        if known is None or known.attempt != attempt:
+            raise Superseded(f"attempt {attempt} at {id} is no longer the latest one")
+        if number < known.count:
+            return []
+        if number > known.count:
+            raise StepsLost(f"entry {known.count} of {id} was not recorded")
+        back = [] if id in self.logs else [OpenRecord(known.work, attempt, known.count, known.started_s, now)]
+        return [*back, EntryRecord(id, entry, state, now)]
+
+    def apply(self, record: Record) -> None:
+        match record:
+            case OpenRecord(work=work):
+                log = self.logs.setdefault(
+                    work.id, Log(work, 0, record.count, [], "running", record.started_s)
+                )
+                log.work, log.attempt, log.state, log.touched_s = work, record.attempt, "running", record.at_s
+            case EntryRecord():
+                log = self.logs[record.id]
+                log.entries.append(record.entry)
+                log.state, log.touched_s = record.state, record.at_s
+            case FiledRecord():
+                self.logs.pop(record.id, None)
+
+    def whole(self, id: str, filed: Log | None) -> Log | None:
+        """The log of a work with all its entries."""
+        known = self.logs.get(id)
+        if known is None:
+            return filed
+        before = filed.entries[: known.first] if filed is not None else []
+        return msgspec.structs.replace(known, first=0, entries=[*before, *known.entries])
+
+    def snapshot(self) -> bytes:
+        return _encode(self.logs)
+
+    def restore(self, snapshot: bytes) -> None:
+        self.logs = msgspec.msgpack.decode(snapshot, type=dict[str, Log])
+
+
+class MemorySteps:
+    """`Steps` in this process's memory, for tests: the same table, without a journal or files."""
+
+    def __init__(self) -> None:
+        self.table = StepTable()
+
+    async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
+        record = self.table.decide_open(work, None, 0.0)
+        self.table.apply(record)
+        return record.attempt, list(self.table.logs[work.id].entries)
+
+    def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[None]:
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        try:
+            for record in self.table.decide_append(id, attempt, number, entry, state, None, 0.0):
+                self.table.apply(record)
+        except AIPError as error:
+            done.set_exception(error)
+        else:
+            done.set_result(None)
+        return done
