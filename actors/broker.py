@@ -27,7 +27,8 @@ from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, views
-from aip.messaging.messages import FORM, Line, folder, is_url, progress_then
+from aip.messaging.addresses import is_url
+from aip.messaging.messages import FORM, Line, folder, progress_then
 from aip.messaging.webhooks import Webhooks
 from aip.notifications import Delivery as Notifications
 from aip.notifications import NotDelivered, Notification, Send

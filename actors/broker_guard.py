@@ -20,7 +20,7 @@ from aip.errors import AIPError, NotFound, PlatformUnavailable, from_record, to_
 from aip.ids import check_address, is_channel, is_well_known, new_id, project_account, type_of, well_known
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
-from aip.messaging.messages import is_url
+from aip.messaging.addresses import is_url
 from aip.runtime import codec
 from aip.runtime.credential import CredentialInvalid, end_after
 from aip.runtime.envelope import Envelope, Kind

@@ -15,7 +15,7 @@ import msgspec
 from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
-from aip.messaging.messages import is_url
+from aip.messaging.addresses import is_url
 from aip.messaging.topics import Subscription
 from aip.runtime import codec
 from aip.runtime.conversations import is_of

@@ -25,7 +25,6 @@ since a message names the version that was the newest when it was sent, and an u
 from __future__ import annotations
 
 import random
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -45,6 +44,7 @@ from ..ids import QUEUE, new_id
 from ..runtime.journal_format import Form, Lift, Record
 from ..settings import Home
 from . import topics, webhooks
+from .addresses import is_url, unversioned
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -64,7 +64,6 @@ Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
 _MESSAGE, _PROGRESS, _FORGOTTEN, _SAID = 1, 2, 3, 4
 _QUEUE = f"{QUEUE}/"
-_VERSIONED = re.compile(r"([^/@]+@(?:[^/.]+\.)?)[0-9a-f]{12}(/.*)")
 
 
 class State(StrEnum):
@@ -141,17 +140,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @lru_cache(10_000)
 def _line(sender: str, recipient: str) -> Line:
-    return "" if recipient.startswith(_QUEUE) else _unversioned(sender), _unversioned(recipient)
-
-
-def _unversioned(address: str) -> str:
-    """An address with its project and without the digest of its code."""
-    found = _VERSIONED.fullmatch(address)
-    return found[1] + found[2] if found else address
-
-
-def is_url(recipient: str) -> bool:
-    return recipient.startswith(("https://", "http://"))
+    return "" if recipient.startswith(_QUEUE) else unversioned(sender), unversioned(recipient)
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -267,8 +256,8 @@ class Messages:
             if not id or (ahead and id in ahead.forgotten):
                 return ""
             first = self._messages[id]
-        if (first.recipient, first.capability, first.payload) != (
-            message.recipient,
+        if (unversioned(first.recipient), first.capability, first.payload) != (
+            unversioned(message.recipient),
             message.capability,
             message.payload,
         ):

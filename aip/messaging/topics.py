@@ -10,6 +10,7 @@ import msgspec
 
 from ..errors import UsageError
 from ..runtime.journal_format import Record
+from .addresses import unversioned
 
 SUBSCRIPTIONS_MAX = 1_000  # Of one topic: one message to it becomes so many.
 TOPICS_MAX = 10_000  # Of a project, with subscribers.
@@ -43,18 +44,23 @@ class Topics:
         return [one for known in self._by_topic.values() for one in known.values()]
 
     def subscribe(self, wanted: Subscription) -> list[Written]:
-        """Add a subscription, unless it exists. Raises `UsageError` at the limit."""
+        """Add a subscription, in place of one that the subscriber has under any version. Raises `UsageError` at the limit."""
         known = self._by_topic.get(wanted.topic, {})
         if known.get(wanted.to) == wanted:
             return []
-        if len(known) >= SUBSCRIPTIONS_MAX or (not known and len(self._by_topic) >= TOPICS_MAX):
+        replaced = self.unsubscribe(wanted.topic, wanted.to)
+        if len(known) - len(replaced) >= SUBSCRIPTIONS_MAX or (
+            not known and len(self._by_topic) >= TOPICS_MAX
+        ):
             raise UsageError(
                 f"a topic has {SUBSCRIPTIONS_MAX} subscribers at most, and a project {TOPICS_MAX} topics"
             )
-        return [(SUBSCRIBED, _encode(wanted))]
+        return [*replaced, (SUBSCRIBED, _encode(wanted))]
 
     def unsubscribe(self, topic: str, to: str) -> list[Written]:
-        return [(UNSUBSCRIBED, _encode((topic, to)))] if to in self._by_topic.get(topic, {}) else []
+        """End the subscription, whichever version of the agent it names."""
+        known, meant = self._by_topic.get(topic, {}), unversioned(to)
+        return [(UNSUBSCRIBED, _encode((topic, one))) for one in known if unversioned(one) == meant]
 
     def apply(self, record: Record) -> None:
         if record.kind == SUBSCRIBED:

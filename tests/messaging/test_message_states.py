@@ -346,3 +346,9 @@ def test_no_attempt_comes_earlier_than_the_last_error_has_asked_for(
     box = accepted(message("m-1", recipient=recipient))
     assert fail(box, "m-1", AgentFailed("busy", retry_after_s=asked)) is State.ACCEPTED
     assert least_s <= box.get("m-1")[1].due_at <= most_s
+
+
+def test_the_same_key_is_the_same_message_after_an_upgrade_of_its_recipient() -> None:
+    """Q1, A6′."""
+    box = accepted(message("m-1", recipient=f"ledger@{OLD}/main", key="k"))
+    assert box.known(message("m-2", recipient=f"ledger@{NEW}/main", key="k")) == "m-1"

@@ -132,3 +132,17 @@ def test_subscriptions_are_kept_once_and_have_a_limit(monkeypatch: pytest.Monkey
         known.subscribe(Subscription("topic/news", "a/3"))
     assert keep(*known.unsubscribe("topic/news", "a/1"), *known.unsubscribe("topic/news", "a/9")) == 1
     assert [one.to for one in known.of("topic/news")] == ["a/2"]
+
+
+def test_an_agent_is_one_subscriber_before_and_after_an_upgrade() -> None:
+    """Q9, A6′."""
+    known, old, new = Topics(), "reviewer@3f2a9c01d2e4/1", "reviewer@77b0c1d2e3f4/1"
+
+    def keep(written: list[tuple[int, bytes]]) -> list[str]:
+        for kind, payload in written:
+            known.apply(Record(0, 0, kind, payload))
+        return [one.to for one in known.of("topic/news")]
+
+    keep(known.subscribe(Subscription("topic/news", old)))
+    assert keep(known.subscribe(Subscription("topic/news", new))) == [new]
+    assert keep(known.unsubscribe("topic/news", old)) == []
