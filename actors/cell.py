@@ -50,6 +50,7 @@ from .project_quotas import AgentQuota
 from .runs.budget import LedgerClient
 from .runs.log import capture
 from .runs.resting import ask_run
+from .step_store import ShardSteps
 from .watchdog import Watchdog
 
 SHARD = "checkpoint-0"
@@ -226,6 +227,12 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
     return Guard(process.kill_check, checks, again=(principal, policy.check)), breakers
 
 
+def _holds(condition: str, arguments: Any) -> bool:
+    from aip.orchestration.conditions import holds  # Few agents have a condition, and need its engine.
+
+    return holds(condition, arguments)
+
+
 class CellProcess(Process):
     role = "cell"
     waits_for_replicas = False
@@ -293,6 +300,8 @@ class CellProcess(Process):
             ),
             credentials=self.policy.credentials,
             labels=self.policy,
+            steps=ShardSteps(self.peers, SHARD),
+            holds=_holds,
             quota=self.quota,
             wake=self.waker.wake,
             limits=limits,
