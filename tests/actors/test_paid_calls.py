@@ -15,6 +15,7 @@ import pytest
 from processes_kit import Processes, Waiter, processes
 from x402_facilitator import Answer, Facilitator, Wallet, decoded, encoded, serving
 
+from aip import secret
 from aip.actors import paid_calls
 from aip.actors.bank import Bank
 from aip.actors.client_cell import ClientCell
@@ -23,6 +24,7 @@ from aip.backoff import Backoff
 from aip.gateway import settings
 from aip.gateway.service import Service
 from aip.governance.kill import Fence
+from aip.private_file import write_private
 from aip.projects import ProjectStore
 from aip.projects.project import Offer
 from aip.protocols.x402 import facilitator as client
@@ -298,10 +300,28 @@ async def test_a_slow_facilitator_is_given_up(shop: Shop, monkeypatch: pytest.Mo
     assert "within 0.05 s" in refused.json()["detail"]
 
 
-async def test_a_facilitator_that_refuses_to_settle_ends_the_sale(shop: Shop) -> None:
+async def test_the_bank_logs_in_at_the_facilitator_as_aip_yaml_says_now(shop: Shop) -> None:
+    shop.facilitator.needs = "Bearer open-sesame"
+    payment, home = ADA.pay(await shop.terms()), shop.made.site.home
+    refused = await shop.call(payment)
+    assert (refused.status_code, refused.json()["code"]) == (502, "undelivered.facilitator")
+    assert "needs a login" in refused.json()["detail"]
+    login = {"url": shop.facilitator.url, "headers": {"Authorization": "Bearer secret:AT_FACILITATOR"}}
+    (home.root / "aip.yaml").write_text(json.dumps({"facilitator": login}))
+    refused = await shop.call(payment)
+    assert "cannot be made" in refused.json()["detail"]
+    assert str(home.root) not in refused.text, "a stranger learns nothing of this machine"
+    secret.file_of("AT_FACILITATOR", home).parent.mkdir(mode=0o700, exist_ok=True)
+    write_private(secret.file_of("AT_FACILITATOR", home), "open-sesame")
+    assert (await shop.call(payment)).status_code == 200
+    assert shop.moved() == (2_000, 2_000)
+
+
+@pytest.mark.parametrize("status", [200, 400])
+async def test_a_facilitator_that_refuses_to_settle_ends_the_sale(shop: Shop, status: int) -> None:
     payment = ADA.pay(await shop.terms())
     said = {"success": False, "errorReason": "insufficient_funds", "transaction": "", "network": "x"}
-    shop.facilitator.instead["settle"] = lambda _: (200, json.dumps(said).encode())
+    shop.facilitator.instead["settle"] = lambda _: (status, json.dumps(said).encode())
     refused = await shop.call(payment)
     assert (refused.status_code, refused.json()["details"]["word"]) == (402, "insufficient_funds")
     assert decoded(refused.headers[RESPONSE])["errorReason"] == "insufficient_funds"
