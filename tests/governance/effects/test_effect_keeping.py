@@ -445,3 +445,18 @@ def test_a_key_belongs_to_one_request_also_when_it_is_kept() -> None:
 
 def test_no_effect_is_kept_for_longer_than_the_broker_keeps_messages() -> None:
     assert KEEP_S_MAX == KEPT_S
+
+
+async def test_a_kept_effect_is_dated_when_it_was_asked_for() -> None:
+    world, dates = World(), list[float]()
+
+    def asked_at(at: float) -> Bell:
+        dates.append(at)
+        return world.bell
+
+    world.bell.asked_at = asked_at  # type: ignore[attr-defined]
+    request = encode({"say": "hello"})
+    stamp = world.stamp(request)
+    world.now += 3_600
+    await world.gateway.send_kept(KeptEffect("rings", msgspec.Raw(request), "0" * 64, KEEP_S, (), stamp), "")
+    assert (dates, len(world.bell.rung)) == ([stamp.at], 1)

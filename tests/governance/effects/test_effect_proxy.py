@@ -6,6 +6,7 @@ request to 127.0.0.1, so an answer shows that the way led through it.
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import base64
 import ipaddress
@@ -276,3 +277,16 @@ async def test_notifications_and_the_facilitator_use_it(
 def test_a_setting_that_cannot_be_obeyed_is_refused(more: dict[str, Any]) -> None:
     with pytest.raises(ValidationError):
         ProxySettings(**{"url": "http://proxy.test:3128", **more})
+
+
+def test_every_client_of_the_platform_is_given_the_proxy() -> None:
+    root = Path(__file__).parents[3]
+    calls = [
+        (path.name, len(node.args) + len(node.keywords))
+        for path in {one.resolve() for name in ("aip", "actors") for one in (root / name).rglob("*.py")}
+        if "WebClient(" in (text := path.read_text())
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "WebClient"
+    ]
+    assert calls
+    assert [name for name, arguments in calls if arguments < 4] == []
