@@ -138,7 +138,15 @@ class Cell:
         self.host = Host(self, types, self._epochs, quota)
         self.router.deliver = self.host.deliver
         self._frames = FrameReceiver(
-            name, locator, self.router.frames, audit, clock, self._epochs, self._serves, self.handle
+            name,
+            locator,
+            self.router.frames,
+            audit,
+            clock,
+            self._epochs,
+            self._serves,
+            self.handle,
+            self.services.person,
         )
         # What the ids of this generation begin with, and how many there are.
         self._ids = f"{name}.{generation}.{rng.getrandbits(40):010x}."
@@ -221,7 +229,7 @@ class Cell:
         call = Call(envelope, self.clock(), asyncio.get_running_loop().create_future())
         error: AIPError | None = None
         try:
-            return await OwnTurn(caller, envelope, action).run(self.host.turns)
+            return await OwnTurn(caller, envelope, action).answered(self.host.turns)
         except AIPError as raised:
             error = raised
             raise

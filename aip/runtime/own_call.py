@@ -37,7 +37,7 @@ class OwnTurn(CellTurn):
     def reported(self) -> Envelope:
         return self._caller.reported
 
-    async def run(self, turns: dict[str, CellTurn]) -> bytes:
+    async def answered(self, turns: dict[str, CellTurn]) -> bytes:
         """The payload of the answer. `turns` are the running ones of the cell, which deadlines and kill orders stop."""
         await self._wait_while_held()
         turns[self.envelope.id] = self

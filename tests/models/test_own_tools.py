@@ -11,7 +11,7 @@ from scripted_server import Say, scripted
 import aip
 from aip.errors import BudgetExceeded, Killed, UsageError
 from aip.models import CallLimitReached, LLMAgent
-from aip.testing import Level, configured, platform
+from aip.testing import RUN, Level, configured, platform
 
 done: list[str] = []
 waiting: list[asyncio.Event] = []
@@ -143,6 +143,7 @@ async def test_each_call_has_a_key_of_its_own_and_is_in_the_trace() -> None:
     assert len(set(read(server))) == 2
     assert [cause for _, cause, _ in caused] == [ask] * 5
     assert "refunding B" in said
+    assert [detail["run"] for _, detail in p.audit.of("effect.done")] == [RUN] * 2
 
 
 class Thrifty(LLMAgent):
