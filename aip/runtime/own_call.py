@@ -50,7 +50,7 @@ class OwnTurn(CellTurn):
             raise
         finally:
             turns.pop(self.envelope.id, None)
-        outcome = task.result()
+        outcome: bytes | AIPError = task.result()
         if isinstance(outcome, AIPError):
             raise outcome
         return outcome
