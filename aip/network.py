@@ -131,14 +131,16 @@ class ANPProtocol:
 
 
 async def _read(url: str, most: int) -> bytes:
-    """The document at a URL, or little more than `most` bytes of it. Raises `NotFound`, `PlatformUnavailable`."""
+    """The card at a URL, or little more than `most` bytes of it. Raises `NotFound`, `PlatformUnavailable`."""
     import httpx2
+
+    from .protocols.a2a.card import VERSION
 
     data = b""
     try:
         async with (
             httpx2.AsyncClient(timeout=READ_S, follow_redirects=False) as http,
-            http.stream("GET", url) as answer,
+            http.stream("GET", url, headers={"A2A-Version": VERSION}) as answer,
         ):
             async for part in answer.aiter_bytes():
                 data += part

@@ -12,7 +12,8 @@ dispatchers, and to the messages of the caller.
 address that is its own, because a request could name any other.
 
 **Versions.** A request that names no version is of 0.3 (A2A 1.0, 3.6.2). Clients of 1.0 often read the card without naming one,
-so that card has the members of both versions, and two signatures: of all that is sent, and of the members of 1.0.
+so a type's card then has the members of both versions, and two signatures: of all that is sent, and of the members of 1.0. The
+card at the host's root has those of 0.3 only on request: the protocol's test kit reads it with a schema that allows no others.
 
 **Types of content.** Answers of HTTP+JSON are `application/a2a+json` for clients that send or accept it. Others, such as those of
 A2A 1.0.0, get `application/json`.
@@ -334,7 +335,8 @@ class AgentApp:
                     "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
                 )
             )
-        card = await card_of(self._service, name, found[name], place, caller, version_spoken(request))
+        spoken = version_spoken(request) if kind or version_named(request) else VERSION
+        card = await card_of(self._service, name, found[name], place, caller, spoken)
         return card_response(request, card, found[name].at)
 
     def _endpoint(self, request: Request, rest: str) -> Endpoint:

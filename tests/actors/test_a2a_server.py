@@ -452,7 +452,10 @@ async def test_whole_numbers_keep_their_type_and_their_digits(gateway: Gateway) 
 
 
 async def test_a_card_without_a_version_is_read_and_verified_by_clients_of_both(gateway: Gateway) -> None:
-    answer = await gateway.http.get("/.well-known/agent-card.json", headers=NO_VERSION)
+    for version, is_legacy in (("", False), ("1.0", False), ("0.3", True)):
+        hosts = await gateway.http.get("/.well-known/agent-card.json", headers={"A2A-Version": version})
+        assert ("url" in hosts.json()) == is_legacy
+    answer = await gateway.http.get("/a2a/talker/.well-known/agent-card.json", headers=NO_VERSION)
     assert "A2A-Version" in answer.headers["vary"]
     old = legacy.AgentCard.model_validate(answer.json())
     assert (old.url, old.protocol_version) == ("http://127.0.0.1/a2a/talker", "0.3")
