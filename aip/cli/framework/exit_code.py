@@ -55,6 +55,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "gate.denied": _X.DENIED_OR_HELD,
     "input.needed": _X.DENIED_OR_HELD,
     "input.declined": _X.DENIED_OR_HELD,
+    "work.sleeping": _X.DENIED_OR_HELD,
     "refused.circuit_open": _X.FAILED,  # Not a denial: the receiver had failed before.
     "refused.bulkhead_full": _X.FAILED,
     "refused.turn": _X.FAILED,

@@ -1,0 +1,30 @@
+"""An `LLMAgent` for a sandbox, whose tools are an effect with an approval, and durable work."""
+
+import os
+import random
+
+import aip
+
+
+class Support(aip.LLMAgent):
+    model = "writer"
+
+    @aip.capability(effect=True, approval=aip.Approval("role:editor", when="usd > 50"))
+    async def refund(self, usd: float, ctx: aip.Context) -> str:
+        if usd == 13:
+            os._exit(1)
+        return await ctx.effect("bank", {"usd": usd})
+
+    @aip.capability(durable=True)
+    async def draw(self, ctx: aip.Context) -> list[float]:
+        async def pay() -> float:
+            await ctx.effect("bank", {"usd": 1})
+            return random.random()
+
+        drawn = [
+            await ctx.step("draw", random.random),
+            await ctx.step("pay", pay),
+            await ctx.step("pay", pay),
+        ]
+        await ctx.sleep(0.01)
+        return drawn
