@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from aip.governance.policy.approval import ROLE
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.runtime.credential import (
     CALL,
@@ -84,21 +85,61 @@ class RunPeople:
         limits += [condition(MAY, sorted(patterns)) for patterns in known.may]
         return self._credentials.issue(known.claims, limits)
 
-    def roles_of(self, person: str, role: str = "") -> frozenset[str]:
-        """The roles of a person for this run, from the project and the policy. `role` is that of their access key."""
-        own = {OWNER_ROLE} if not self._project and person == self._credentials.owner else set()
-        return frozenset({*own, *self._roles(person, role), *self._members().get(person, ())})
+    def roles_of(self, person: str, role: str = "", of_call: Sequence[str] = ()) -> frozenset[str]:
+        """The roles of a person for this run: see the function `roles_of`."""
+        owner = self._credentials.owner
+        return roles_of(self._book, self._project, owner, self._members(), person, role, of_call)
 
     def has_anybody(self, role: str) -> bool:
-        """Whether a known person has this role. People with access keys are not known before they come."""
-        known = {self._credentials.owner, *self._in_project(), *self._members()}
-        return any(role in self.roles_of(person) for person in known)
+        """Whether a known person has this role."""
+        return role in _held_roles(self._book, self._project, self._members())
+
+    @property
+    def owner_stands_in(self) -> bool:
+        """Whether the owner approves a call in place of a role that no person has."""
+        return not self._project
 
     def _roles(self, person: str, role: str) -> tuple[str, ...]:
-        held = Role.named(role) if role else self._in_project().get(person)
-        return held.included if held is not None else ()
+        return _in_project(_members_of(self._book, self._project), person, role)
 
-    def _in_project(self) -> Mapping[str, Role]:
-        """The members of the run's project; none if it was removed."""
-        project = self._book.page().projects.get(self._project or DEFAULT)
-        return {} if project is None else project.members
+
+def roles_of(
+    book: ProjectStore,
+    project: str,
+    owner: str,
+    members: Mapping[str, Sequence[str]],
+    person: str,
+    role: str = "",
+    of_call: Sequence[str] = (),
+) -> frozenset[str]:
+    """The roles of a person, from the project and the policy's `members`. `role` is that of their access key.
+
+    `of_call` are the approvers of a capability's own `approval=`, which needs no policy. In the home's own project the owner
+    stands in for each of these roles that no person has, at the command line or with an admin's key, as the console has.
+    """
+    is_owner = not project and person == owner
+    found = {*_in_project(_members_of(book, project), person, role), *members.get(person, ())}
+    if is_owner:
+        found.add(OWNER_ROLE)
+    if is_owner and of_call and role in ("", str(Role.ADMIN)):
+        wanted = {one.removeprefix(ROLE) for one in of_call if one.startswith(ROLE)}
+        found |= wanted - _held_roles(book, project, members)
+    return frozenset(found)
+
+
+def _held_roles(book: ProjectStore, project: str, members: Mapping[str, Sequence[str]]) -> set[str]:
+    """The roles that a known person has. People with access keys are not known before they come."""
+    held = {role for roles in members.values() for role in roles}
+    held.update(name for role in _members_of(book, project).values() for name in role.included)
+    return held if project else held | {OWNER_ROLE}
+
+
+def _in_project(members: Mapping[str, Role], person: str, role: str) -> tuple[str, ...]:
+    held = Role.named(role) if role else members.get(person)
+    return held.included if held is not None else ()
+
+
+def _members_of(book: ProjectStore, project: str) -> Mapping[str, Role]:
+    """The members of a project; none if it was removed."""
+    found = book.page().projects.get(project or DEFAULT)
+    return {} if found is None else found.members

@@ -598,12 +598,11 @@ async def test_a_yes_covers_that_message_and_no_other(policy: LocalPolicy, home:
         refusal_of(policy, labels=labels, **change)
 
 
-async def test_outside_of_a_run_nobody_can_be_asked(policy: LocalPolicy, home: Home) -> None:
+async def test_outside_of_a_run_the_refusal_has_its_question_too(policy: LocalPolicy, home: Home) -> None:
     await asking(policy, home)
     refusal = refusal_of(policy, run="")
-    assert "no run is there to ask" in refusal.message
-    assert "a task of a plan" in refusal.hint
-    assert "approval" not in refusal.details
+    assert "`aip approve` lists" in refusal.hint
+    assert refusal.details["approval"]["run"] == ""
 
 
 @pytest.mark.parametrize(
@@ -643,6 +642,11 @@ def test_an_approval_that_nobody_has_the_role_for_fails_the_attempt_at_once() ->
     for kept in (asks("role:editor"), asks("role:nobody", "role:editor"), asks("user:ada"), Denied("no")):
         assert refuse_unanswerable(kept, "r-1", roles) is kept
     assert "no person has role:nobody" in refuse_unanswerable(asks("role:nobody"), "r-1", roles).message
+    of_policy, of_call = asks("role:nobody"), asks("role:nobody")
+    of_call.details["approval"]["agent"] = "support"
+    assert refuse_unanswerable(of_call, "r-1", roles, owner_stands_in=True) is of_call
+    assert refuse_unanswerable(of_call, "r-1", roles).code == "policy.approval"
+    assert refuse_unanswerable(of_policy, "r-1", roles, owner_stands_in=True).code == "policy.approval"
 
 
 async def test_before_an_effect_the_run_itself_is_asked_who_has_approved(home: Home) -> None:

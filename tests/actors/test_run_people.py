@@ -83,3 +83,16 @@ def test_roles_come_from_the_project_the_policy_and_the_key(home):
     assert run.roles_of("user:root") == set()
     assert people(home, msgspec.structs.replace(SPEC, project="")).roles_of("user:root") == {"operator"}
     assert [run.has_anybody(role) for role in ("editor", "viewer", "auditor")] == [True, True, False]
+
+
+def test_the_owner_approves_a_call_in_place_of_a_role_that_no_person_has(home):
+    own, wanted = (
+        people(home, msgspec.structs.replace(SPEC, project="")),
+        ["role:clerk", "role:editor", "user:x"],
+    )
+    assert own.roles_of("user:root", "", wanted) == {"operator", "clerk"}  # Eve is an editor.
+    assert "clerk" in own.roles_of("user:root", "admin", wanted)
+    assert "clerk" not in own.roles_of("user:root", "operator", wanted)
+    assert "clerk" not in own.roles_of("user:ada", "admin", wanted)
+    assert people(home).roles_of("user:root", "", wanted) == set()
+    assert (own.owner_stands_in, people(home).owner_stands_in) == (True, False)

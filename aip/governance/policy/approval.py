@@ -68,8 +68,6 @@ def approval_needed(
         raise UnclearApproval(f"an approval expires after {read.expires!r}, which is no duration")
     who = ", ".join(read.approvers)
     question = read.question or "May this be done?"
-    if not run:
-        return ApprovalNeeded(f"policy: this needs the approval of {who}, and no run is there to ask for it")
     if again := sorted(set(read.approvers) & set(approved)):
         raise UnclearApproval(
             f"{again[0]} has approved of this, and the policy obliges to it again",
@@ -85,17 +83,22 @@ def approval_needed(
     )
     return ApprovalNeeded(
         f"policy: this needs the approval of {who}",
-        hint=f"the run asks for it: `aip approve {run}`",
+        hint=f"the run asks for it: `aip approve {run}`" if run else "`aip approve` lists what waits for you",
         approval=msgspec.to_builtins(asked),
     )
 
 
-def refuse_unanswerable(error: AIPError, run: str, has_anybody: Callable[[str], bool]) -> AIPError:
-    """The error of an attempt, or another one where it asks for an approval and no person has a role that could give it."""
+def refuse_unanswerable(
+    error: AIPError, run: str, has_anybody: Callable[[str], bool], owner_stands_in: bool = False
+) -> AIPError:
+    """The error of an attempt, or another one where it asks for an approval and no person has a role that could give it.
+
+    `owner_stands_in` counts for the approval that a capability demands itself, and not for the policy's.
+    """
     asked = asked_of(to_record(error), run)
-    if asked is None or any(
-        not one.startswith(ROLE) or has_anybody(one.removeprefix(ROLE)) for one in asked.approvers
-    ):
+    if asked is None or (asked.agent and owner_stands_in):
+        return error
+    if any(not one.startswith(ROLE) or has_anybody(one.removeprefix(ROLE)) for one in asked.approvers):
         return error
     return UnclearApproval(
         f"no person has {', '.join(asked.approvers)}, so that the approval cannot be given",
