@@ -113,10 +113,10 @@ class Denied(Refused):
 
 
 class ApprovalNeeded(Refused):
-    """Allowed once a person approves. In a run, the attempt that ends with this waits for them (`runtime/approval.py`)."""
+    """Allowed once a person approves. A run or the broker lets the work wait for that (`runtime/approval.py`)."""
 
     code = "refused.approval"
-    default_hint = "only a run can ask a person: let a task of a plan do it"
+    default_hint = "`aip approve` lists what waits for you"
 
 
 class ApprovalDenied(Denied):
@@ -231,12 +231,10 @@ class InputDeclined(AIPError):
 
 
 class Sleeping(AIPError):
-    """Durable work waits in `ctx.sleep`. Call again at `details["until_s"]`, with `details["idempotency_key"]`."""
+    """Durable work waits in `ctx.sleep` until `details["until_s"]`. A run or the broker sends its message again then."""
 
     code = "work.sleeping"
-    default_hint = (
-        "a task of a plan and a message that was sent go on by themselves; call again then, with the same key"
-    )
+    default_hint = "the work continues by itself; call again with the same idempotency key for its outcome"
 
 
 class EffectInDoubt(AIPError):

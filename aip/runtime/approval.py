@@ -30,7 +30,7 @@ from .envelope import OWN, Envelope
 if TYPE_CHECKING:
     from ..agent import Approval
 
-APPROVED = "approved"  # The label. A plan cannot write it; a run writes it last.
+APPROVED = "approved"  # The label. Only a run and the broker write it, as the last one.
 DIGEST_CHARS = 40  # 160 bits in hex: an attempt may carry dozens.
 QUESTION_CHARS_MAX = 2_000  # What a person reads before they answer.
 SHOWN_CHARS_MAX = 1_200  # Of the arguments in a question. `Asked.arguments` has them all.
@@ -89,6 +89,10 @@ def digest_of(envelope: Envelope) -> str:
 def party(address: str, run: str) -> str:
     """An address without its run: type and code, and the plan's name for the agent."""
     kind, slash, key = address.partition("/")
+    if (
+        kind == "client"
+    ):  # The broker repeats the call of a client. An approval is part of one person's message.
+        return "client/"
     return f"{kind}{slash}{name_of(key, run) or key}"
 
 
@@ -172,7 +176,6 @@ def demand(
     )
     raise ApprovalNeeded(
         f"{agent}.{capability} needs the approval of {', '.join(approval.approvers)}",
-        hint="`aip approve` lists what waits for you",
         approval=msgspec.to_builtins(needed),
     )
 
