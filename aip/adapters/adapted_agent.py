@@ -21,7 +21,7 @@ import sys
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -103,6 +103,7 @@ class AdaptedAgent(Agent):
     tools: ClassVar[Sequence[str]] = ()
     steps_max: ClassVar[int] = STEPS
     own_model: ClassVar[OwnModel | None] = None
+    is_one_loop: ClassVar[bool] = True  # Whether it asks its model in turn, never twice at once.
     made_at: ClassVar[str] = ""  # file:line of the author's `agent_of`.
 
     async def on_start(self, ctx: Context) -> None:
@@ -149,7 +150,7 @@ class AdaptedAgent(Agent):
     async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, Report]]:
         """Run one turn of the framework: reserve its cost, translate its errors, and raise what ended it."""
         budget = self.config.budget.model_dump(exclude_none=True)
-        turn = TurnLimits(ctx, self._model, await self._tools(ctx), budget)
+        turn = TurnLimits(ctx, self._model, await self._tools(ctx), budget, self.is_one_loop)
         turn.activate()
         try:
             if self.own_model is None or self._model:
@@ -211,7 +212,15 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
         "made_at": f"{frame.f_code.co_filename}:{frame.f_lineno}",
         **options,
     }
-    return type("".join(word[:1].upper() + word[1:] for word in words), (base,), body)
+    kind: type[Kind] = type("".join(word[:1].upper() + word[1:] for word in words), (base,), body)
+    if (
+        options["model"] is None
+    ):  # Its answers cannot be recorded, so those of its tools would match no later attempt.
+        kind.capabilities = {
+            name: replace(spec, terms=replace(spec.terms, durable=False))
+            for name, spec in kind.capabilities.items()
+        }
+    return kind
 
 
 def _check(options: dict[str, Any]) -> None:

@@ -38,6 +38,7 @@ class LangGraphAgent(AdaptedAgent):
 
     framework = "langgraph"
     packages = ("langgraph", "langchain_core")
+    is_one_loop = False
     keeps_conversation = True  # Its threads.
 
     async def on_start(self, ctx: Context) -> None:

@@ -93,8 +93,14 @@ class TurnLimits:
     """One turn of an adapted agent. `model` is "" where the framework brings its own model."""
 
     def __init__(
-        self, ctx: Context, model: str, tools: Mapping[str, Tool], budget: Mapping[str, int] | None = None
+        self,
+        ctx: Context,
+        model: str,
+        tools: Mapping[str, Tool],
+        budget: Mapping[str, int] | None = None,
+        is_one_loop: bool = False,
     ) -> None:
+        self._is_one_loop = is_one_loop
         self.ctx = ctx
         self.model = model
         self.tools = tools
@@ -136,13 +142,15 @@ class TurnLimits:
 
     async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Ask the plan's model. Takes and returns what `ModelAgent.chat` does."""
+        scope = self._scope()
         while True:
             self.check()
             request = self._request(arguments)
             try:
-                answer: dict[str, Any] = await self.ctx.call(
-                    self._address(), "chat", request, timeout_s=self._timeout_s()
-                )
+                with self._keys.within(scope):
+                    answer: dict[str, Any] = await self.ctx.call(
+                        self._address(), "chat", request, timeout_s=self._timeout_s()
+                    )
             except AIPError as error:
                 self._raise_unless_pictures(error)
             else:
@@ -150,10 +158,14 @@ class TurnLimits:
 
     async def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Ask it for a stream: `{"delta"}` again and again, and the answer last."""
+        scope = self._scope()
         while True:
             self.check()
             begun, request = False, self._request(arguments)
-            parts: Any = self.ctx.stream(self._address(), "chat_stream", request, timeout_s=self._timeout_s())
+            with self._keys.within(scope):
+                parts: Any = self.ctx.stream(
+                    self._address(), "chat_stream", request, timeout_s=self._timeout_s()
+                )
             try:
                 async with aclosing(parts):
                     async for part in parts:
@@ -224,6 +236,13 @@ class TurnLimits:
     def _end(self, error: AIPError) -> NoReturn:
         self.ended = self.ended or error
         raise self.ended
+
+    def _scope(self) -> Scope:
+        """The requests of the agent's loop are known by their numbers, so that instructions may have the time in them."""
+        here = self._keys.scope()
+        return (
+            Scope(self._keys.numbered("model"), single=True) if self._is_one_loop and not here.name else here
+        )
 
     def _request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         messages = self.pictures.shown(self.extra_fields.restored(arguments["messages"]))

@@ -218,8 +218,10 @@ class Recorder:
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
         with contextlib.suppress(AIPError):
-            written = self._write(Outcome(self._clock(), state, result, record, self._parted), state)
-            self._is_closed = True
+            try:
+                written = self._write(Outcome(self._clock(), state, result, record, self._parted), state)
+            finally:
+                self._is_closed = True
             if state != "interrupted":
                 await asyncio.shield(written)
 
@@ -272,6 +274,10 @@ class Recorder:
 
     async def _begin(self, asked: Asked) -> tuple[StepBegun, StepEnded | None]:
         """The step, and its outcome if that is to be replayed."""
+        if (
+            self._is_closed
+        ):  # In a background task that has outlived its turn. No attempt would ask for its record.
+            return StepBegun(0, 0.0, asked.kind, asked.name, b"", asked.target, key=asked.key), None
         if self._failure is not None:
             raise self._failure
         name = f"{asked.scope.name} {asked.name}" if asked.scope.name else asked.name
@@ -354,6 +360,8 @@ class Recorder:
         error: Exception | None = None,
         is_stream: bool = False,
     ) -> None:
+        if self._is_closed:
+            return
         if asked.kind == "model":
             request = Request.of(begun.number, asked.payload)
             base = self._request if self._request.step < begun.number else Request()

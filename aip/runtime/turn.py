@@ -257,7 +257,7 @@ class CellTurn:
         from .recorder import Recorder  # Cells without durable work do without it.
 
         recorder = self.recorder = await Recorder.open(
-            self, cell.steps, cell.clock, cell.services.person(envelope)
+            self, cell.steps, cell.clock, cell.services.acting_for(envelope)
         )
         try:
             answer = await self._handle(instance, spec, terms, given)

@@ -54,6 +54,10 @@ class TurnServices:
         except CredentialInvalid:
             return ""
 
+    def acting_for(self, envelope: Envelope) -> str:
+        """The person behind an admitted message, also if it is the platform's owner, who needs no credential."""
+        return "" if self._credentials is None else self._credentials.of(envelope).claims.person
+
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         for label in more:
             if not LABEL.match(label):

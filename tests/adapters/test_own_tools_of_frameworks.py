@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import agents
@@ -36,12 +37,22 @@ async def refund(order: str) -> str:
     return f"refunded {order}"
 
 
+def now(context: Any = None, agent: Any = None) -> str:
+    return f"It is {time.time_ns()}."
+
+
+def instructions() -> str:
+    return now()
+
+
 def clerk(framework: str) -> type[aip.Agent]:
     if framework == "pydantic-ai":
-        return adapted_pydantic_ai.agent_of(pydantic_ai.Agent(name="clerk", tools=[wire, refund]))
+        return adapted_pydantic_ai.agent_of(
+            pydantic_ai.Agent(name="clerk", tools=[wire, refund], instructions=instructions)
+        )
     if framework == "openai-agents":
         tools = [agents.function_tool(wire), agents.function_tool(refund)]
-        return openai_agents.agent_of(agents.Agent(name="clerk", tools=tools))
+        return openai_agents.agent_of(agents.Agent(name="clerk", tools=tools, instructions=now))
     return langgraph.agent_of(lambda model, _: react(model, [tool(wire), tool(refund)]), name="clerk")
 
 

@@ -114,6 +114,13 @@ class Clerk(aip.Agent):
         while True:
             await ctx.step("again", lambda: None)
 
+    async def _in_the_background(self, ctx: aip.Context) -> object:
+        async def later() -> str:
+            await asyncio.sleep(0.05)
+            return await order(ctx, "later")
+
+        return asyncio.ensure_future(later())
+
     async def _slowly(self, ctx: aip.Context) -> str:
         return await order(ctx, "slow", after_s=0.05)
 
@@ -226,6 +233,11 @@ async def test_a_later_attempt_supersedes_one_that_still_runs(p) -> None:
     with pytest.raises(Superseded):
         await first
     assert made.count("last") == 1
+
+
+async def test_a_task_that_outlives_its_turn_calls_without_records(p) -> None:
+    await answered(p, "in_the_background")
+    assert (await seen[0]).startswith("later")
 
 
 async def test_a_full_disk_fails_a_step_before_it_acts(p, monkeypatch: pytest.MonkeyPatch) -> None:
