@@ -49,6 +49,7 @@ from ..errors import (
     to_record,
 )
 from ..ids import is_well_known, name_in_plan, plain_type
+from .conversations import conversation_owner
 from .envelope import Envelope
 from .ports import Clock, Steps
 from .step_log import StepsLost, Superseded
@@ -190,6 +191,7 @@ class Recorder:
             tenant=envelope.tenant,
             person=person,
             labels=labels,
+            is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
         )
         attempt, entries = await steps.open(work)
         recorder, before = (

@@ -46,6 +46,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tenant: str = ""
     person: str = ""
     labels: dict[str, str] = {}
+    is_private: bool = False  # It is, or was asked for by, a conversation of its person.
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
