@@ -1,9 +1,9 @@
 """Reads the public surface of AIP: names with their signatures, commands, routes, keys, codes, metrics and audit kinds.
 
-`surface.json` beside this file is what it read at commit e701232. It is never written again; `test_surface.py` compares it
-with today's.
+`surface.json` beside this file is what it read at commit e701232, `surface-3b230011.json` at that commit. They are never written
+again; `test_surface.py` compares them with today's. For a further commit, copy this file into a checkout of it:
 
-    python tests/surface/surface.py > surface.json
+    PYTHONPATH=. python tests/surface/surface.py > surface-COMMIT.json
 """
 
 from __future__ import annotations
@@ -34,15 +34,19 @@ PROGRAMS = {
         "AgentRef",
         "Context",
         "LLMAgent",
+        "Message",
         "Orchestrator",
         "Platform",
+        "Principal",
         "Reservation",
         "agent_of",
         "capability",
         "connect",
     ],
     "agent_infrastructure_platform": [
+        "A2AProtocol",
         "AIPError",
+        "ANPProtocol",
         "Agent",
         "AgentFailed",
         "Context",
@@ -56,7 +60,9 @@ PROGRAMS = {
     "aip.adapters.langgraph": ["agent_of"],
     "aip.adapters.openai_agents": ["agent_of"],
     "aip.adapters.pydantic_ai": ["agent_of"],
+    "aip.memory": ["Memory"],
     "aip.models": ["LLMAgent"],
+    "aip.offers": ["Offer"],
     "aip.records": ["Records"],
     "aip.secret": ["resolve"],
     "aip.testing": ["TestPlatform", "configured", "platform"],
@@ -66,14 +72,19 @@ AUDIT_SUBJECTS = [
     "agent",
     "artifacts",
     "audit",
+    "bank",
     "border",
     "budget",
     "cell",
     "clock",
+    "consensus",
+    "council",
     "credential",
     "effect",
     "gate",
     "gateway",
+    "home",
+    "keys",
     "kill",
     "lease",
     "message",
@@ -87,13 +98,23 @@ AUDIT_SUBJECTS = [
     "run",
     "schedule",
     "settings",
+    "site",
     "speaker",
     "supervisor",
     "tell",
     "upgrade",
+    "webhook",
 ]
 
-NO_METRICS = {"aip_guest_turn", "aip_query", "aip_reins", "aip_schema_steps", "aip_turn"}
+NO_METRICS = {
+    "aip_guest_turn",
+    "aip_message",
+    "aip_query",
+    "aip_reins",
+    "aip_schema_steps",
+    "aip_turn",
+    "aip_turn_limits",
+}
 
 
 def signature(function: Any) -> list[list[Any]]:
@@ -199,6 +220,11 @@ def plan_keys() -> list[str]:
     return sorted(found)
 
 
+def settings() -> list[str]:
+    """The keys of aip.yaml."""
+    return sorted(row["setting"] for row in json.loads(printed("settings", "show", "-o", "json")))
+
+
 def modules(package: str) -> Iterator[Any]:
     """Every module of a package, imported."""
     for found in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
@@ -260,7 +286,7 @@ def words() -> set[str]:
 
 def main() -> None:
     said, codes = words(), errors()
-    kind = re.compile(rf"({'|'.join(AUDIT_SUBJECTS)})\.[a-z_]+")
+    kind = re.compile(rf"({'|'.join(AUDIT_SUBJECTS)})\.[a-z_]*[a-z]")
     files = re.compile(r".*\.(json|jsonl|yaml|py|key|vkey|crt|log|lock|checkpoint|segment|logs|question)")
     surface = {
         "programs": programs(),
@@ -268,6 +294,7 @@ def main() -> None:
         "exit_codes": sorted({exit_code for _, exit_code in codes.values()}),
         "routes": routes(),
         "plan_keys": plan_keys(),
+        "settings": settings(),
         "errors": codes,
         "metrics": sorted(one for one in said if re.fullmatch(r"aip_[a-z_]+", one) and one not in NO_METRICS),
         "audit_kinds": sorted(

@@ -1,40 +1,35 @@
-"""What a home of commit e701232 holds is read, and printed with the same fields."""
+"""What the homes of commits e701232 and 3b230011 hold is read, and printed with the same fields."""
 
 from __future__ import annotations
 
 import json
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from stored_home import HERE, WAITS, unpack
+from stored_home import HERE, WAITS, lost, parsed, record_of, unpack, unpack_at_its_time
 
+from aip import Context, LLMAgent
 from aip.cli.main import aip
+from aip.models.agent import ModelAgent
+from aip.runtime import checkpoint, codec
+from aip.runtime.journal import open_copy
+from aip.testing import configured, platform
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
+from scripted_server import Say, scripted
 
 PRINTED: dict[str, tuple[int, Any]] = json.loads((HERE / "home.json").read_text(encoding="utf-8"))
+
+LATER = record_of("3b230011")
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(tmp_path_factory.mktemp("home"))
-
-
-def lost(then: Any, now: Any, place: str = "") -> list[str]:
-    """Where `now` lacks a field of `then`, or has another value there; further fields are allowed."""
-    if isinstance(then, dict) and isinstance(now, dict):
-        return [
-            problem
-            for key, value in then.items()
-            for problem in (lost(value, now[key], f"{place}.{key}") if key in now else [f"{place}.{key}"])
-        ]
-    if isinstance(then, list) and isinstance(now, list) and len(then) == len(now):
-        return [
-            problem
-            for number, (one, other) in enumerate(zip(then, now, strict=True))
-            for problem in lost(one, other, f"{place}[{number}]")
-        ]
-    return [] if then == now else [f"{place}: {then!r} became {now!r}"[:500]]
 
 
 @pytest.mark.parametrize("command", PRINTED)
@@ -54,3 +49,44 @@ def test_a_stored_home_prints_the_same_fields(command: str, home: Path) -> None:
 def test_a_stored_run_tells_what_it_waits_for(home: Path) -> None:
     done = CliRunner().invoke(aip, ["run", "show", WAITS], env={"AIP_HOME": str(home)})
     assert f"aip approve {WAITS}/approve" in done.stdout
+
+
+@pytest.fixture(scope="module")
+def later_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with pytest.MonkeyPatch.context() as patch:
+        yield unpack_at_its_time("3b230011", tmp_path_factory.mktemp("home"), patch)
+
+
+@pytest.mark.parametrize("command", LATER["stopped"])
+def test_a_home_of_3b230011_prints_the_same_fields(command: str, later_home: Path) -> None:
+    done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(later_home)})
+    assert done.exit_code == 0, done.output
+    then, now = LATER["stopped"][command], parsed(done.stdout.replace(str(later_home), "/tmp/aip-home"))
+    if command == "settings show":  # Later versions have more settings.
+        then, now = ({row["setting"]: row for row in rows} for rows in (then, now))
+    assert lost(then, now) == []
+
+
+async def test_an_llm_agent_goes_on_with_a_conversation_of_3b230011(later_home: Path) -> None:
+    """Its plan names an endpoint that is gone, so the stored checkpoint is handed to an agent of this process."""
+    table = checkpoint.CheckpointTable()
+    for record in open_copy(later_home / "state" / "checkpoint-0", checkpoint.FORM).replay():
+        table.apply(checkpoint.decode_record(record.payload))
+    address = next(
+        row["agent"] for row in LATER["running"]["reputation list"] if row["agent"].endswith("/ada")
+    )
+    state = table.decide_activate(address, "cell", 2**40, True)[0].state
+    assert state is not None
+
+    class Assistant(LLMAgent):
+        async def on_start(self, ctx: Context) -> None:
+            ctx._turn.restored = codec.decode(state)
+            await super().on_start(ctx)
+
+    assistant = configured(Assistant, "assistant", {"model": "small", "memory": {"turns_max": 5}})
+    with scripted(Say("Gooseberries.")) as server:
+        model = configured(ModelAgent, "models.small", {"base_url": server.url, "model": "small-1"})
+        async with platform(assistant, model) as p:
+            await p.call("assistant/ada", "ask", prompt="What do I like?")
+    said = [message["content"] for message in server.requests[0]["messages"]]
+    assert said[-3:] == ["I like gooseberries.", "Noted: gooseberries.", "What do I like?"]

@@ -1,6 +1,6 @@
-"""What programs, plans and people used at commit e701232 is there today. New names, options, routes and codes are allowed.
+"""What programs, plans and people used at commits e701232 and 3b230011 is there today. New names, options and codes are allowed.
 
-`surface.json` holds the surface of that commit, `surface.py` says how it was read.
+`SURFACES` holds the surfaces of these commits, `surface.py` says how they were read.
 """
 
 from __future__ import annotations
@@ -18,7 +18,16 @@ from aip.cli.main import aip
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-THEN: dict[str, Any] = json.loads((HERE / "surface.json").read_text())
+CALLED_BY_MESSAGES = ("aip.memory", "aip.offers")
+SURFACES: dict[str, dict[str, Any]] = {
+    commit: json.loads((HERE / name).read_text(encoding="utf-8"))
+    for commit, name in {"e701232": "surface.json", "3b230011": "surface-3b230011.json"}.items()
+}
+
+
+@pytest.fixture(params=SURFACES)
+def stored(request: pytest.FixtureRequest) -> dict[str, Any]:
+    return SURFACES[request.param]
 
 
 def typed(home: Path, *words: str) -> str:
@@ -45,9 +54,11 @@ def programs() -> dict[str, Any]:
     return surface.programs()
 
 
-@pytest.mark.parametrize("module", THEN["programs"])
-def test_public_names_take_what_they_took(module: str, programs: dict[str, Any]) -> None:
-    for name, then in THEN["programs"][module].items():
+@pytest.mark.parametrize(
+    ("commit", "module"), [(commit, module) for commit, one in SURFACES.items() for module in one["programs"]]
+)
+def test_public_names_take_what_they_took(commit: str, module: str, programs: dict[str, Any]) -> None:
+    for name, then in SURFACES[commit]["programs"][module].items():
         now = programs[module][name]
         if isinstance(then, list):
             assert lost_parameters(then, now) == [], f"{module}.{name}"
@@ -55,13 +66,16 @@ def test_public_names_take_what_they_took(module: str, programs: dict[str, Any])
         assert sorted(set(then) - set(now)) == [], f"{module}.{name}"
         for member, parameters in then.items():
             if parameters is not None and now[member] is not None:
-                assert lost_parameters(parameters, now[member]) == [], f"{module}.{name}.{member}"
+                lost = lost_parameters(parameters, now[member])
+                if module in CALLED_BY_MESSAGES:  # The platform gives `ctx`, not the caller.
+                    lost = [one for one in lost if one != "ctx"]
+                assert lost == [], f"{module}.{name}.{member}"
 
 
-def test_every_command_has_its_options_and_arguments() -> None:
+def test_every_command_has_its_options_and_arguments(stored: dict[str, Any]) -> None:
     commands = surface.commands()
     lost = []
-    for path, then in THEN["commands"].items():
+    for path, then in stored["commands"].items():
         now = commands.get(path)
         if now is None:
             lost.append(path)
@@ -77,34 +91,35 @@ def test_every_command_has_its_options_and_arguments() -> None:
 
 
 def test_every_command_prints_its_help(tmp_path: Path) -> None:
-    for path in THEN["commands"]:
+    for path in sorted({path for one in SURFACES.values() for path in one["commands"]}):
         shown = typed(tmp_path, *path.split()[1:], "--help")
         assert shown.startswith(f"Usage: {path} "), path
 
 
-def test_every_route_of_the_gateway_is_served() -> None:
-    assert sorted(set(THEN["routes"]) - set(surface.routes())) == []
+def test_every_route_of_the_gateway_is_served(stored: dict[str, Any]) -> None:
+    assert sorted(set(stored["routes"]) - set(surface.routes())) == []
 
 
-def test_every_key_of_a_plan_is_known(tmp_path: Path) -> None:
-    assert sorted(set(THEN["plan_keys"]) - set(surface.plan_keys())) == []
+def test_every_key_of_a_plan_is_known(stored: dict[str, Any], tmp_path: Path) -> None:
+    assert sorted(set(stored["plan_keys"]) - set(surface.plan_keys())) == []
     shutil.copy(HERE / "plan.yaml", tmp_path / "plan.yaml")
     assert typed(tmp_path, "plan", "graph", str(tmp_path / "plan.yaml")).startswith("review: 8 tasks")
 
 
-def test_every_error_has_its_code_its_retry_and_its_exit_code() -> None:
+def test_every_error_has_its_code_its_retry_and_its_exit_code(stored: dict[str, Any]) -> None:
     errors = surface.errors()
-    assert {code: errors.get(code) for code in THEN["errors"]} == THEN["errors"]
+    assert {code: errors.get(code) for code in stored["errors"]} == stored["errors"]
 
 
 def test_every_setting_is_taken(tmp_path: Path) -> None:
     shutil.copy(HERE / "settings.yaml", tmp_path / "aip.yaml")
     typed(tmp_path, "settings", "check")
+    assert sorted(set(SURFACES["3b230011"]["settings"]) - set(surface.settings())) == []
 
 
-def test_metrics_and_audit_entries_keep_their_names() -> None:
+def test_metrics_and_audit_entries_keep_their_names(stored: dict[str, Any]) -> None:
     sources = [
         path.read_text(encoding="utf-8") for part in ("aip", "actors") for path in (ROOT / part).rglob("*.py")
     ]
     said = "".join(sources)
-    assert [name for name in [*THEN["metrics"], *THEN["audit_kinds"]] if f'"{name}"' not in said] == []
+    assert [name for name in [*stored["metrics"], *stored["audit_kinds"]] if f'"{name}"' not in said] == []
