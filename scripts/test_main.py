@@ -1,12 +1,14 @@
 """`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`.
 
 Parts begin in the order of `PARTS`. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
-fail, the tests stop. Failed tests run once more, alone, since a busy machine can break a deadline: only a second failure counts.
-The first one stays in the output. The last line counts all tests. The exit code is that of the first part that failed.
+fail, the tests stop. A failed test with the mark `load_sensitive` (`tests/load_sensitive.py`) runs once more, alone, and then its
+second outcome counts; any other failure is final. The last lines name each repeated test and each failed one, and the very last
+one counts all tests. The exit code is that of the first part that failed.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -24,12 +26,7 @@ AT_ONCE = 2 * max(2, len(os.sched_getaffinity(0)))  # The parts with many proces
 TESTS_FAILED = 1  # pytest's exit code. Any other than 0 means that it stopped early.
 INTERRUPTED = 130
 PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
-COUNT = re.compile(r"(\d+) (passed|failed|error|skipped)")  # In the last line of pytest.
-# As in pyproject.toml, but failures are remembered.
-PYTEST = (
-    *(sys.executable, "-m", "pytest", "-o", "addopts=", "-q", "--strict-markers", "--strict-config"),
-    *("-p", "no:langsmith_plugin"),
-)
+PYTEST = (sys.executable, "-m", "pytest")
 DECIDING = ("tests/governance", "tests/orchestration", "tests/orchestration_planner", "tests/policies")
 RAY = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/ray/test_*.py"))
 PROTOCOLS = "tests/protocols"
@@ -50,13 +47,30 @@ class Part:
     )
     process: subprocess.Popen[str] | None = field(default=None, init=False)
     code: int = field(default=0, init=False)
-    outcomes: Counter[str] = field(default_factory=Counter, init=False)  # Numbers of tests.
+    outcomes: dict[str, str] = field(default_factory=dict, init=False)  # By test: passed, failed or skipped.
+    marked: set[str] = field(default_factory=set, init=False)  # Tests with the mark `load_sensitive`.
+    is_complete: bool = field(default=False, init=False)  # pytest has reached the end of its session.
+    repeated: list[str] = field(default_factory=list, init=False)
 
-    def command(self, kept: Path, *more: str) -> Sequence[str]:
+    @property
+    def failed(self) -> list[str]:
+        return [test for test, outcome in self.outcomes.items() if outcome == "failed"]
+
+    def command(self, outcomes: Path) -> Sequence[str]:
         nice = ("nice", "-n", "7") if self.computes else ()
         if not self.tests:
             return (*nice, "scripts/check")
-        return (*nice, *PYTEST, "-o", f"cache_dir={kept / self.name.replace(' ', '-')}", *more, *self.tests)
+        return (*nice, *PYTEST, f"--outcomes={outcomes}", *self.tests)
+
+    def read(self, outcomes: Path) -> None:
+        """Take over what pytest has reported. A test that passes and then fails to clean up has failed."""
+        reports = [json.loads(line) for line in outcomes.read_text().splitlines()]
+        self.is_complete = None in reports
+        for test, outcome, is_marked in filter(None, reports):
+            if self.outcomes.get(test) != "failed":
+                self.outcomes[test] = outcome
+            if is_marked:
+                self.marked.add(test)
 
 
 CHECKS = Part("checks", computes=True)
@@ -84,9 +98,8 @@ PARTS = (
 class Runner:
     """Runs parts in threads. `stop` ends those that run, and no further one begins."""
 
-    def __init__(self, parts: Sequence[Part], kept: Path) -> None:
-        self.parts = parts
-        self.kept = kept
+    def __init__(self, parts: Sequence[Part]) -> None:
+        self.parts = list(parts)
         self.stopped = False
         self._waiting = deque(parts)
         self._lock = threading.Lock()
@@ -105,8 +118,20 @@ class Runner:
             raise
 
     def again(self, part: Part) -> None:
-        """Run the failed tests of a part, with the machine to themselves."""
-        self._run(part, "--last-failed", "--last-failed-no-failures", "none")
+        """Repeat the failed tests of a part that are sensitive to load, with the machine to themselves."""
+        part.repeated = [test for test in part.failed if test in part.marked]
+        if not part.repeated:
+            return
+        alone = Part(f"{part.name}, again", part.repeated)
+        self.parts.append(alone)
+        try:
+            self._run(alone)
+        except KeyboardInterrupt:
+            self.stop()
+            raise
+        part.outcomes |= {test: "passed" for test in part.repeated if alone.outcomes.get(test) == "passed"}
+        if part.is_complete and not part.failed:
+            part.code = alone.code
 
     def stop(self) -> None:
         with self._lock:
@@ -125,13 +150,18 @@ class Runner:
             if part is CHECKS and part.code:
                 self.stop()
 
-    def _run(self, part: Part, *more: str) -> None:
+    def _run(self, part: Part) -> None:
+        with tempfile.NamedTemporaryFile(prefix="aip-outcomes-") as outcomes:
+            self._follow(part, Path(outcomes.name))
+            part.read(Path(outcomes.name))
+
+    def _follow(self, part: Part, outcomes: Path) -> None:
         with self._lock:
             if self.stopped:
                 return
             print(f"test: {part.name} …", flush=True)
             part.process = subprocess.Popen(
-                part.command(self.kept, *more),
+                part.command(outcomes),
                 cwd=ROOT,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -148,10 +178,6 @@ class Runner:
             else:
                 report.append(line.rstrip())
         part.code = part.process.wait()
-        part.outcomes["failed"] = part.outcomes["error"] = 0  # Those have been repeated.
-        part.outcomes.update(
-            {what: int(count) for count, what in COUNT.findall(report[-1] if report else "")}
-        )
         if part.code:
             self._say(*report, f"test: {part.name}: failed")
         elif report:
@@ -162,30 +188,50 @@ class Runner:
             print(*lines, sep="\n", flush=True)
 
 
+def summary(parts: Sequence[Part]) -> list[str]:
+    """The last lines. A part that failed without a failed test, such as by a crash of pytest, counts as one failure."""
+    repeated = [
+        f"test: repeated, since it is sensitive to load: {test}: failed, then {part.outcomes[test]} alone"
+        for part in parts
+        for test in part.repeated
+    ]
+    failed = [
+        f"test: failed: {what}"
+        for part in parts
+        if part.code
+        for what in part.failed or [f"the part '{part.name}' ended with {part.code}"]
+    ]
+    total = Counter(outcome for part in parts for outcome in part.outcomes.values())
+    return [
+        *repeated,
+        *failed,
+        f"test: {total['passed']} passed, {len(failed)} failed, {total['skipped']} skipped",
+    ]
+
+
+def run(parts: Sequence[Part], *notes: str) -> int:
+    """Run the parts, and print the notes before the last lines. Returns the exit code."""
+    runner = Runner(parts)
+    try:
+        runner.run()
+        if runner.stopped:
+            return CHECKS.code
+        for part in parts:
+            if part.code == TESTS_FAILED:
+                runner.again(part)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    print(*notes, *summary(parts), sep="\n", flush=True)
+    return next((part.code for part in parts if part.code), 0)
+
+
 def main() -> int:
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    is_all = "--all" in sys.argv
-    parts = (CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)) if is_all else PARTS
-    with tempfile.TemporaryDirectory() as kept:
-        runner = Runner(parts, Path(kept))
-        try:
-            runner.run()
-            if runner.stopped:
-                return CHECKS.code
-            for part in parts:
-                if part.code == TESTS_FAILED:
-                    print("test: repeating the failed tests alone", flush=True)
-                    runner.again(part)
-        except KeyboardInterrupt:
-            return INTERRUPTED
-    total = sum((part.outcomes for part in parts), Counter[str]())
-    failed = total["failed"] + total["error"]
-    if not is_all:
-        print("test: those marked slow were left out; `scripts/test --all` runs them too", flush=True)
-    print(f"test: {total['passed']} passed, {failed} failed, {total['skipped']} skipped", flush=True)
-    return next((part.code for part in parts if part.code), 0)
+    if "--all" in sys.argv:
+        return run((CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)))
+    return run(PARTS, "test: those marked slow were left out; `scripts/test --all` runs them too")
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ Tests marked `hosts` change this machine's network and install packages, so they
 import gc
 import os
 
+import load_sensitive
 import pytest
 from hypothesis import settings
 
@@ -22,6 +23,10 @@ os.environ["AIP_CONTEXT"] = "local"
 
 # Modules and tests live as long as the process. To look for garbage among them takes a second each time.
 gc.disable()
+
+
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(load_sensitive)
 
 
 def pytest_collection_finish() -> None:
