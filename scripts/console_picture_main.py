@@ -1,130 +1,60 @@
-"""Draws the console with the run of a made-up release gate, and saves what a browser shows."""
+"""Runs examples/release-gate over its planted environment until it asks a person, and saves what a browser shows of that run."""
 
 from __future__ import annotations
 
 import os
 import shutil
+import signal
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from console_scene import Outcome, Scene
 from playwright.sync_api import sync_playwright
 
-from aip.actors.launch.ray_head import free_port
-from aip.errors import ErrorRecord
-from aip.orchestration import run_messages as msg
-from aip.settings import Home
-
+GATE = Path(__file__).resolve().parents[1] / "examples" / "release-gate"
+AIP = (sys.executable, "-P", "-m", "aip.cli")
+HELD = 4  # The exit code of a run that waits for a person.
+TASK = "verdict"
 WIDTH, HEIGHT = 1_440, 1_010
-
-AGENTS = '''"""The agents of a release gate."""
-
-import aip
+SHOWN_WITHIN_MS = 120_000
 
 
-class Lawyer(aip.Agent):
-    """Sorts packages by their licence."""
-
-    @aip.capability
-    async def sort(self, wheels: list[dict], allow: list[str]) -> dict:
-        groups = {name: [] for name in allow}
-        for wheel in wheels:
-            meta = wheel["metadata"]
-            name = meta["License-Expression"]
-            groups[name].append(wheel["name"])
-        return groups
-'''
-
-# Each task with its agent and capability, the tasks before it, and its seconds.
-TASKS: dict[str, tuple[str, list[str], float]] = {
-    "inventory": ("surveyor.list", [], 15),
-    "baseline": ("surveyor.list", [], 4),
-    "policy": ("clerk.read", [], 4.4),
-    "metadata": ("reader.parse", ["inventory"], 39),
-    "dependencies": ("analyst.graph", ["inventory"], 3.4),
-    "hashes": ("hasher.check", ["inventory"], 8.8),
-    "behaviours": ("reader.scan", ["metadata"], 23),
-    "native_code": ("reader.scan", ["metadata"], 3.2),
-    "hooks": ("reader.scan", ["metadata"], 1.2),
-    "advisories": ("tools.osv", ["dependencies"], 4.9),
-    "reach": ("analyst.reach", ["dependencies"], 12),
-    "origins": ("analyst.origins", ["hashes", "baseline"], 1.8),
-    "ownership": ("analyst.owners", ["metadata"], 7.4),
-    "licences": ("lawyer.sort", ["metadata", "policy"], 6.3),
-    "secrets": ("reader.scan", ["behaviours"], 32),
-    "network": ("reader.scan", ["behaviours"], 12),
-    "sandbox": ("runner.try", ["native_code", "hooks"], 2.9),
-    "provenance": ("analyst.prove", ["origins"], 1.5),
-    "summarise": ("writer.write", ["ownership"], 900),
-    "correlate": ("analyst.correlate", ["secrets", "network", "sandbox", "advisories", "reach"], 19),
-    "review_a": ("judge.review", ["correlate"], 2.8),
-    "review_b": ("judge.review", ["correlate"], 17),
-    "review_c": ("judge.review", ["correlate"], 6),
-    "verdict": ("judge.vote", ["review_a", "review_b", "review_c", "provenance"], 2.9),
-    "report": ("writer.report", ["verdict", "summarise"], 3),
-    "sign": ("signer.sign", ["approve", "report"], 1),
-    "publish": ("publisher.push", ["sign"], 2),
-}
-PAID = {"judge", "writer"}
-
-
-def plan() -> str:
-    agents = {what.partition(".")[0] for what, _, _ in TASKS.values()}
-    lines = [
-        "apiVersion: aip/v1",
-        "kind: Plan",
-        "metadata: {name: release-gate}",
-        "limits: {budget: {usd: 2}}",
-        "defaults: {retry: {attempts: 1}}",
-        "agents:",
-        *(f'  {name}: {{use: "agents:{name.title()}"}}' for name in sorted(agents)),
-        "tasks:",
-        "  approve: {needs: [verdict], gate: {question: Ship this environment? 3 findings, none critical}}",
-    ]
-    for name, (what, needs, _) in TASKS.items():
-        agent, _, capability = what.partition(".")
-        given = (
-            '{allow: [MIT, BSD-3-Clause, Apache-2.0], wheels: ["107 wheels"]}' if name == "licences" else "{}"
+def photograph(link: str, target: Path) -> None:
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(
+            executable_path=shutil.which("chromium"), chromium_sandbox=os.getuid() != 0
         )
-        lines.append(
-            f"  {name}: {{needs: [{', '.join(needs)}], agent: {agent}, capability: {capability}, with: {given}}}"
+        page = browser.new_page(
+            viewport={"width": WIDTH, "height": HEIGHT}, device_scale_factor=1.5, color_scheme="dark"
         )
-    return "\n".join(lines).replace(
-        "question: Ship this environment? 3 findings, none critical",
-        'question: "Ship this environment? 3 findings, none critical"',
-    )
-
-
-def outcome(attempt: msg.Dispatch) -> Outcome:
-    what, _, seconds = TASKS[attempt.task]
-    if attempt.task == "licences":
-        details = {"location": "agents.py:14"}
-        return seconds, ErrorRecord("agent.failed", "KeyError: 'License-Expression'", details=details), 0
-    return seconds, {"findings": 1}, 31_000 if what.partition(".")[0] in PAID else 0
+        page.set_default_timeout(SHOWN_WITHIN_MS)
+        page.goto(link)
+        page.locator(".graph").wait_for()
+        page.get_by_role("button", name="Approve").wait_for()
+        page.get_by_text("Attempts", exact=True).wait_for()
+        page.screenshot(path=target)
+        browser.close()
 
 
 def main(target: Path) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        code = Path(folder, "code")
-        code.mkdir()
-        (code / "agents.py").write_text(AGENTS)
-        scene = Scene(Home(Path(folder, "home")), code)
-        log = ["read 41 of 107 wheels", "typing_extensions: PSF-2.0", "zstandard: no License-Expression"]
-        run = scene.add(plan(), outcome, lasts_s=198, log={"licences": log})
-        with scene.served(free_port()) as link, sync_playwright() as playwright:
-            browser = playwright.chromium.launch(
-                executable_path=shutil.which("chromium"), chromium_sandbox=os.getuid() != 0
-            )
-            page = browser.new_page(
-                viewport={"width": WIDTH, "height": HEIGHT}, device_scale_factor=1.5, color_scheme="dark"
-            )
-            page.goto(link)
-            page.locator(f"#run-{run}").click()
-            page.get_by_label("Source").wait_for()
-            page.locator(".graph").wait_for()
-            page.screenshot(path=target)
-            browser.close()
+    with tempfile.TemporaryDirectory(prefix="aip-") as folder:
+        # The picture shows paths and the person, so these are not the checkout's and yours.
+        shutil.copytree(GATE, Path(folder, GATE.name), symlinks=True)
+        os.environ.update(AIP_HOME=f"{folder}/home", AIP_CONTEXT="local", LOGNAME="ada")
+        try:
+            submit = [*AIP, "submit", f"{GATE.name}/plan.yaml", "-i", f"environment={GATE.name}/planted"]
+            if (code := subprocess.run(submit, cwd=folder, check=False).returncode) != HELD:
+                raise SystemExit(f"console-picture: the run does not wait for a person: exit code {code}")
+            console = [*AIP, "console", f"last/{TASK}", "--no-browser", "--port", "0"]
+            with subprocess.Popen(console, stdout=subprocess.PIPE, text=True) as serving:
+                assert serving.stdout is not None
+                try:
+                    photograph(serving.stdout.readline().strip(), target)
+                finally:
+                    serving.send_signal(signal.SIGTERM)
+        finally:
+            subprocess.run([*AIP, "down"], check=False)
 
 
 if __name__ == "__main__":

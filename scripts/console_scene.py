@@ -1,7 +1,7 @@
 """Runs for the console without a platform: the machine of a run works on a clock of its own, and its journal goes to a home.
 
 `Scene.add` records a run of a plan, in which agents answer as a function says. `Scene.served` serves the gateway's app for it,
-and yields the link that signs a browser in. `scripts/console-picture` and the tests of the console in a browser use it.
+and yields the link that signs a browser in. The tests of the console in a browser use it.
 """
 
 from __future__ import annotations

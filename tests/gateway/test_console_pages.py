@@ -27,7 +27,7 @@ from aip.stored_runs import VIEW_FILE
 
 sync_api = pytest.importorskip("playwright.sync_api")
 sys.path.append(str(Path(__file__).parents[2] / "scripts"))
-import console_picture_main as gate  # noqa: E402
+import sample_run as gate  # noqa: E402
 from console_scene import Scene  # noqa: E402
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
