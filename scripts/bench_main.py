@@ -77,10 +77,15 @@ def runtime(options: Options) -> Iterator[Plain]:
 
 
 def plans(options: Options) -> Iterator[Plain]:
-    with stage() as platform:
-        say("running durable plans")
-        yield from plain(ran := durable.rows(platform))
-    yield from _peers(options, "plans", ran)
+    def ours(rounds: int) -> list[Row]:
+        with stage() as platform:
+            say("running durable plans")
+            return durable.rows(platform, rounds=rounds)
+
+    if options.peers:
+        yield from plain(peers.in_turns(lambda: ours(1), peers.PEERS["plans"]))
+    else:
+        yield from plain(ours(durable.ROUNDS))
     say("checking plans, driving the run's machine")
     yield from plan_check.rows()
     yield from run_machine.rows()

@@ -17,9 +17,15 @@ def main(folder: Path) -> None:
     vectors = np.load(folder / "vectors.npy")[:100_000]
     index = hnswlib.Index(space="ip", dim=vectors.shape[1])
     index.init_index(max_elements=len(vectors), ef_construction=200, M=16)
-    began_s = time.process_time()
+    began_s = time.perf_counter()
     index.add_items(vectors, num_threads=1)
-    say("build", [time.process_time() - began_s], "s", "hnswlib", "M 16, ef_construction 200")
+    say(
+        "build",
+        [time.perf_counter() - began_s],
+        "s",
+        "hnswlib",
+        "M 16, ef_construction 200; vectors made beforehand, nothing on disk",
+    )
 
 
 main(Path(sys.argv[1]))

@@ -27,10 +27,16 @@ def main(folder: Path) -> None:
     table.create_index(metric="dot", vector_column_name="vector")
     times = []
     for question, vector in zip(questions, vectors[len(texts) :], strict=True):
-        began_s = time.process_time()
+        began_s = time.perf_counter()
         table.search(query_type="hybrid").vector(vector).text(question).limit(10).to_list()
-        times.append((time.process_time() - began_s) * 1e3)
-    say("hybrid search", times, "ms", "lancedb", "IVF_PQ and full-text index; processor time of all threads")
+        times.append((time.perf_counter() - began_s) * 1e3)
+    say(
+        "hybrid search",
+        times,
+        "ms",
+        "lancedb",
+        "IVF_PQ and full-text index; in the client's process, the question's vector made beforehand",
+    )
 
 
 main(Path(sys.argv[1]))

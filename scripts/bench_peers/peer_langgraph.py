@@ -6,14 +6,13 @@ from __future__ import annotations
 
 import operator
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import END, START, StateGraph
-from measurement import ROUNDS, STEPS, needs, say, timed
+from measurement import STEPS, needs, say, timed
 
 PACKAGE = "langgraph"
 
@@ -43,16 +42,12 @@ def build(shape: str, saver: Any) -> Any:
 def measure(shape: str, name: str, saver: Any, note: str, **options: Any) -> None:
     graph = build(shape, saver)
 
-    def run(number: int) -> Callable[[], None]:
-        config = {"recursion_limit": STEPS * 2, "configurable": {"thread_id": f"{shape}-{number}"}}
+    def run(thread: str) -> None:
+        config = {"recursion_limit": STEPS * 2, "configurable": {"thread_id": thread}}
+        assert graph.invoke({"steps": 0}, config, **options)["steps"] == STEPS
 
-        def act() -> None:
-            done = graph.invoke({"steps": 0}, config, **options)
-            assert done["steps"] == STEPS
-
-        return act
-
-    say(f"{name} {shape}", [timed(run(number)) for number in range(ROUNDS)], "s", PACKAGE, note)
+    run("warm")
+    say(f"{name} {shape}", [timed(lambda: run("timed"))], "s", PACKAGE, note)
 
 
 def main() -> None:

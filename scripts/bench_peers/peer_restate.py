@@ -22,7 +22,7 @@ from pathlib import Path
 import hypercorn.asyncio
 import hypercorn.config
 import restate
-from measurement import ROUNDS, STEPS, say, timed
+from measurement import STEPS, say, timed
 
 PACKAGE = "restate_sdk"
 BINARY = Path(sys.prefix) / "node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
@@ -118,9 +118,7 @@ def main() -> None:
             insist(admin, "/deployments", {"uri": f"http://127.0.0.1:{service}"}, server)
             insist(ingress, "/steps/chain", 3, server)
             for shape in ("chain", "fan"):
-                values = [
-                    timed(lambda shape=shape: post(ingress, f"/steps/{shape}", STEPS)) for _ in range(ROUNDS)
-                ]
+                values = [timed(lambda shape=shape: post(ingress, f"/steps/{shape}", STEPS))]
                 say(f"durable {shape}", values, "s", PACKAGE, NOTE)
         finally:
             serving.kill()  # It would wait for open streams.

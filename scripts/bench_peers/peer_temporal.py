@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
 import sys
 import tempfile
@@ -12,6 +13,7 @@ from asyncio.subprocess import DEVNULL
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from measurement import STEPS, say, timed_async
@@ -79,7 +81,8 @@ async def server(folder: str) -> AsyncIterator[Client]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    program = [str(Path(sys.executable).with_name("temporal")), "server", "start-dev", "--ip", "127.0.0.1"]
+    binary = shutil.which("temporal") or str(Path(sys.executable).with_name("temporal"))
+    program = [binary, "server", "start-dev", "--ip", "127.0.0.1"]
     options = ["--port", str(port), "--headless", "--log-level", "error", "--db-filename", f"{folder}/t.db"]
     process = await asyncio.create_subprocess_exec(*program, *options, stdout=DEVNULL, stderr=DEVNULL)
     try:
@@ -100,10 +103,10 @@ async def connect(address: str) -> Client:
 
 async def main() -> None:
     measures = (
-        ("local activities chain", LocalChain, STEPS, 3),
-        ("local activities fan", LocalFan, STEPS, 3),
-        ("activities fan", Fan, STEPS, 1),
-        ("activities chain", Chain, CHAIN_OF_ACTIVITIES, 1),
+        ("local activities chain", LocalChain, STEPS),
+        ("local activities fan", LocalFan, STEPS),
+        ("activities fan", Fan, STEPS),
+        ("activities chain", Chain, CHAIN_OF_ACTIVITIES),
     )
     with tempfile.TemporaryDirectory(prefix="aip-bench-") as folder:
         async with (
@@ -111,23 +114,16 @@ async def main() -> None:
             Worker(
                 client,
                 task_queue=QUEUE,
-                workflows=[kind for _, kind, _, _ in measures],
+                workflows=[kind for _, kind, _ in measures],
                 activities=[step],
                 workflow_runner=UnsandboxedWorkflowRunner(),
                 max_concurrent_activities=200,
             ),
         ):
             await client.execute_workflow(Chain.run, 2, id="warm", task_queue=QUEUE)
-            for name, kind, steps, rounds in measures:
-                values = []
-                for number in range(rounds):
-
-                    async def run(kind: type = kind, steps: int = steps, number: int = number) -> None:
-                        await client.execute_workflow(
-                            kind.run, steps, id=f"{kind.__name__}-{number}", task_queue=QUEUE
-                        )
-
-                    values.append(await timed_async(run) * STEPS / steps)
+            for name, kind, steps in measures:
+                run = partial(client.execute_workflow, kind.run, steps, id=kind.__name__, task_queue=QUEUE)
+                values = [await timed_async(run) * STEPS / steps]
                 note = "development server on SQLite" + (f"; {steps} steps, scaled" if steps != STEPS else "")
                 say(name, values, "s", PACKAGE, note)
 

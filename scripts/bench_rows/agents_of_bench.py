@@ -79,8 +79,12 @@ class Asker(aip.Agent):
             one = await one_by_one(ask, count)
             many_floor = await at_once(floor.ask, count * FLOOR_FACTOR)
             many = await at_once(ask_any, count * 2)
-            told = await at_once(tell_any, count * 2)
-            await ask_any(0)
+            began = time.perf_counter()
+            await at_once(tell_any, count * 2)
+            await asyncio.gather(
+                *map(ask_any, range(len(chosen)))
+            )  # Each is answered after the tells before it.
+            told = {"per_s": count * 2 / (time.perf_counter() - began)}
             found["rounds"].append(
                 {"one": one, "one_floor": one_floor, "many": many, "many_floor": many_floor, "told": told}
             )

@@ -200,7 +200,7 @@ def _between_rows(rounds: list[dict[str, Any]], ray: list[dict[str, float]], che
         ),
         measured(
             BENCH,
-            "tells between two cells, as they leave",
+            "tells between two cells, until all are handled",
             told("per_s"),
             "messages/s",
             reference=f"bare Ray, {bare_ray.FRAME_ITEMS} a call, no mailbox, no checks",

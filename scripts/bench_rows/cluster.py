@@ -88,7 +88,7 @@ def between_rows(stage: Stage, *, rounds: int = 3, count: int = 1_000) -> list[R
             f"a task of a chain of {CHAIN}, its agent on another node than the run",
             chain,
             "ms",
-            note="journaled before it is dispatched",
+            note="from RunAccepted to RunFinished; each is journaled before it is dispatched",
         ),
     ]
 

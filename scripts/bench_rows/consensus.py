@@ -1,7 +1,10 @@
 """Writes that three replicas have synced, beside three members of etcd; and the pause in them when the leader is killed.
 
-The writers append to a journal in the home of a real platform and wait for `durable`, as its own processes do. Those of etcd call
-`Put` at its leader by gRPC, from the same event loop. At the end the home is removed and restored, and its records are counted.
+Only a client's writes stand beside etcd: messages to a queue, each of which passes the guard and the broker and is answered when
+a majority has it. Those of etcd call `Put` at its leader by gRPC, from the same event loop.
+
+The other writers append to a journal in the home of a real platform and wait for `durable`, as its own processes do. At the end
+the home is removed and restored, and its records are counted.
 """
 
 from __future__ import annotations
@@ -21,10 +24,13 @@ from itertools import count
 from typing import Any
 
 from aip import client
+from aip.actors.client_cell import ClientCell
 from aip.actors.launch import launcher, processes
 from aip.actors.launch.ray_head import LaunchOptions, free_port
 from aip.actors.launch.running import sockets_of
 from aip.actors.peers import Peers
+from aip.actors.platform_keys import credentials_of
+from aip.governance.kill import Fence
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import open_copy
 from aip.runtime.replicated_journal import Replicas, use_replicas
@@ -41,13 +47,17 @@ BATCH_GOAL = 10.0  # Times the rate of as many single writes.
 FAILOVER_GOAL_S = 0.5
 ROUNDS, ROUND_S = 3, 1.5
 ETCD_WITHIN_S = 30.0
+PER_QUEUE = 5_000  # Half of what may wait for one recipient.
 
 Write = Callable[[], Awaitable[object]]
 
 
 def rows(*, peers: bool, kills: int) -> Iterator[Row]:
     with stage(LaunchOptions(replicas=3)) as platform:
-        found, acknowledged = asyncio.run(_measure(platform, peers, kills))
+        platform.platform.send("queue/first", "starts the broker")
+        yield from asyncio.run(_client_rows(platform, peers))
+    with stage(LaunchOptions(replicas=3)) as platform:
+        found, acknowledged = asyncio.run(_measure(platform, kills))
         yield from found
         home = platform.home
         processes.signal_all(processes.owned_processes(platform.record), "kill")
@@ -65,7 +75,7 @@ def rows(*, peers: bool, kills: int) -> Iterator[Row]:
         )
 
 
-async def _measure(platform: Stage, with_etcd: bool, kills: int) -> tuple[list[Row], int]:
+async def _measure(platform: Stage, kills: int) -> tuple[list[Row], int]:
     async with AsyncExitStack() as stack:
         peers = stack.enter_context(closing(Peers(sockets_of(platform.record))))
         use_replicas(Replicas(peers.flush_replicas))
@@ -77,7 +87,17 @@ async def _measure(platform: Stage, with_etcd: bool, kills: int) -> tuple[list[R
             journal.append(*[(1, VALUE)] * records)
             await journal.durable()
 
-        found = await _single_rows(write, with_etcd, platform)
+        found = [
+            measured(
+                BENCH,
+                f"single writes, {writers} under way",
+                [await _rate(write, writers) for _ in range(ROUNDS)],
+                "/s",
+                more_is_better=True,
+                note="appends to a journal, within a process of the platform",
+            )
+            for writers in WRITERS
+        ]
         singles, rates = [], []
         for _ in range(ROUNDS):
             singles.append(await _rate(write, BATCHES))
@@ -102,9 +122,19 @@ async def _measure(platform: Stage, with_etcd: bool, kills: int) -> tuple[list[R
         return found, journal.journal.last_index
 
 
-async def _single_rows(write: Write, with_etcd: bool, platform: Stage) -> list[Row]:
+async def _client_rows(platform: Stage, with_etcd: bool) -> list[Row]:
+    """The senders share the connection that `Platform.send` uses, as those of etcd share a channel."""
+    home, record, numbers, text = platform.home, platform.record, count(), VALUE.hex()[: len(VALUE)]
+    fence, credentials = Fence(home.state / "kill"), credentials_of(home)
+    cell = ClientCell(sockets_of(record), f"client-bench-{os.getpid()}", fence, record.in_force, credentials)
+
+    async def write() -> None:
+        await cell.send(f"queue/{next(numbers) // PER_QUEUE}", text, by="user:bench")
+
     found = []
     async with AsyncExitStack() as stack:
+        await cell.join()
+        stack.push_async_callback(cell.leave)
         put = None
         if with_etcd and shutil.which("etcd"):
             import grpc
@@ -125,11 +155,8 @@ async def _single_rows(write: Write, with_etcd: bool, platform: Stage) -> list[R
                     "reference": "etcd",
                     **dict.fromkeys(("reference_value", "goal"), spread(theirs).median),
                 }
-            found.append(
-                measured(
-                    BENCH, f"single writes, {writers} under way", ours, "/s", more_is_better=True, **beside
-                )
-            )
+            name = f"writes of a client, {writers} under way"
+            found.append(measured(BENCH, name, ours, "/s", more_is_better=True, **beside))
     return found
 
 

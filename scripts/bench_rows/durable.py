@@ -2,7 +2,8 @@
 
 Two times are taken. *As journaled* is from the RunAccepted to the RunFinished event. *As the client sees it* begins with `submit`
 (reading, checking and packing the plan, a process for the run, a cell where there is none) and ends when a client that watches
-the run has the last view. A first run in the same pool warms the cell; every run has a process of its own.
+the run has the last view. A first run in the same pool warms the cell; every run has a process of its own. Only the
+second time is set beside other systems.
 
 The floors are what the same durability costs without a platform: one fdatasync after the other, and SQLite with a commit a step.
 """

@@ -1,7 +1,8 @@
 """The search of memories: what it finds, and what that costs.
 
 Quality is the share of the right texts among the first 5 and 10 hits, beside the parts of the search alone on the same texts:
-FTS5's own BM25, the vectors, and the sum of both. Costs are processor time, which other work on the machine changes least.
+FTS5's own BM25, the vectors, and the sum of both. Costs of the search and its index are processor time, which other
+work on the machine changes least. Other systems stand beside the rows of `memory_client`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from aip.memory.search import CANDIDATES_MIN, MemorySearch
 from aip.memory.settings import STATIC
 from aip.memory.vectors import Vectors
 
-from . import peers
+from . import memory_client, peers
 from .memory_questions import Questions, conversation, read
 from .row import Row, quantile, spread
 
@@ -42,8 +43,6 @@ STARTS = 5
 WANTED = 10
 MEMORIES, MEMORIES_LARGE, ITEMS_OF_EACH = 1_000, 10_000, 100
 
-VECTORS = f"vectors of {LARGE:,} texts searchable"
-TOGETHER = f"words and vectors together, {LARGE:,} items: p50"
 Ask = Callable[[str], Sequence[int]]
 
 
@@ -138,16 +137,22 @@ def costs(beside: bool) -> Iterator[Row]:
 
     small = filled(items[:SMALL], model)
     ours = times_ms(asking(small), questions)
-    bare = times_ms(bare_search(items[:SMALL], model), questions)
+    script = bare_search(items[:SMALL], model)
+    bare = times_ms(script, questions)
     yield Row(BENCH, f"recall by text, {SMALL:,} items: p99", quantile(ours, 0.99), "ms", goal=10.0)
     bare_p50 = quantile(bare, 0.5)
     name = "a bare script with faiss and FTS5"
     p50 = quantile(ours, 0.5)
-    yield Row(BENCH, f"recall by text, {SMALL:,} items: p50", p50, "ms", name, bare_p50, goal=2 * bare_p50)
+    note = "the search alone, without the call to its agent"
+    yield Row(
+        BENCH, f"recall by text, {SMALL:,} items: p50", p50, "ms", name, bare_p50, 2 * bare_p50, note=note
+    )
 
     large = filled(items, model)
     ours_large = times_ms(asking(large), questions)
-    together = Row(BENCH, TOGETHER, quantile(ours_large, 0.5), "ms")
+    together = Row(
+        BENCH, f"words and vectors together, {LARGE:,} items: p50", quantile(ours_large, 0.5), "ms"
+    )
     name = f"{SMALL:,} items"
     yield Row(BENCH, f"recall, {LARGE:,} items: p50", together.value, "ms", name, p50, goal=6 * p50)
     add_small, add_large = add_ms([small, large], texts[LARGE:])
@@ -166,6 +171,8 @@ def costs(beside: bool) -> Iterator[Row]:
     yield from found
     yield together
     yield made
+    seen = memory_client.rows(texts[:LARGE], questions, model.texts_at_once, script, SMALL)
+    yield from seen
     if beside:
         with tempfile.TemporaryDirectory(prefix="aip-bench-") as folder:
             np.save(Path(folder) / "vectors.npy", vectors)
@@ -173,7 +180,7 @@ def costs(beside: bool) -> Iterator[Row]:
                 json.dumps({"texts": texts[:LARGE], "questions": questions})
             )
             for peer in peers.PEERS[BENCH]:
-                yield from peers.rows(peer, [together, made], folder)
+                yield from peers.rows(peer, seen, folder)
 
 
 def vector_rows(vectors: npt.NDArray[np.float32], asked: npt.NDArray[np.float32]) -> list[Row]:
@@ -181,7 +188,7 @@ def vector_rows(vectors: npt.NDArray[np.float32], asked: npt.NDArray[np.float32]
     began_s = time.process_time()
     index = Vectors(vectors.shape[1])
     index.add(range(len(vectors)), vectors)
-    made = Row(BENCH, VECTORS, time.process_time() - began_s, "s")
+    made = Row(BENCH, f"vectors of {LARGE:,} texts searchable", time.process_time() - began_s, "s")
     flat = faiss.IndexFlatIP(vectors.shape[1])
     flat.add(vectors)
     ours: list[float] = []

@@ -18,11 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
-
 from aip.actors.launch import processes
-from aip.deployment.build import single
-from aip.orchestration.plan import Isolation
 
 from . import bare_ray_start
 from .row import Row, measured
@@ -156,19 +152,15 @@ def up_rows(*, rounds: int = STARTS) -> list[Row]:
 def pool_row(stage: Stage, *, rounds: int = POOLS) -> Row:
     """The first call to an agent whose code the platform has never run, beside a new actor of a bare Ray.
 
-    The code is packed and inspected before the clock starts.
+    Both times begin with a class in the client's hand: `deploy` packs and inspects the code, as Ray pickles and exports it.
     """
     found = []
     with tempfile.TemporaryDirectory(prefix="aip-bench-pool-") as name:
         folder = Path(name)
         for number in range(rounds):
             (folder / "agents.py").write_text(AGENTS.format(number=number))  # Other code is another pool.
-            spec, manifests = single(stage.home, folder, "agents:Echo", Isolation.CELL)
             began = time.perf_counter()
-            stage.platform.ask(
-                "orchestrator", "declare_pool", spec=msgspec.to_builtins(spec), manifests=manifests
-            )
-            if stage.platform.call(f"{next(iter(spec.types))}/any", "echo") != number:
+            if stage.platform.call(stage.platform.deploy(folder, "agents:Echo"), "echo") != number:
                 raise AssertionError("an agent of another pool answered")
             found.append(time.perf_counter() - began)
     bare_s = statistics.median(bare_ray_start.measure(rounds).actors_s)  # Not on our Ray, which forks them.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench_rows import ask, durable, health, memory, peers, wake
+from bench_rows import ask, durable, health, memory, memory_client, peers, wake
 from bench_rows.agents_of_bench import QueueActor, at_once, one_by_one
 from bench_rows.row import Row, measured, quantile
 
@@ -174,6 +174,46 @@ def test_every_peers_measure_names_a_row_that_the_benchmarks_make() -> None:
     asked = {"one": one, "one_floor": one, "many": many, "many_floor": many, "told": many}
     made |= {row.row for row in ask._within_rows([asked], "kill, audit; no budget set")}
     made |= {"wake 10,000 agents and ask each", "memory of a live agent, of 10,000"}
-    made |= {memory.VECTORS, memory.TOGETHER}
+    made |= {name.format(memory.LARGE) for name in (memory_client.REMEMBER, memory_client.RECALL)}
     for peer in (one for part in peers.PEERS.values() for one in part):
         assert {beside.row for beside in peer.beside.values()} <= made
+
+
+@pytest.mark.parametrize("bench", ["plans", "memory"])
+def test_peers_stand_only_beside_what_a_client_of_ours_sees(bench: str) -> None:
+    named = {beside.row for peer in peers.PEERS[bench] for beside in peer.beside.values()}
+    assert named
+    assert [row for row in named if "as the client sees it" not in row] == []
+
+
+def test_the_time_of_the_client_stands_beside_a_peer_and_not_that_of_the_journal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = durable.Run({"accepted_at_s": 1.0, "finished_at_s": 1.5}, 2.0, 0.1, 0.0)
+    ours = durable._rows("chain", 1_000, [run], {"a": 1.0, "b": 1.0})
+    monkeypatch.setattr(peers, "measure", lambda _: [_theirs("durable chain", 1.6)])
+    (row,) = peers.rows(next(one for one in peers.PEERS["plans"] if one.name == "Restate"), ours)
+    assert (row.value, row.plain()["ratio"], row.plain()["met"]) == (2.0, 1.25, False)
+
+
+def test_aip_and_its_peers_take_turns_and_a_peer_that_fails_is_asked_no_more(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    order: list[str] = []
+
+    def ours() -> list[Row]:
+        order.append("AIP")
+        return [Row("plans", "ours", len(order), "s")]
+
+    def measure(peer: peers.Peer) -> list[dict[str, Any]]:
+        order.append(peer.name)
+        if peer.name == "broken":
+            raise peers.PeerFailed("ended with 1")
+        return [_theirs("x", len(order))]
+
+    monkeypatch.setattr(peers, "measure", measure)
+    both = [peers.Peer(name, "p.py", (), {"x": peers.Beside("ours")}) for name in ("P", "broken")]
+    alone, beside, failed = peers.in_turns(ours, both)
+    assert order == ["AIP", "P", "broken", "AIP", "P", "AIP", "P"]
+    assert (alone.value, alone.low, alone.high, beside.value, beside.reference_value) == (4, 1, 6, 4, 5)
+    assert (failed.row, failed.value) == ("broken: ended with 1", None)
