@@ -60,6 +60,9 @@ RESOLVED_FOR_S = 5.0
 RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
+FLUSH_S = (
+    4.0  # For the last answers and hand-overs: a first frame to another node can take more than a second.
+)
 OUTCOMES_GATHER_S = 0.02  # Of kept effects, for which nothing waits. Some hundred come meanwhile at most.
 LISTED_MAX = 10_000
 PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
@@ -489,6 +492,7 @@ class CellProcess(Process):
         return work
 
     async def closing(self) -> None:
+        self.cell.router.frames.flush_s = FLUSH_S
         await self.cell.stop()
         await self._report_trials()
         self.watchdog.leave()

@@ -126,9 +126,9 @@ def membership(
     """The membership of these pools. Dedicated cells form a pool of their own, so that only pinned agents are placed there."""
     members: dict[str, tuple[CellRecord, ...]] = {}
     for name, pool in pools.items():
-        dedicated = set(pool.pins.values())
+        dedicated, emptying = set(pool.pins.values()), pool.emptying
         members[name] = tuple(
-            msgspec.structs.replace(r, slots=0) if r.cell_id in pool.draining else r
+            msgspec.structs.replace(r, slots=0) if r.cell_id in emptying else r
             for r in pool.members.values()
             if r.cell_id not in dedicated
         )

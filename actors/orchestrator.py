@@ -421,7 +421,8 @@ class Orchestrator(Process):
         """Take a cell's heartbeat. The answer is the epoch, so that the cell notices a membership that it missed."""
         for pool in self._pools.values():
             if cell in pool.members:
-                pool.load[cell] = agents
+                # A long turn goes on after its agent has moved, and its cell must not end for being empty.
+                pool.load[cell] = agents or min(turns, 1)
                 if turns:
                     self._used_at = time.monotonic()
         return self.membership.epoch
@@ -803,7 +804,7 @@ class Orchestrator(Process):
         return {record.node for pool in self._pools.values() for record in pool.members.values()}
 
     def _draining(self) -> frozenset[str]:
-        return frozenset(cell for pool in self._pools.values() for cell in pool.draining)
+        return frozenset(cell for pool in self._pools.values() for cell in pool.emptying)
 
     async def _seal(self) -> None:
         """Seal what lies open in a sealed home, from before its owner wanted that."""

@@ -47,12 +47,13 @@ NONCE_BYTES = 16
 HANDLES_MAX = 10_000
 RAY_ALIVE = 2  # `ActorTableData.ActorState` of Ray's gcs.proto.
 _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # It becomes the name of a socket.
+_EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")  # Ray's words after `exit_actor`.
 
 NodeOf = Callable[[str], str | None]
 
 
 class NotOpen(PlatformUnavailable):
-    """An actor that has not restored its state yet. It has not handled the request."""
+    """An actor that has not restored its state yet, or is leaving. It has not handled the request."""
 
     code = "platform.unavailable.not_open"
 
@@ -246,7 +247,8 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:
         return await ask(handle)
     except ray.exceptions.RayActorError as error:
         _handles.pop(name, None)
-        raise CellLost(name) from error
+        # An actor that exits by itself first finishes the calls that it has begun. So it has never seen this one.
+        raise (NotSent if _EXITED.search(str(error)) else CellLost)(name) from error
     except ray.exceptions.RayTaskError as error:
         cause = error.cause
         if isinstance(cause, NotOpen) or (

@@ -303,6 +303,11 @@ class Pool:
         self.draining -= empty
         return bool(empty)
 
+    @property
+    def emptying(self) -> set[str]:
+        """Cells that get no further agents: those that are drained, and those that end with their agents inside."""
+        return self.draining | (self._on_leaving_nodes - self.wanted)
+
     def _node(self, cell: str) -> str:
         return self.members[cell].node if cell in self.members else ""
 

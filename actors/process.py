@@ -99,6 +99,7 @@ class Process:
         self.methods: dict[str, Handler] = {"ping": self._ping}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opened = False
+        self._has_gone_away = False
         self._left = asyncio.Event()
         self._refused: Counter[str] = Counter()  # Refused requests by reason, not yet in the audit log.
         self._noting = False
@@ -190,6 +191,8 @@ class Process:
     ) -> tuple[bytes, Position]:
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
+        if self._has_gone_away:  # As GOAWAY on a socket (`link.py`): the request can go to the next process.
+            raise NotOpen(f"{self.name} is leaving")
         try:
             PEER.set(self.verifier.open(seal, method, payload, self.clock()))
         except PeerNotAuthenticated as refusal:
@@ -236,6 +239,7 @@ class Process:
 
     async def leave(self) -> None:
         await self.closing()
+        self._has_gone_away = True
         await self.feed.flush()
         await self.meter.tell()
         await self.endpoint.close()

@@ -25,9 +25,10 @@ def raft(seed: int, *, verbose: bool = False) -> simulate.Result:
     return result
 
 
-SIMULATIONS = {
+SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "platform": simulate.simulate,
     "road": simulate.simulate,
+    "lifecycle": partial(simulate.simulate, lifecycle=True),
     "consensus": raft,
     "council": council.simulate,
 }
@@ -35,7 +36,8 @@ SIMULATIONS = {
 
 
 @click.command(
-    help="The runtime, a group that agrees by Raft, or a council with liars, on a virtual clock, with faults drawn from seeds."
+    help="The runtime under faults or under acts of users, a group that agrees by Raft, or a council with liars: "
+    "on a virtual clock, with events drawn from seeds."
 )
 @click.argument("name", type=click.Choice(SIMULATIONS))
 @click.option("--seeds", default=300, show_default=True, type=click.IntRange(1), help="How many seeds.")

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 
 from ..errors import AgentLost, AIPError, Cancelled, DeadlineExceeded, Deadlock, from_record
 from . import codec
@@ -63,6 +63,7 @@ class Call:
         "cell",
         "envelope",
         "future",
+        "is_returned",
         "listener",
         "log",
         "parts",
@@ -78,6 +79,7 @@ class Call:
         self.started_at = now
         self.probed_at = now
         self.cell = ""  # The cell that it was sent to; "" while it waits to be sent.
+        self.is_returned = False  # That cell is ending, and has said that the call has not begun.
         self.listener: Listener | None = None
         self.log: Callable[[int, str], None] | None = None  # Reads the receiver's log lines.
         self.parts: deque[bytes] | None = None
@@ -154,7 +156,12 @@ class OpenCalls:
 
     def apply_reply(self, call: Call, reply: Reply) -> None:
         if reply.error is not None:
-            self.fail(reply.id, from_record(reply.error))
+            error = from_record(reply.error)
+            ending = error.details.get("cell") if error.details.get("returned") == reply.id else None
+            if isinstance(error, AgentLost) and isinstance(ending, str) and self._locator.generation(ending):
+                call.cell, call.is_returned = ending, True
+            else:
+                self.fail(reply.id, error)
         elif call.parts is not None and call.arrived < codec.decode(reply.payload or b"\x00"):
             # Parts and the end take one way in order: a part that is missing now will never come.
             lost = AgentLost(f"parts of the stream from {call.envelope.recipient} were lost")
@@ -167,10 +174,17 @@ class OpenCalls:
         if call.cell:
             self._send(call.cell, Cancel(call.envelope.id, call.envelope.recipient, reason))
 
-    def fail_calls_to(self, cell: str) -> None:
+    def take_returned(self, cell: str) -> list[Envelope]:
+        """The calls that a cell has given back before it ended. They stay open, to be sent again."""
+        returned = [call for call in self._calls.values() if call.is_returned and call.cell == cell]
+        for call in returned:
+            call.is_returned = False
+        return [call.envelope for call in returned]
+
+    def fail_calls_to(self, cell: str, but: Container[str] = ()) -> None:
         """End the calls that were sent to a cell that is gone. Those that still wait here go to the new owner."""
         for call in self:
-            if call.cell == cell:
+            if call.cell == cell and call.envelope.id not in but:
                 self.fail(call.envelope.id, agent_lost(call.envelope.recipient, cell))
 
     def enforce(self, fence: Fence, now: float) -> None:
@@ -249,6 +263,12 @@ class OpenCalls:
 
 def agent_lost(recipient: str, cell: str) -> AgentLost:
     return AgentLost(f"the process of {recipient} ({cell}) ended before it answered", cell=cell)
+
+
+def not_begun(envelope: Envelope, cell: str) -> AgentLost:
+    """The error by which an ending cell gives a call back. It names the call, since agents pass the errors of others on."""
+    message = f"the process of {envelope.recipient} ({cell}) ended before the call began"
+    return AgentLost(message, cell=cell, returned=envelope.id)
 
 
 def deadlock(cycle: list[str]) -> Deadlock:

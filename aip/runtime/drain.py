@@ -34,6 +34,7 @@ from .host import Intake, platform_stops
 from .ports import CellLost, NotSent
 
 ANSWER_S = 2.0  # The least time that a step leaves a process to answer.
+ANSWER_S_MAX = 5.0  # Then all are asked again: the answers of the others have grown old.
 CUT_S = 3.0  # For turns that catch their cancellation.
 STOP_S = 10.0  # As long as one `on_stop` may take. All run at the same time.
 NAMED_MAX = 20  # Agents in one answer.
@@ -100,7 +101,7 @@ class Drain:
         clock = asyncio.get_running_loop().time
         until, before = clock() + within_s, None
         while True:
-            found = await self._round(steps, max(until - clock(), ANSWER_S))
+            found = await self._round(steps, min(max(until - clock(), ANSWER_S), ANSWER_S_MAX))
             is_busy = any(work.is_busy for work in found.values())
             if clock() >= until or (found == before and not is_busy):
                 return tuple(sorted(agent for work in found.values() for agent in work.agents))

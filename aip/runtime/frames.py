@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from ..errors import AIPError, to_record
@@ -44,11 +45,13 @@ NOTHING: Mapping[int, str] = {}
 class Outbox:
     """Items that wait for one destination."""
 
-    __slots__ = ("busy", "queue", "tries")
+    __slots__ = ("busy", "in_flight", "is_orphaned", "queue", "tries")
 
     def __init__(self) -> None:
         self.queue: deque[Item] = deque()
         self.busy = False
+        self.in_flight: Sequence[Item] = ()  # The items of the frame whose fate is not known yet.
+        self.is_orphaned = False  # Its destination has left the membership meanwhile.
         self.tries = 0  # In a row, without an answer.
 
     def next_items(self, items_max: int, bytes_max: int) -> list[Item]:
@@ -129,6 +132,7 @@ class Returns(Protocol):
         ...
 
     def lost(self, cell: str, items: list[Item], *, again: bool = True) -> None: ...
+    def orphaned(self, cell: str, items: list[Item]) -> None: ...
     def refused(self, cell: str, items: list[Item], refusal: AIPError) -> None: ...
 
 
@@ -157,6 +161,8 @@ class FrameSender:
         self.open_acks: dict[str, list[OpenAck]] = {}  # By the cell whose frame they acknowledge.
         self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
+        self.flush_s = FLUSH_S
+        self.is_closing = False  # Nothing that is queued from now on is sure to leave.
 
     def send(self, destination: str, item: Item) -> None:
         """Queue one item for another cell and see that it leaves."""
@@ -185,9 +191,11 @@ class FrameSender:
                 frame = encode(
                     Frame(self._cell, self._generation, self.frames_sent, items, self._locator.epoch)
                 )
+                outbox.in_flight, outbox.is_orphaned = items, False
                 try:
                     ack = decode_ack(await self._transport.transmit(destination, frame))
                 except NotSent:
+                    outbox.in_flight = ()
                     await self._send_again(destination, outbox, items)
                     continue
                 except CellLost:
@@ -196,7 +204,9 @@ class FrameSender:
                     self._returns.refused(destination, items, refusal)
                 else:
                     self._acknowledged(destination, outbox, items, ack)
-                outbox.tries = 0
+                    if outbox.is_orphaned:
+                        self._returns.orphaned(destination, items)
+                outbox.tries, outbox.in_flight = 0, ()
         finally:
             outbox.busy = False
             del self._pumps[destination]
@@ -237,6 +247,14 @@ class FrameSender:
                 full[item.recipient].append(item)
         self._returns.accepted(items, full)
 
+    def orphan(self, destination: str) -> set[str]:
+        """The ids of the messages in flight to a cell that has ended. The fate of their frame decides on them."""
+        outbox = self.outboxes.get(destination)
+        if outbox is None:
+            return set()
+        outbox.is_orphaned = True
+        return {item.id for item in outbox.in_flight if isinstance(item, Envelope)}
+
     def take_back(self, destination: str) -> list[Envelope]:
         """Empty the outbox of a cell that is no longer a member. Returns its messages; the other items have no reader."""
         outbox, unsent = self.outboxes.get(destination), list[Envelope]()
@@ -249,9 +267,11 @@ class FrameSender:
         return unsent
 
     async def flush(self) -> None:
-        """Return when all outboxes are empty, or after `FLUSH_S`."""
-        if self._pumps:
-            await asyncio.wait(self._pumps.values(), timeout=FLUSH_S)
+        """Return when all outboxes are empty, or after `flush_s`. A frame that does not arrive may fill another outbox."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.flush_s):
+                while self._pumps:
+                    await asyncio.wait(self._pumps.values())
 
 
 class FrameReceiver:
@@ -304,10 +324,13 @@ class FrameReceiver:
         if calls:
             open_ack = OpenAck(calls)
             self._sender.open_acks.setdefault(frame.source, []).append(open_ack)
+        is_closing = self._sender.is_closing
         full = [
             index
             for index, item in enumerate(frame.items)
-            if not (forbidden and index in forbidden) and not self._handle(frame.source, item)
+            if not (forbidden and index in forbidden)
+            # A cell that leaves could not pass a message on. It stays with its sender, like one that finds no room.
+            and ((is_closing and isinstance(item, Envelope)) or not self._handle(frame.source, item))
         ]
         return Ack(full=full) if open_ack is None else await self._complete(open_ack, frame, full)
 

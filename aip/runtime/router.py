@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from ..backoff import Backoff
 from ..errors import AIPError, MailboxFull, Undelivered, to_record
 from ..settings import Limits
-from .calls import OpenCalls, agent_lost
+from .calls import OpenCalls, agent_lost, not_begun
 from .envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken
 from .executor import Tasks
 from .frames import FrameSender
@@ -31,6 +31,9 @@ SWEEP_EVERY_S = 1.0  # Ten thousand that wait cost a hundredth of a second each 
 OWNERSHIP_PAUSE_S = (
     0.01  # Before a message is routed again that no cell may serve now: the membership is about to change.
 )
+# A cell that has taken a call over tells its caller (`Taken`). The cell that passed it on stays this long, so that the caller
+# hears of that before it hears of the end, which would make the call count as lost.
+TAKEN_WITHIN_S = 1.0
 
 
 class Overtaken(Undelivered):
@@ -183,6 +186,7 @@ class Router:
         self._limits = limits
         self._handle = handle
         self._wake = wake
+        self._passed_on_at = float("-inf")  # When another cell last took calls of third ones from this cell.
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
@@ -271,11 +275,28 @@ class Router:
     def cell_ended(self, cell: str) -> None:
         """End the calls that a cell may have received. Messages that never left go to where their receivers live next."""
         unsent = self.frames.take_back(cell)
+        if returned := self.calls.take_returned(cell):
+            # Later messages of their senders may wait in the backlog by now (O1).
+            later = [
+                one for to in dict.fromkeys(e.recipient for e in returned) for one in self.stalls.release(to)
+            ]
+            unsent = sorted([*returned, *unsent, *later], key=lambda envelope: envelope.sequence)
         for envelope in unsent:
             self.calls.placed(envelope.id, "")
-        self.calls.fail_calls_to(cell)
+        # The news of an end can overtake the answer to the last frame, which may not have arrived at all.
+        self.calls.fail_calls_to(cell, self.frames.orphan(cell))
         for envelope in unsent:
             self.route(envelope)
+
+    def orphaned(self, cell: str, items: list[Item]) -> None:
+        """End the calls of a frame that a cell took, and did not answer, before it ended."""
+        for item in items:
+            if (
+                isinstance(item, Envelope)
+                and (call := self.calls.get(item.id)) is not None
+                and call.cell == cell
+            ):
+                self.calls.fail(item.id, agent_lost(item.recipient, cell))
 
     def answer_lost(self, envelope: Envelope, cell: str) -> None:
         if envelope.kind == Kind.TELL:
@@ -313,6 +334,8 @@ class Router:
 
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
         """A frame was received, all but the messages in `full`, whose mailboxes have no room."""
+        if any(map(self._is_passed_on, items)):
+            self._passed_on_at = self._clock()
         for recipient, envelopes in full.items():
             self._stall(recipient, envelopes)
         if self.stalls.any:
@@ -323,6 +346,11 @@ class Router:
                     and item.recipient not in full
                 ):
                     self._unstall(item.recipient)
+
+    def _is_passed_on(self, item: Item) -> bool:
+        if type(item) is Envelope:
+            return item.origin != self._cell and item.kind != Kind.TELL
+        return type(item) is HandOver and any(map(self._is_passed_on, item.mail))
 
     def _stall(self, recipient: str, envelopes: list[Envelope]) -> None:
         """Put messages back in front of the queue, and offer them again after a pause."""
@@ -428,8 +456,21 @@ class Router:
     async def stop(self) -> None:
         """End the calls and the backlog, and send the items of the outboxes."""
         self.calls.stop()
-        for recipient in list(self.stalls):
-            for envelope in self.stalls.release(recipient):
-                self.answer_lost(envelope, self._cell)
-            self._unstall(recipient)
-        await self.frames.flush()
+        self.frames.is_closing = True
+        for _ in range(2):  # Messages come back into the backlog where their next mailbox is full.
+            for recipient in list(self.stalls):
+                for envelope in self.stalls.release(recipient):
+                    self._give_back(envelope)
+                self._unstall(recipient)
+            await self.frames.flush()
+            if not self.stalls.any:
+                break
+        if (left_s := self._passed_on_at + TAKEN_WITHIN_S - self._clock()) > 0:
+            await asyncio.sleep(min(left_s, TAKEN_WITHIN_S))
+
+    def _give_back(self, envelope: Envelope) -> None:
+        """Return a call that has not begun to its caller, who sends it to the next process (D5)."""
+        if envelope.kind == Kind.TELL:
+            self.answer_lost(envelope, self._cell)
+        else:
+            self.answer(envelope, error=not_begun(envelope, self._cell))

@@ -46,6 +46,7 @@ DELIVERY = ("D1", "D2", "D3", "D4", "D5", "O1", "O2", "O3", "O4", "O5")
 STATE = ("B3", "A2", "A3", "A4", "A5", "E1", "E2", "E3", "E4", "J1", "R1", "R2", "R3", "K1", "K4")
 ROWS = (*DELIVERY, *STATE, "alive", "settled", "leak", "live", "internal")
 REPLICAS = ("C1", "C2", "C3", "read", "applied")  # Only where there are any (`replication.py`).
+LIFECYCLE = ("Q2", "Q3", "S1", "S2", "S3")  # Only where users act (`lifecycle.py`).
 
 
 class Place(Protocol):
@@ -143,7 +144,7 @@ class Checker:
         self.tail.append((now, text))
 
     def violate(self, row: str, text: str) -> None:
-        assert row in (*ROWS, *REPLICAS), row
+        assert row in (*ROWS, *REPLICAS, *LIFECYCLE), row
         self.event("VIOLATION", row, text)
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(Violation(row, text, self._clock()))

@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ..agent import type_name
+from ..agent import Agent
 from ..backoff import Backoff
 from ..errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from ..governance.kill import KillCheck
@@ -35,6 +35,7 @@ from ..runtime.checkpoint import (
     decode_record,
     encode_record,
 )
+from ..runtime.drain import CellDrain, Step, Work
 from ..runtime.envelope import Envelope
 from ..runtime.guard import Guard
 from ..runtime.journal import Journal
@@ -46,7 +47,7 @@ from ..runtime.simulated_disk import SimulatedDisk
 from ..runtime.supervision import ChildSpec, Restart, SupervisorSpec
 from ..runtime.supervisor_runner import Living, SupervisorRunner
 from ..settings import Limits
-from .agents import KINDS, watched
+from .agents import watched
 from .clock import NoThreads
 from .invariants import Checker
 from .network import Network, Process
@@ -171,6 +172,7 @@ class CellProcess(Process):
         generation: int,
         *,
         hosts: bool,
+        types: Mapping[str, type[Agent]],
         network: Network,
         find: Callable[[str], Process | None],
         checker: Checker,
@@ -185,11 +187,11 @@ class CellProcess(Process):
         self.joined = asyncio.Event()
         self.tally = Tally(checker)
         self._checker = checker
-        types = [AgentType(type_name(kind), "", cls=kind) for kind in KINDS] if hosts else []
+        self._has_gone_away = False
         self.cell = WatchedCell(
             name,
             generation,
-            types={kind.name: kind for kind in types},
+            types={kind: AgentType(kind, "", cls=cls) for kind, cls in types.items() if hosts},
             locator=self.placement,
             transport=SimulatedTransport(self, network, find),
             checkpoints=ShardCheckpoints(self, network, lambda: find("checkpoint-0")),
@@ -201,6 +203,7 @@ class CellProcess(Process):
         )
         self.cell.watch(self, checker)
         self.cell.start()
+        self._cell_drain = CellDrain(self.cell)
 
     def owned(self) -> list[asyncio.Task[Any]]:
         return list(self.cell.tasks.running)
@@ -213,9 +216,17 @@ class CellProcess(Process):
 
     async def leave(self) -> None:
         await self.cell.stop()
+        self._has_gone_away = True
+        if self.exchanges:
+            await asyncio.wait(list(self.exchanges))
         self.crash()
 
+    async def drain(self, step: Step) -> Work:
+        return await self._cell_drain.take(step)
+
     async def receive(self, frame: bytes) -> bytes:
+        if self._has_gone_away:
+            raise NotSent(self.name)
         if not self.joined.is_set():
             await self.joined.wait()  # Without a membership it would not know what it owns.
         self._checker.checked["B3"] += 1  # Counts frames; refused items are reported as notes.
@@ -288,7 +299,7 @@ class CheckpointShard(Process):
             await self._commit.durable()
             await asyncio.sleep(SYNC_EVERY_S)
 
-    def _keep(self, record: Record | None) -> None:
+    def keep(self, record: Record | None) -> None:
         if record is not None:
             index = self._journal.append(RECORD_KIND, encode_record(record))
             self.records[index] = record
@@ -307,7 +318,7 @@ class CheckpointShard(Process):
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         answer, record = self.table.decide_activate(agent, cell, epoch, force)
-        self._keep(record)
+        self.keep(record)
         if isinstance(record, ActivationRecord):
             self._checker.granted(agent, cell, record.incarnation)
         if isinstance(self._commit, MajorityCommit):
@@ -317,22 +328,22 @@ class CheckpointShard(Process):
         return answer
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None:
-        self._keep(self.table.decide_save(agent, incarnation, state))
+        self.keep(self.table.decide_save(agent, incarnation, state))
         self._checker.accepted("checkpoint", agent, incarnation)
 
     async def release(self, agent: str, incarnation: int) -> None:
-        self._keep(self.table.decide_release(agent, incarnation))
+        self.keep(self.table.decide_release(agent, incarnation))
 
     async def begin_effect(self, agent: str, incarnation: int, key: str, idempotent: bool) -> EffectGrant:
         grant, record = self.table.decide_begin(agent, incarnation, key, idempotent)
         self._checker.accepted("effect", agent, incarnation)
-        self._keep(record)
+        self.keep(record)
         if record is not None:
             await self._commit.durable()
         return grant
 
     async def end_effect(self, agent: str, key: str, result: bytes | None) -> None:
-        self._keep(self.table.decide_end(agent, key, result))
+        self.keep(self.table.decide_end(agent, key, result))
         await self._commit.durable()
 
 
@@ -470,6 +481,7 @@ class RunProcess(CellProcess):
         )
         self._sequence = generation << 32
         self.events_checker = RunChecker(plan, self._checker)
+        self.on_events: Callable[[Sequence[ev.AnyEvent]], None] = lambda events: None
 
     @property
     def over(self) -> bool:
@@ -478,6 +490,12 @@ class RunProcess(CellProcess):
     def crash(self) -> None:
         self.driver.closed = True
         super().crash()
+
+    async def drain(self, step: Step) -> Work:
+        self.driver.hold()
+        if step >= Step.CUT:
+            self.driver.cut()
+        return await super().drain(step)
 
     def begin(self) -> None:
         """Accept a new run, or go on with one that has a journal."""
@@ -497,6 +515,7 @@ class RunProcess(CellProcess):
         for event in events:
             self._checker.event("journal", self.run, type(event).__name__)
             self.events_checker.see(event)
+        self.on_events(events)
 
     async def _watch_fence(self) -> None:
         while not self.over:
@@ -585,6 +604,7 @@ class Platform(Protocol):
     checker: Checker
     network: Network
     runs_wanted: list[str]
+    types: dict[str, type[Agent]]
 
     def living(self, name: str) -> Process | None: ...
     def start(self, name: str, generation: int) -> Process: ...
@@ -729,7 +749,7 @@ class Orchestrator(Process):
         return Membership(
             epoch=self.epoch,
             pools={POOL: tuple(records)},
-            types={type_name(kind): POOL for kind in KINDS},
+            types=dict.fromkeys(self._world.types, POOL),
             pins=dict(self.pins),
         )
 

@@ -13,6 +13,7 @@ from typing import Any
 from ..runtime.replicated_journal import use_replicas
 from .clock import Stalled, VirtualLoop
 from .invariants import Violation
+from .lifecycle import LifecycleWorld
 from .world import World
 
 
@@ -39,12 +40,20 @@ def simulate(
     stop_at_first: bool = True,
     many_clocks: bool = False,
     replicas: int = 1,
+    lifecycle: bool = False,
 ) -> Result:
-    """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each."""
+    """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
+
+    With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead.
+    """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
     loop = VirtualLoop(random.Random(f"{seed} loop"))
-    world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
+    world = (
+        LifecycleWorld(seed, loop)
+        if lifecycle
+        else World(seed, loop, many_clocks=many_clocks, replicas=replicas)
+    )
     if verbose:
         world.checker.tail = deque()
     loop.set_exception_handler(world.uncaught)

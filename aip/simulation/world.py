@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import msgspec
 
+from ..agent import type_name
 from ..errors import AIPError
 from ..governance.kill import PLATFORM, KillCheck, KillOrder, KillOrders
 from ..orchestration import run_messages as inp
@@ -29,7 +30,7 @@ from ..runtime.ports import CellLost, NotSent
 from ..runtime.replicated_journal import Replicas, use_replicas
 from ..runtime.simulated_disk import SimulatedDisk
 from ..settings import DEFAULT_LIMITS
-from .agents import WORLD, read_stream, watched
+from .agents import KINDS, WORLD, read_stream, watched
 from .clock import OtherClock, VirtualLoop
 from .invariants import Checker
 from .network import Network, Process
@@ -103,6 +104,7 @@ class World:
         self.rng = self._stream("world")
         self.network = Network(self._stream("network"), self.profile.conditions, self._broke)
         self.fence = Fence()
+        self.types = {type_name(kind): kind for kind in KINDS}
         self.injected: Counter[str] = Counter()
         self.processes: dict[str, Process] = {}
         self.clients: list[CellProcess] = []
@@ -197,6 +199,7 @@ class World:
         standing = list(check.standing) == list(self.checker.standing)
         self.checker.check("K4", standing, f"a new process knows {list(check.standing)}")
         return {
+            "types": self.types,
             "network": self.network,
             "find": self.living,
             "checker": self.checker,
@@ -288,10 +291,13 @@ class World:
         await self.rest("R1", "the run does not end", self._run_is_over)
         await self.rest("leak", "does not come to rest", self.at_rest)
 
-        await LivenessChecks(self).run()
+        await self._epilogue()
         await self.rest("leak", "is not empty at the end", self.at_rest)
         self._account()
         watching.cancel()
+
+    async def _epilogue(self) -> None:
+        await LivenessChecks(self).run()
 
     async def _look(self) -> None:
         """Ten times a second, check the bounds, and decide open gates of the run as a person would."""

@@ -133,6 +133,7 @@ def test_a_cell_whose_successor_is_late_ends_before_its_node_does() -> None:
     one.replace_cells_on({"a": 100.0}, 0.0)
     assert one.replace_cells_on({"a": 100.0}, 100.0)
     assert one.wanted == {"cell-p-1"}, "its agents live on there when there is room for it"
+    assert Placement(membership(1, {"p": one}, {})).locate(ADA) is None, "new calls wait with their senders"
 
 
 def test_an_agent_with_a_cell_of_its_own_has_the_next_one_before_it_leaves_this_one() -> None:

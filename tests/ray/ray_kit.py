@@ -48,14 +48,14 @@ def kill9(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-def send_away(ray: PlatformRecord, node: str) -> None:
+def send_away(ray: PlatformRecord, node: str, within_s: int = 200) -> None:
     """As `ray start --block` does on SIGTERM, and as people do."""
     words = {
         "address": ray.address,
         "node-id": local_nodes.find(ray, node.removeprefix("node-")).node_id,
         "reason": "DRAIN_NODE_REASON_PREEMPTION",
         "reason-message": "a test",
-        "deadline-remaining-seconds": 200,
+        "deadline-remaining-seconds": within_s,
     }
     subprocess.run(
         [

@@ -177,7 +177,7 @@ def a_deadline_is_not_watched(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_death_fails_no_call(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OpenCalls, "fail_calls_to", lambda self, cell: None)
+    patch.setattr(OpenCalls, "fail_calls_to", lambda self, cell, but: None)
 
 
 def two_turns_at_once(patch: pytest.MonkeyPatch) -> None:
