@@ -38,6 +38,7 @@ PROJECT_PAYS = "project:"
 CALLS = "calls"  # The part of a project's account that all calls share.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
 _IN_PLAN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.([a-z][a-z0-9_.-]*)(?:\.[0-9]+|:([^.]+))\Z")
+_CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")
 _OF_CONVERSATION = re.compile(r"/user:.*\+[0-9a-f]{32}(?:\.|\Z)")
 _HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 _CONFIGURED = re.compile(r"\.[0-9a-f]{8}\Z")
@@ -129,6 +130,17 @@ def served_key(run: str, name: str, key: str) -> str:
     return served
 
 
+def child_key(run: str, name: str, levels: int, mark: str) -> str:
+    """The key of a child in a team, which counts as the plan's agent `name`, and may have so many levels of children below it."""
+    return f"{run}.{name}:child-{levels}-{mark}"
+
+
+def levels_below(address: str) -> int | None:
+    """The `levels` of a `child_key`; None for an agent that is no child in a team."""
+    found = _CHILD.search(address)
+    return int(found[1]) if found else None
+
+
 def is_channel(address: str) -> bool:
     """Whether this is a queue or a topic."""
     return type_of(address) in (QUEUE, TOPIC)
@@ -144,11 +156,15 @@ def memory_address(agent: str, name: str | None = None) -> str:
     """The address of a memory in an agent's project.
 
     Without a name it is the agent's own, which has the agent's key: `guestbook/ada` has `memory/ada`. The keys of agents of runs
-    differ in each run, so theirs has their name in the plan, or the key under which others call them.
+    differ in each run, so theirs has their name in the plan, or the key under which others call them. The children
+    of a team share that of their name.
     """
     if name is None:
         found = _IN_PLAN.match(agent)
-        key = (found[2] or found[1]).replace("=2E", ".") if found else agent.partition("/")[2]
+        if found is None:
+            key = agent.partition("/")[2]
+        else:
+            key = found[1] if _CHILD.search(agent) else (found[2] or found[1]).replace("=2E", ".")
     else:
         key = key_of(name)
     # Outside of pools, as in tests, types have no digest.

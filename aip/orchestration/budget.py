@@ -41,7 +41,7 @@ from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound
 
 ACCOUNTS_MAX = 250_000  # Twice the items of the largest `for_each`.
 RESERVATIONS_MAX = 250_000
-DEPTH_MAX = 8  # plan > task > agent, and room for agents that pass parts of their budget on.
+DEPTH_MAX = 16  # plan > task > agent, and room for agents that pass parts of their budget on.
 UNITS_MAX = 16
 AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers round larger ones.
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
