@@ -45,6 +45,7 @@ from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.orchestration.budget import account_of
+from aip.orchestration.decision import approval_record
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
@@ -288,6 +289,8 @@ class RunProcess(Process):
                 detail = {"task": command.task, "question": command.question[:500]}
                 self.feed.note("gate.opened", self.run, detail)
                 self._council_gates.open(command)
+            case msg.ReportApproval():
+                self.feed.note("approval.decided", self.run, approval_record(self.machine.run, command.task))
             case msg.CollectArtifacts():
                 self._store.drop(self.run, command.refs)
             case msg.Finish():
@@ -377,7 +380,8 @@ class RunProcess(Process):
             await asyncio.sleep(FENCE_EVERY_S)
             soon = self._driver.due_s - time.time() < self.site.limits.idle_run_s
             at_work = self._driver.attempts or self._driver.inbox or self.cell.host.turns
-            if self.machine.run.state not in RESTING or at_work or soon or self._council_gates.asking:
+            waits = self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None
+            if not waits or at_work or soon or self._council_gates.asking:
                 self._busy_at_s = time.monotonic()
             elif time.monotonic() - self._busy_at_s > self.site.limits.idle_run_s:
                 self._driver.over = True
@@ -419,7 +423,9 @@ class RunProcess(Process):
             self._driver.submit(msg.Failed(name, lease, error, self._spent(dispatch)))
         except AIPError as failed:
             self._check_kill_order()
-            failed = refuse_unanswerable(failed, self.run, self.people.has_anybody)
+            failed = refuse_unanswerable(
+                failed, self.run, self.people.has_anybody, self.people.owner_stands_in
+            )
             self._driver.submit(msg.Failed(name, lease, _with_input(failed, dispatch), self._spent(dispatch)))
         else:
             self._driver.submit(msg.Succeeded(name, lease, value, self._spent(dispatch)))
@@ -446,7 +452,13 @@ class RunProcess(Process):
             request = {"spec": msgspec.to_builtins(spec, builtin_types=(bytes,))}
             await self.peers.request_with_retry(ROOT, "submit", _encode(request))
             self._driver.submit(msg.Progress(name, lease, f"run {child}", None))
-            view = await outcome(self.peers, self.site.home, child)
+
+            def on_waiting(is_waiting: bool, reason: str) -> None:
+                text = f"run {child}: {reason}" if is_waiting and reason else f"run {child}"
+                self._driver.submit(msg.Progress(name, lease, text, None))
+                self._driver.submit(msg.Waiting(name, lease, is_waiting))
+
+            view = await outcome(self.peers, self.site.home, child, on_waiting)
             spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
             if self._has_budget:
                 self._ledger.charge(account, child, spent)
@@ -525,7 +537,7 @@ class RunProcess(Process):
 
     async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
         if dispatch.agent is None:
-            return await self._resolver.resolve(capability, self.people.person)
+            return dispatch.found or await self._resolver.resolve(capability, self.people.person)
         return self._agents.of(dispatch.agent, dispatch.replica)
 
     async def _addresses(self) -> dict[str, list[str]]:
@@ -713,7 +725,9 @@ class RunProcess(Process):
         """
         input = _ACTS[verb](by, details)
         if isinstance(input, msg.Decide):
-            input = msgspec.structs.replace(input, roles=self.people.roles_of(by, role))
+            asked = self.machine.run.asked_by(input.task)
+            of_call = asked.approvers if asked is not None and asked.agent else ()
+            input = msgspec.structs.replace(input, roles=self.people.roles_of(by, role, of_call))
         step = self.machine.handle(input, time.time())
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
             self._ledger.set_limits(input.budget)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -126,10 +126,14 @@ class LentBudgets:
         self._held.get(account, {}).pop(child, None)
 
 
-async def outcome(peers: Peers, home: Home, child: str) -> dict[str, Any]:
-    """The last view of a child, once it has ended."""
+async def outcome(
+    peers: Peers, home: Home, child: str, on_waiting: Callable[[bool, str], None] = lambda *_: None
+) -> dict[str, Any]:
+    """The last view of a child, once it has ended. `on_waiting` is told whether it waits for approvals or sleeps, and why."""
     last: dict[str, Any] = {}
     async for view in views(peers, home, child):
+        if view.get("is_waiting") or last.get("is_waiting"):
+            on_waiting(bool(view.get("is_waiting")), view["reason"])
         last = view
     return last
 

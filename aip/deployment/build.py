@@ -45,7 +45,7 @@ from ..errors import NotFound, PlanInvalid, UsageError
 from ..ids import OWN_CODE, WELL_KNOWN, council_of, new_id
 from ..orchestration.egress import is_egress
 from ..orchestration.parse import Problem, agents, check, parse, resolve_inputs
-from ..orchestration.parse.check import unknown_connectors
+from ..orchestration.parse.check import unclear_conditions, unknown_connectors
 from ..orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position, Restart, TaskSpec
 from ..private_file import write_private
 from ..projects import Demand
@@ -437,6 +437,8 @@ def single(
     else:
         manifest = code.manifests(home, [entry])[entry]
     spec = _pool_of(agent, code, project)
+    for message, hint in unclear_conditions(manifest):
+        raise UsageError(f"{entry}: {message}", hint=hint)
     kind = _kind(agent, manifest["type"], spec.pool, code)
     entry, config = _class_and_config(agent, code, manifest)
     configs = {kind: config} if config else {}

@@ -49,6 +49,7 @@ NOT_ITS_FAULT = frozenset(
         "state",
         "undelivered",
         "user",
+        "work",
     }
 )
 OF_SERVICES = frozenset(

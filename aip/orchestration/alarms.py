@@ -15,9 +15,14 @@ from collections.abc import Iterator, Sequence
 from heapq import heappop, heappush
 from math import inf
 
+from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
+SLEEP_S_MIN = (
+    1.0  # The clock of the agent's node may be behind: its sleep is then not over when it is due here.
+)
+SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` takes, for a clock that is ahead.
 
 
 class Alarms:
@@ -55,3 +60,15 @@ class Alarms:
     def rang(self) -> None:
         self._timer_at_s = inf
         self._wanted_at_s = self._heap[0][0] if self._heap else inf
+
+
+def wakes_at_s(error: ErrorRecord, now_s: float) -> float | None:
+    """When to repeat an attempt whose work sleeps; None for any other error."""
+    until_s = error.details.get("until_s")
+    if (
+        error.code != Sleeping.code
+        or not isinstance(until_s, int | float)
+        or not until_s <= now_s + SLEEP_S_MAX
+    ):
+        return None
+    return max(float(until_s), now_s + SLEEP_S_MIN)

@@ -1,7 +1,8 @@
 """Decisions of people in a run: what an attempt needs of them, who may decide, which answers fit, and what follows.
 
     a gate of the plan                     its task succeeds, or fails with `GateDenied`
-    an approval that policy wants          the unit that asked continues, or fails with `GateDenied`
+    an approval, by policy or `approval=`  the unit that asked continues, or fails with `GateDenied`; durable work continues
+                                           with the denial (`Asked.goes_on`)
     the question of an agent               the unit that asked continues, with the answer or with its refusal
 
 The last two are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies.
@@ -10,20 +11,24 @@ The last two are gates that join the run (`run_state.Run.approvals`). One that e
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
-from ..errors import Denied, ErrorRecord, InvalidPayload, Refused, UsageError
+from ..errors import AIPError, Denied, ErrorRecord, InvalidPayload, Refused, UsageError
 from ..ids import council_of
 from ..json_schema import UntrustedSchema
 from ..runtime import codec
-from ..runtime.approval import Asked, asked
+from ..runtime.approval import COMMENT_CHARS_MAX, Asked, asked
 from ..runtime.question import asked_by_agent
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState
-from .run_state import Run
+from .run_state import BY_EXPIRY, Run
 from .run_tasks import Attempt, TaskRun
 
 APPROVALS_MAX = 256  # In one run: no person answers more, and every attempt may have to carry them.
+CALLS_CHARS_MAX = (
+    2 * 2**20
+)  # Of the arguments of all calls that wait at one time: each view of the run has them.
 ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message of the attempt carry it.
 
 
@@ -31,16 +36,56 @@ class GateDenied(Refused):
     code = "gate.denied"
 
 
+class TooManyGates(Refused):
+    code = "gate.limit"
+    default_hint = "ask less often (`when` of the approval), or divide the work among several runs"
+
+
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> Asked | None:
     """The approval, or the answer, that this attempt needs to continue; None if it has failed.
 
-    Compensation and `finally` never wait for a person.
+    Compensation and `finally` never wait for a person. Raises `TooManyGates`.
     """
     if run.ending is not None or run.phase is not Role.WORK or attempt.task.is_lost:
         return None
-    if len(run.approvals) >= APPROVALS_MAX:
+    found = asked(error, run.id) or asked_by_agent(error, run.id)
+    if found is None or not _can_be_shown(found):
         return None
-    return asked(error, run.id) or asked_by_agent(error, run.id)
+    if len(run.approvals) >= APPROVALS_MAX:
+        raise TooManyGates(f"{error.message}, but the run has asked people {APPROVALS_MAX} times, the limit")
+    waiting = [one.asked for number, one in run.approvals.items() if not run.order[number].state.terminal]
+    if sum(len(piece) for one in (found, *waiting) for piece in one.pieces) > CALLS_CHARS_MAX:
+        raise TooManyGates(
+            f"{error.message}, but the arguments of the calls that wait would exceed {CALLS_CHARS_MAX} characters"
+        )
+    return found
+
+
+def _can_be_shown(found: Asked) -> bool:
+    """Whether the arguments can be part of a view. An agent can raise any error."""
+    try:
+        codec.encode(found.arguments)
+    except (ValueError, RecursionError, AIPError):
+        return False
+    return True
+
+
+def approval_record(run: Run, name: str) -> dict[str, Any]:
+    """The decision of a gate that asked for an approval, for the audit log. The digest stands for the arguments."""
+    gate, found = run.tasks[name].gate, run.asked_by(name)
+    assert gate is not None
+    assert found is not None
+    record = {
+        "task": name,
+        "digest": found.digest,
+        "decision": "expired" if gate.by == BY_EXPIRY else gate.decision,
+        "by": "" if gate.by == BY_EXPIRY else gate.by,
+        "role": gate.role,
+        "comment": gate.note[:COMMENT_CHARS_MAX],
+        "agent": found.agent,
+        "capability": found.capability,
+    }
+    return {key: value for key, value in record.items() if value}
 
 
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
@@ -48,9 +93,9 @@ def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | N
     for (number, unit), repeat in sorted(run.repeats.items()):
         if number != task.number or not repeat.gate or not run.tasks[repeat.gate].state.terminal:
             continue
-        asks, gate = run.tasks[repeat.gate].spec.gate, run.tasks[repeat.gate].gate
-        is_question = asks is not None and asks.schema is not None
-        if gate is not None and (gate.decision == "approve" or (gate.decision and is_question)):
+        asks, gate = run.asked_by(repeat.gate), run.tasks[repeat.gate].gate
+        goes_on = asks is not None and (asks.schema is not None or asks.goes_on)
+        if gate is not None and (gate.decision == "approve" or (gate.decision and goes_on)):
             yield unit, None
         else:
             by, note = ("nobody", "") if gate is None else (gate.by, gate.note)

@@ -28,8 +28,10 @@ Not guaranteed
     input                 consequence
     AgentFound            the attempt's outcome is journaled with the address of its agent
     Succeeded             the unit is done; if the result breaks the task's `output`, it has failed
-    Failed                the unit waits for its retry (retry.py), for budget, or for a person's approval, or has failed for good
+    Failed                the unit waits for its retry (retry.py), for budget, for a person's approval or for the end of its
+                          sleep, or has failed for good
     Progress              is shown to people, and puts off the end of a silent attempt
+    Waiting               stops the timeout of an attempt while the run that it has started waits
     AgentLost             every attempt at that agent fails with undelivered.agent_lost
     Tick                  whatever is due, see below
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
@@ -47,7 +49,7 @@ Not guaranteed
     a vote's deadline     voters that have not answered have no vote
     a task's deadline     its attempts are given up, and the task fails
     the plan's deadline   the run ends as FAILED; it counts for the work only, not for compensation and `finally`
-    a retry               the unit may start again
+    a retry, a sleep      the unit may start again
     a gate's expiry       the gate's default decides
     a result's ttl        its artifacts are released, once every task that depends on it has ended
 
@@ -94,16 +96,16 @@ from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
 from . import run_messages as msg
 from . import vote
-from .alarms import NO_UNIT, Alarms
+from .alarms import NO_UNIT, Alarms, wakes_at_s
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, account_of
-from .decision import GateDenied, check_decision, decided_units, needed_of_people
+from .decision import GateDenied, TooManyGates, check_decision, decided_units, needed_of_people
 from .plan import CREDITS, OnExceeded, Plan, Role
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
 from .retry import again_at_s
 from .run_lifecycle import RunState, TaskState
-from .run_state import Run
+from .run_state import BY_EXPIRY, Run
 from .run_tasks import APPROVAL_SUFFIX, QUESTION_SUFFIX, Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 from .unit_queue import UnitQueue
@@ -306,7 +308,7 @@ class RunMachine:
     # Reports of agents
 
     def _attempt_of(
-        self, report: msg.Succeeded | msg.Failed | msg.AgentFound | msg.Progress
+        self, report: msg.Succeeded | msg.Failed | msg.AgentFound | msg.Progress | msg.Waiting
     ) -> Attempt | None:
         attempt = self.run.in_flight.get(report.lease)
         if attempt is not None and attempt.id == report.attempt:
@@ -359,6 +361,18 @@ class RunMachine:
             text = report.text[:PROGRESS_CHARS_MAX]
             self.progress[attempt.task.name] = msgspec.structs.replace(report, text=text)
 
+    def _on_waiting(self, report: msg.Waiting) -> None:
+        attempt = self._attempt_of(report)
+        if attempt is None or report.is_waiting == (attempt.waits_since_s is not None):
+            return
+        if attempt.waits_since_s is None:
+            attempt.waits_since_s, counted_from_s = self._now_s, None
+        else:
+            attempt.waited_s += self._now_s - attempt.waits_since_s
+            attempt.waits_since_s, counted_from_s = None, attempt.started_at_s + attempt.waited_s
+        attempt.expires_at_s = self.run.expiry_s(attempt.task, counted_from_s)
+        self._alarms.want(attempt.expires_at_s)
+
     def _on_agent_lost(self, report: msg.AgentLost) -> None:
         for attempt in list(self.run.in_flight.values()):
             if attempt.agent == report.agent and report.replica in (None, attempt.replica):
@@ -393,8 +407,12 @@ class RunMachine:
     def _fail(
         self, attempt: Attempt, error: ErrorRecord, spent: Mapping[str, int], *, final: bool = False
     ) -> None:
-        """End an attempt without a result: for good, or until its retry, until there is budget, or until an approval."""
-        if not final and (question := needed_of_people(self.run, attempt, error)) is not None:
+        """End an attempt without a result: for good, or until its retry, until there is budget, an approval or its time."""
+        try:
+            question = None if final else needed_of_people(self.run, attempt, error)
+        except TooManyGates as refused:
+            question, error = None, to_record(refused)
+        if question is not None:
             self._ask_approval(attempt, error, question, spent)
             return
         task, again, counted = attempt.task, None, True
@@ -407,6 +425,8 @@ class RunMachine:
         if not final and self.run.ending is None and not task.is_lost:
             if out_of_budget and self.plan.limits.on_exceeded is OnExceeded.PAUSE:
                 again, counted = self._now_s, False
+            elif task.spec.plan is None and (again := wakes_at_s(error, self._now_s)) is not None:
+                counted = False  # A run of another plan sleeps by itself.
             else:
                 again = again_at_s(task.spec.retry, attempt.number, error, self._now_s, self._rng)
         if again is None:
@@ -563,7 +583,7 @@ class RunMachine:
         elif gate is not None:
             assert task.spec.gate is not None
             if gate.decision is None and gate.expires_at_s is not None and now_s >= gate.expires_at_s:
-                self._decide(task, task.spec.gate.default, "aip", "nobody decided in time")
+                self._decide(task, task.spec.gate.default, BY_EXPIRY, "nobody decided in time")
         elif task.deadline_at_s is not None and now_s >= task.deadline_at_s:
             self._miss_deadline(task)
         elif task.vote_closes_at_s is not None and now_s >= task.vote_closes_at_s:
@@ -782,6 +802,8 @@ class RunMachine:
     ) -> None:
         note = note[: self._limits.inline_bytes_max // 4]
         self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
+        if (asked := self.run.asked_by(task.name)) is not None and asked.schema is None:
+            self._command(msg.ReportApproval(task.name))
         self._changed.append(task)
         if self.run.state is RunState.HELD:
             self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, by))
@@ -791,18 +813,23 @@ class RunMachine:
     ) -> None:
         """End the attempt, uncounted, and let its unit wait for a gate of its own."""
         task, now_s = attempt.task, self._now_s
-        suffix = APPROVAL_SUFFIX
-        if question.schema is not None:
-            suffix, error = (
-                QUESTION_SUFFIX,
-                msgspec.structs.replace(error, details={}),
-            )  # `asked` has the question.
+        suffix = APPROVAL_SUFFIX if question.schema is None else QUESTION_SUFFIX
+        if question.schema is not None or question.pieces:
+            error = msgspec.structs.replace(error, details={})  # `asked` has the question, and the arguments.
+        found = attempt.found if question.goes_on else ""
         gate = f"{task.name}{suffix}-{len(self.run.approvals) + 1}"
         reported = self.run.countable(spent)
         self._emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, reported))
         self._emit(
             ev.ApprovalAsked(
-                now_s, task.name, attempt.unit, gate, question, attempt.replica, attempt.arguments_sha256
+                now_s,
+                task.name,
+                attempt.unit,
+                gate,
+                question,
+                attempt.replica,
+                attempt.arguments_sha256,
+                found,
             )
         )
         self._take_in_new_tasks()
@@ -855,6 +882,7 @@ class RunMachine:
             self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, "aip"))
         agent = task.agent_of(unit)
         replica = run.replica_for(task, unit, agent)
+        before = run.repeats.get((task.number, unit))
         first = task.started_at_s is None
         lease = run.lease_last + 1
         self._emit(ev.AttemptStarted(self._now_s, task.name, unit, number, lease, replica, digest))
@@ -866,7 +894,7 @@ class RunMachine:
             self._alarms.set(task.deadline_at_s, task)
             if task.spec.vote is not None:
                 self._alarms.set(task.vote_closes_at_s, task)
-        self._command(_start_command(run, attempt, arguments, key))
+        self._command(_start_command(run, attempt, arguments, key, before.found if before else ""))
 
     def _fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
         """Fail a unit of which no attempt can be made."""
@@ -1034,6 +1062,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Failed: RunMachine._on_failed,
     msg.AgentFound: RunMachine._on_agent_found,
     msg.Progress: RunMachine._on_progress,
+    msg.Waiting: RunMachine._on_waiting,
     msg.AgentLost: RunMachine._on_agent_lost,
     msg.Decide: RunMachine._on_decide,
     msg.Pause: RunMachine._on_pause,
@@ -1046,7 +1075,9 @@ _HANDLERS: dict[type, Any] = {
 }
 
 
-def _start_command(run: Run, attempt: Attempt, arguments: Any, key: str) -> msg.Dispatch | msg.StartRun:
+def _start_command(
+    run: Run, attempt: Attempt, arguments: Any, key: str, found: str
+) -> msg.Dispatch | msg.StartRun:
     """The command that starts the attempt: send an envelope, or start a run of another plan."""
     task, spec = attempt.task, attempt.task.spec
     account = account_of(run.id, task.name)
@@ -1084,6 +1115,7 @@ def _start_command(run: Run, attempt: Attempt, arguments: Any, key: str) -> msg.
         labels=labels,
         approved=label(run.grants(task, attempt.unit)) if run.approvals else "",
         answers=run.answers(task, attempt.unit) if run.approvals else {},
+        found=found,
     )
 
 

@@ -9,7 +9,7 @@ gate, the number of items) is part of the event that it led to.
                 CallsCharged
     task        TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     unit        UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
-                ApprovalAsked      policy wants a person's approval of an attempt, or its agent an answer: a gate asks for it
+                ApprovalAsked      an attempt needs a person's approval, or its agent an answer: a gate asks for it
     attempt     AttemptStarted AttemptSucceeded AttemptFailed AttemptFenced
 
 `MapExpanded` counts items, `TaskReady` units (`run_tasks`). An attempt is identified by its *lease*, a number that only grows
@@ -30,7 +30,7 @@ from typing import Any
 
 import msgspec
 
-from ..errors import Corrupt, ErrorRecord, UsageError
+from ..errors import BudgetExceeded, Corrupt, ErrorRecord, UsageError
 from ..runtime.approval import Asked
 from ..runtime.journal import Journal
 from ..runtime.journal_format import Form, Lift, Record
@@ -198,6 +198,7 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     asked: Asked
     replica: int
     arguments_sha256: bytes
+    agent: str = ""  # The address of the agent, if the registry chose it and its work is durable.
 
 
 class AttemptStarted(Event, frozen=True, array_like=True, tag="attempt_started"):
@@ -217,7 +218,10 @@ class AttemptSucceeded(Event, frozen=True, array_like=True, tag="attempt_succeed
 
 
 class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
-    """`again_at_s` is when the unit may start again; None: it has failed for good. `counted`: towards `retry.attempts`."""
+    """`again_at_s` is when the unit may start again; None: it has failed for good. `counted`: towards `retry.attempts`.
+
+    An attempt that waits for a person, for budget or for the end of a sleep ends so too, uncounted.
+    """
 
     lease: int
     error: ErrorRecord
@@ -225,6 +229,11 @@ class AttemptFailed(Event, frozen=True, array_like=True, tag="attempt_failed"):
     counted: bool = True
     spent: dict[str, int] = {}
     agent: str = ""  # The address of the agent, if the registry chose it.
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether the attempt waits for a person or for the end of a sleep, and has not failed."""
+        return not self.counted and self.error.code != BudgetExceeded.code
 
 
 class AttemptFenced(Event, frozen=True, array_like=True, tag="attempt_fenced"):

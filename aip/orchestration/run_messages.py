@@ -58,6 +58,14 @@ class Progress(msgspec.Struct, frozen=True):
     fraction: float | None = None
 
 
+class Waiting(msgspec.Struct, frozen=True):
+    """The run that an attempt has started begins or ceases to wait for approvals and sleeps. The timeout stops meanwhile."""
+
+    attempt: str
+    lease: int
+    is_waiting: bool
+
+
 class AgentLost(msgspec.Struct, frozen=True):
     """The process of an agent has ended. `replica` None: that of every replica."""
 
@@ -131,6 +139,7 @@ Input = (
     | Failed
     | AgentFound
     | Progress
+    | Waiting
     | AgentLost
     | Decide
     | Cancel
@@ -165,6 +174,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     labels: Mapping[str, str] = {}  # Of plan and task, for the envelope: policy sees them.
     approved: str = ""  # What persons have approved, as the envelope's last label (`runtime/approval.py`).
     answers: Mapping[str, Any] = {}  # To questions of this attempt's agents (`runtime/question.py`).
+    found: str = ""  # The agent that the registry chose before this attempt's work began to wait.
 
 
 class StartRun(msgspec.Struct, frozen=True):
@@ -201,6 +211,12 @@ class OpenGate(msgspec.Struct, frozen=True):
     expires_at_s: float | None
 
 
+class ReportApproval(msgspec.Struct, frozen=True):
+    """Put the decision of the gate `task`, which asked for an approval, into the audit log."""
+
+    task: str
+
+
 class SetTimer(msgspec.Struct, frozen=True):
     """Send a Tick at this time. A later SetTimer for an earlier time replaces this one; an extra Tick does no harm."""
 
@@ -223,7 +239,9 @@ class CollectArtifacts(msgspec.Struct, frozen=True):
     refs: tuple[ArtifactRef, ...]
 
 
-Command = Dispatch | StartRun | CancelAttempt | OpenGate | SetTimer | Finish | CollectArtifacts
+Command = (
+    Dispatch | StartRun | CancelAttempt | OpenGate | ReportApproval | SetTimer | Finish | CollectArtifacts
+)
 
 
 class Refusal(msgspec.Struct, frozen=True):

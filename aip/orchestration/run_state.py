@@ -36,13 +36,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from math import inf
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from ..errors import BudgetExceeded, Corrupt, ErrorRecord, UsageError
+from ..errors import BudgetExceeded, Corrupt, ErrorRecord, Sleeping, UsageError
 from ..runtime import codec
-from ..runtime.approval import Asked, Grant
+from ..runtime.approval import Asked, Grant, denial
 from . import run_events as ev
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of
@@ -65,13 +66,17 @@ from .run_tasks import (
     with_bids,
 )
 
+BY_EXPIRY = "aip"  # Decides a gate in place of a person.
+
 
 class Repeat(NamedTuple):
-    """Properties that an attempt after a crash, or after a person's approval, shares with the one before it."""
+    """Properties that an attempt after a crash, a sleep or a person's approval shares with the one before it."""
 
     arguments_sha256: bytes
     replica: int
     gate: str = ""  # The task that asks for the approval; empty after a crash.
+    is_asleep: bool = False
+    found: str = ""  # The agent that the registry chose for durable work: it has the records.
 
 
 class Approval(NamedTuple):
@@ -251,15 +256,58 @@ class Run:
         ]
 
     def answers(self, task: TaskRun, unit: int) -> dict[str, Any]:
-        """The answers to questions of this unit's agents, by their ids; None where a person declined."""
-        return {
-            one.asked.digest: None if gate.answer is None else codec.decode(gate.answer)
-            for number, one in self.approvals.items()
-            if one.asked.schema is not None
-            and (one.task, one.unit) == (task.number, unit)
-            and (gate := self.order[number].gate) is not None
-            and gate.decision is not None
-        }
+        """The answers to questions of this unit's agents, by their ids, with None where a person declined; and the denials
+        after which its work goes on."""
+        found: dict[str, Any] = {}
+        for number, one in self.approvals.items():
+            gate = self.order[number].gate
+            if (one.task, one.unit) != (task.number, unit) or gate is None or gate.decision is None:
+                continue
+            if one.asked.schema is not None:
+                found[one.asked.digest] = None if gate.answer is None else codec.decode(gate.answer)
+            elif one.asked.goes_on and gate.decision != "approve":
+                found[one.asked.digest] = (
+                    denial("", "") if gate.by == BY_EXPIRY else denial(gate.by, gate.note)
+                )
+        return found
+
+    def asked_by(self, gate: str) -> Asked | None:
+        """The request behind a gate that an attempt has opened; None for any other name."""
+        task = self.tasks.get(gate)
+        found = None if task is None else self.approvals.get(task.number)
+        return None if found is None else found.asked
+
+    def sleepers(self) -> dict[int, float]:
+        """By the number of each task with units that sleep: when the first of them is due."""
+        found: dict[int, float] = {}
+        for (number, unit), repeat in self.repeats.items():
+            if repeat.is_asleep and (units := self.order[number].units) is not None:
+                found[number] = min(units.delays[unit], found.get(number, inf))
+        return found
+
+    @property
+    def wakes_at_s(self) -> float | None:
+        """When the first sleep ends, if no attempt is in flight and the run continues by itself then."""
+        if self.in_flight or self.state is RunState.PAUSED:
+            return None
+        return min(self.sleepers().values(), default=None)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the run only waits for approvals or the end of sleeps, which takes no time from a parent's timeout."""
+        if self.in_flight:
+            return all(one.waits_since_s is not None for one in self.in_flight.values())
+        return any(
+            one.is_asleep or ((asked := self.asked_by(one.gate)) is not None and asked.schema is None)
+            for one in self.repeats.values()
+        )
+
+    def expiry_s(self, task: TaskRun, counted_from_s: float | None) -> float | None:
+        """When an attempt of the task ends at the latest, if its timeout counts from then. None: it does not count now."""
+        timeout_s = task.spec.timeout_s
+        late_at_s = None if timeout_s is None or counted_from_s is None else counted_from_s + timeout_s
+        ends = (late_at_s, task.deadline_at_s, self.deadline_at_s)
+        return min((at_s for at_s in ends if at_s is not None), default=None)
 
     def awaits_approval(self, task: TaskRun, unit: int) -> bool:
         """Whether a delayed unit waits for a person's approval, not for a time."""
@@ -520,7 +568,9 @@ class Run:
         gate.adder = asking  # So that it is withdrawn when that task runs again.
         asking.added.append(gate)
         self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
-        self.repeats[asking.number, event.unit] = Repeat(event.arguments_sha256, event.replica, event.gate)
+        self.repeats[asking.number, event.unit] = Repeat(
+            event.arguments_sha256, event.replica, event.gate, found=event.agent
+        )
 
     # Tasks
 
@@ -652,10 +702,7 @@ class Run:
             self.repeats.pop((task.number, event.unit), None)
         units.start(event.unit)
         self.lease_last = event.lease
-        timeout_s = task.spec.timeout_s
-        ends = (None if timeout_s is None else event.at_s + timeout_s, task.deadline_at_s, self.deadline_at_s)
-        expires_at_s = min((at_s for at_s in ends if at_s is not None), default=None)
-        attempt = self.in_flight[event.lease] = Attempt(self.id, task, event, expires_at_s)
+        attempt = self.in_flight[event.lease] = Attempt(self.id, task, event, self.expiry_s(task, event.at_s))
         self.promised_credits += attempt.price
         agent = attempt.agent
         if agent is not None:
@@ -694,6 +741,10 @@ class Run:
         else:
             units.delay(attempt.unit, event.again_at_s, counted=event.counted)
             self.delayed_count += 1
+            if not event.counted and event.error.code == Sleeping.code:
+                self.repeats[attempt.task.number, attempt.unit] = Repeat(
+                    attempt.arguments_sha256, attempt.replica, is_asleep=True, found=event.agent
+                )
         self._ready_again(attempt.task, event)
 
     def _attempt_fenced(self, event: ev.AttemptFenced) -> None:

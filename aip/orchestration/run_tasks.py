@@ -445,6 +445,8 @@ class Attempt:
         "started_at_s",
         "task",
         "unit",
+        "waited_s",
+        "waits_since_s",
     )
 
     def __init__(
@@ -462,6 +464,9 @@ class Attempt:
         self.replica = event.replica
         self.started_at_s = event.at_s
         self.progress_at_s = event.at_s  # Not journaled, since a crash voids the attempt itself.
+        # Of a run of another plan, while that waits for approvals or sleeps. Not journaled either.
+        self.waits_since_s: float | None = None
+        self.waited_s = 0.0
         self.expires_at_s = expires_at_s
         self.arguments_sha256 = event.arguments_sha256
         award = None if task.bids is None else task.award(event.unit)
@@ -556,7 +561,7 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
 
 
 def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
-    """The gate that asks a person whether an attempt of `task` may do what policy wants approved, or what its agent asks."""
+    """The gate that asks a person whether an attempt of `task` may do what needs an approval, or what its agent asks."""
     # The question quotes payloads, so nothing in it may be read as an expression.
     question = Template(asked.question.replace("${{", "$ {{"))
     return TaskSpec(

@@ -7,6 +7,7 @@ for gates does not count.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import Any
 
 from ..errors import ErrorRecord
@@ -24,8 +25,12 @@ def view(machine: RunMachine) -> dict[str, Any]:
     """The view of a run: its whole state except payloads."""
     run = machine.run
     serves = run.plan.serves
+    tasks = {task.name: _task(task, machine) for task in run.order}
+    for number, until_s in run.sleepers().items():
+        tasks[run.order[number].name]["sleeps_until_s"] = until_s
     return {
-        **_overview(run, {task.name: _task(task, machine) for task in run.order}),
+        **_overview(run, tasks),
+        **({"is_waiting": True} if run.is_waiting else {}),
         "critical_path": critical_path(run),
         "efficiency": efficiency(run),
         **({"serves": [f"{run.plan.name}.{one}" for one in serves]} if serves else {}),
@@ -53,13 +58,24 @@ def _overview(run: Run, tasks: dict[str, Any]) -> dict[str, Any]:
         "finished_at_s": run.finished_at_s,
         "in_flight": len(run.in_flight),
         "tasks": tasks,
-        "gates": [_gate(task) for task in run.order if task.state is TaskState.WAITING],
+        "gates": [_gate(task, run) for task in run.order if task.state is TaskState.WAITING],
+        **_sleep(run),
         "spend": {
             "spent": dict(run.spent),
             "reserved": dict(root.reserved) if root else {},
             "limits": dict(root.limits) if root else {},
         },
     }
+
+
+def _sleep(run: Run) -> dict[str, Any]:
+    """The time and the reason for which a run without attempts in flight waits."""
+    at_s = run.wakes_at_s
+    if at_s is None:
+        return {}
+    first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
+    until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    return {"wakes_at_s": at_s, "reason": f"{run.order[first].name} sleeps until {until}"}
 
 
 def critical_path(run: Run) -> list[dict[str, Any]]:
@@ -157,7 +173,7 @@ def _votes(spec: TaskSpec, votes: Votes, rule: Vote) -> dict[str, Any]:
     }
 
 
-def _gate(task: TaskRun) -> dict[str, Any]:
+def _gate(task: TaskRun, run: Run) -> dict[str, Any]:
     assert task.gate is not None
     assert task.spec.gate is not None
     schema = task.spec.gate.schema
@@ -168,7 +184,19 @@ def _gate(task: TaskRun) -> dict[str, Any]:
         "expires_at_s": task.gate.expires_at_s,
         "default": task.spec.gate.default,
         **({} if schema is None else {"schema": schema}),  # The question of an agent, which gets the answer.
+        **_approval(task, run),
     }
+
+
+def _approval(gate: TaskRun, run: Run) -> dict[str, Any]:
+    """Of a gate that asks for an approval: the task that waits, and the call where a capability demands it itself."""
+    asked = run.asked_by(gate.name)
+    if asked is None or asked.schema is not None or gate.adder is None:
+        return {}
+    shown: dict[str, Any] = {"for_task": gate.adder.name, "goes_on": asked.goes_on}
+    if asked.agent:
+        shown |= {"agent": asked.agent, "capability": asked.capability, "arguments": asked.arguments}
+    return shown
 
 
 def _error(error: ErrorRecord | None) -> dict[str, Any] | None:

@@ -25,7 +25,7 @@ Json = dict[str, Any]
 TEXT_CHARS_MAX = 64 * 2**10
 ATTEMPTS_MAX = 100  # Failed and running ones first: a `for_each` may have 100,000.
 FILES_MAX = 200
-_URGENCY = {"failed": 0, "running": 1, "lost": 2, "succeeded": 3}
+_URGENCY = {"failed": 0, "running": 1, "lost": 2, "waited": 3, "succeeded": 3}
 
 
 @dataclass(slots=True)
@@ -62,7 +62,8 @@ def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[Json]:
                 one |= {"spent": dict(event.spent), "agent": event.agent or one["agent"]}
                 one["state"] = "succeeded"
                 if isinstance(event, ev.AttemptFailed):
-                    one |= {"state": "failed", "error": _short_error(event.error)}
+                    state = "waited" if event.is_wait else "failed"
+                    one |= {"state": state, "error": _short_error(event.error)}
     return list(found.values())
 
 
@@ -111,10 +112,11 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     scopes = Scopes(run, load, DEFAULT_LIMITS)
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
-    elif units is not None and units.count and units.attempts[unit]:
-        values.input = _value(
-            lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, units.attempts[unit]))
-        )
+    elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
+        number = (
+            units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
+        )  # A wait gives the number back.
+        values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:
         values.output = _value(lambda: scopes.output(task))
     elif units is not None and units.count and (result := units.values[unit]) is not None:

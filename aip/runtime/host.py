@@ -26,6 +26,7 @@ from ..agent import Agent
 from ..errors import (
     AgentFailed,
     AIPError,
+    ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
     DeadlineExceeded,
@@ -33,6 +34,7 @@ from ..errors import (
     Killed,
     NotFound,
     PlatformUnavailable,
+    Sleeping,
     Upgraded,
     UserError,
 )
@@ -703,8 +705,8 @@ class Host:
 
 
 def _failure(raised: BaseException, error: AIPError) -> Exception | None:
-    """The error for `on_failure`: None where the caller was wrong, or the turn was cut off."""
-    if isinstance(raised, UserError | asyncio.CancelledError):
+    """The error for `on_failure`: None where the caller was wrong, the turn was cut off, or its work waits."""
+    if isinstance(raised, UserError | asyncio.CancelledError | ApprovalNeeded | Sleeping):
         return None
     return raised if isinstance(raised, Exception) else error
 

@@ -31,11 +31,13 @@ import msgspec
 from ..errors import (
     AgentLost,
     AIPError,
+    ApprovalNeeded,
     Cancelled,
     Fenced,
     InputNeeded,
     Killed,
     PlatformUnavailable,
+    Sleeping,
     Upgraded,
 )
 from .calls import BUCKETS
@@ -48,7 +50,16 @@ TURNS_MIN = 100
 # Below a millisecond the load of the machine decides how long a turn takes.
 FAST_BUCKET = 10
 # These say that a turn has not taken place, or is to go on elsewhere.
-NO_OUTCOMES = (Cancelled, Fenced, InputNeeded, Killed, PlatformUnavailable, Upgraded)
+NO_OUTCOMES = (
+    ApprovalNeeded,
+    Cancelled,
+    Fenced,
+    InputNeeded,
+    Killed,
+    PlatformUnavailable,
+    Sleeping,
+    Upgraded,
+)
 
 
 class Tally(msgspec.Struct, array_like=True):

@@ -177,7 +177,7 @@ def test_a_run_does_not_ask_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
         world.fail("send", wanted(str(number) * DIGEST_CHARS))
         decide(world, f"send.approval-{number}")
     world.fail("send", wanted())
-    assert (world.state, world.error("send").code) == ("failed", "refused.approval")
+    assert (world.state, world.error("send").code) == ("failed", "gate.limit")
 
 
 def test_the_trace_of_the_run_shows_who_was_asked_and_who_approved() -> None:

@@ -6,6 +6,7 @@ field is empty and an unknown one is ignored.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -195,6 +196,8 @@ def _task_text(task: Json, progress: Json) -> str:
     if task.get("gate"):
         gate = task["gate"]
         return f"{_DECIDED.get(gate.get('decision'), gate.get('decision'))} by {gate.get('by')}"
+    if task.get("sleeps_until_s") and not progress:
+        return f"sleeps until {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(task['sleeps_until_s']))}"
     if task.get("vote"):
         counts = task["vote"].get("counts") or {}
         return f"{task['vote'].get('decision')} ({', '.join(f'{count} {answer}' for answer, count in counts.items())})"

@@ -9,8 +9,8 @@ author shares a process with a key. Prices are USD per million tokens in the fil
 config.
 
 Tool servers are not trusted. A server decides by itself which tools it offers, and may offer others tomorrow, so the plan has to
-say which ones may be called (`allow`) and which of them change the outside world (`effects`). The plan also says what a server
-gets of this machine (`env`, `cwd`).
+say which ones may be called (`allow`) and which of them change the outside world (`effects`). The plan also says which calls a
+person has to approve (`approval`), and what a server gets of this machine (`env`, `cwd`).
 
 `use: mcp://…` is a short form of an entry of `tools:`, with the rest of the entry under `config`:
 
@@ -29,7 +29,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ...ids import OWN_CODE
-from ...spelling import normal_name
+from ...spelling import identity, normal_name
+from ...text_file import nearest
+from ..cel import ExpressionInvalid
+from ..expression import Expression
 from ..plan import AgentSpec, Isolation, Restart
 from .document import Node
 from .problem import quoted
@@ -37,6 +40,7 @@ from .reader import Reader, Section
 from .vocabulary import (
     A2A,
     A2A_FORM,
+    APPROVERS_MAX,
     CALL_RETRIES_MAX,
     CALL_S_MAX,
     CALLS_MAX,
@@ -54,6 +58,7 @@ from .vocabulary import (
     NOT_YET_USES,
     OUTPUT_LIMIT_FIELDS,
     PART_FORM,
+    PERSON_OR_ROLE_FORM,
     PRICE_USD_MAX,
     PROTOCOLS,
     SANDBOX_MEMORY_BYTES_MIN,
@@ -62,6 +67,7 @@ from .vocabulary import (
     TOKENS_MAX,
     TOOL_CALLS_MAX,
     TOOL_FORM,
+    TOOL_OR_ANY_FORM,
     TOOL_RESULT_BYTES_MAX,
     TOOL_START_S_MAX,
     TOOL_URL_FORM,
@@ -449,7 +455,53 @@ def _server_config(found: Section) -> dict[str, Any]:
             case "cwd":
                 config[key] = found.text(key)
     _refuse_effects_not_allowed(found, config.get("allow") or [ANY_TOOL])
+    if "approval" in found:
+        config["approval"] = _approvals(found, config.get("allow") or [ANY_TOOL])
     return {key: value for key, value in config.items() if value is not None}
+
+
+def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
+    """By tool, what `aip.Approval.from_json` reads. A misspelled tool would be called without an approval."""
+    reader, node, what = found.reader, found["approval"], found.path("approval")
+    hint = "write tools as their server names them, or '*' for all"
+    entries = reader.entries(node, what, TOOL_OR_ANY_FORM, hint)
+    if len(entries) > WORDS_MAX:
+        reader.problem(
+            "plan.value", node, f"{what} names {len(entries)} tools; the limit is {WORDS_MAX}", "write '*'"
+        )
+    allowed, seen = set(map(normal_name, allow)), dict[str, str]()
+    for name in entries:
+        if ANY_TOOL not in (name, *allow) and normal_name(name) not in allowed:
+            message = f"{what} names {quoted(name)}, but {found.path('allow')} does not"
+            reader.problem("plan.value", node.keys[name], message, nearest(name, allow) or "add it to allow")
+        elif (first := seen.setdefault(identity(name), name)) != name:
+            message = f"{what} names one tool as {quoted(first)} and as {quoted(name)}"
+            reader.problem("plan.value", node.keys[name], message, "keep one of them")
+    return {
+        name: _approval(reader.section(one, "approval", f"{what}.{name}")) for name, one in entries.items()
+    }
+
+
+def _approval(found: Section) -> dict[str, Any]:
+    reader, hint = found.reader, "such as approvers: [role:editor, user:ada]"
+    found.require("approvers", hint)
+    approvers = [name for name, _ in found.texts("approvers", PERSON_OR_ROLE_FORM, hint)]
+    if "approvers" in found and (found["approvers"].value == [] or len(approvers) > APPROVERS_MAX):
+        message = f"{found.path('approvers')} must name 1 to {APPROVERS_MAX} persons or roles"
+        reader.problem("plan.value", found["approvers"], message, hint)
+    when = found.text("when")
+    if when is not None:
+        try:
+            Expression(when, roots=None)  # The tool's arguments are known only when its server runs.
+        except ExpressionInvalid as error:
+            hint = "write it without ${{ }}, such as usd > 50" if "${{" in when else error.hint
+            reader.problem(error.code, found["when"], f"{found.path('when')}: {error.message}", hint)
+    return {
+        "approvers": approvers,
+        "when": when or "",
+        "question": found.text("question") or "",
+        "expires_s": found.duration_s("expires"),
+    }
 
 
 def _words(found: Section) -> list[str] | None:

@@ -1,6 +1,7 @@
 """Checks a parsed plan: against what its agents can do, against the platform's connectors, and for results that may be null.
 
     check                  problems: capabilities, arguments, configs, and fields that are read from results
+    unclear_conditions     problems: `when` of an approval that is no expression over its capability's arguments
     unknown_connectors     grants of connectors that the platform does not have
     unused_keys            warnings: keys that have no effect as they stand
     cautions               warnings: a plan with one runs, but seldom does what its author meant
@@ -34,6 +35,8 @@ from typing import Any
 from ...json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...spelling import normal_name
 from ...text_file import nearest, quoted_kind
+from ..cel import ExpressionInvalid
+from ..conditions import check_condition
 from ..expression import Expression, Template
 from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, Plan, Position, TaskSpec, When
 from .agents import ANY_TOOL, TOOL_SERVER
@@ -69,6 +72,18 @@ _NULL = re.compile(r"\bnull\b")
 def check(plan: Plan, manifests: Mapping[str, Manifest]) -> list[Problem]:
     """The problems in the order of the tasks, at most PROBLEMS_MAX. `manifests` are by the plan's names for its agents."""
     return list(islice(_Check(plan, manifests).problems(), PROBLEMS_MAX))
+
+
+def unclear_conditions(manifest: Manifest) -> Iterator[tuple[str, str]]:
+    """The message and the hint for each `when` of an approval that can never be evaluated."""
+    for name, capability in manifest.get("capabilities", {}).items():
+        when = (capability.get("approval") or {}).get("when")
+        schema = capability.get("input", True)
+        try:
+            if when:
+                check_condition(when, _properties(schema))
+        except ExpressionInvalid as error:
+            yield f"the condition {quoted(when)} of the approval of {name}: {error.message}", error.hint
 
 
 def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Problem]:
@@ -111,6 +126,8 @@ class _Check:
     def problems(self) -> Iterator[Problem]:
         for agent in self._plan.agents.values():
             yield from self._config(agent)
+            for message, hint in unclear_conditions(self._manifests.get(agent.name, {})):
+                yield _problem("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
         for task in (*self._plan.tasks.values(), *self._plan.closing.values()):
             yield from self._task(task)
             if task.compensate is not None:

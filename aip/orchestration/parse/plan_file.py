@@ -24,6 +24,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from ...amounts import duration_s
 from ...errors import InvalidPayload, UsageError
 from ...ids import OWN_CODE
 from ...settings import DEFAULT_LIMITS, Limits
@@ -48,6 +49,9 @@ from .vocabulary import (
     PLAN_NAME_FORM,
     RESERVED_NAMES,
     SLOT_PRICE_USD_MAX,
+    TRANSCRIPTS,
+    TRANSCRIPTS_S_MAX,
+    TRANSCRIPTS_S_MIN,
 )
 
 CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
@@ -82,6 +86,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if isinstance(root.value, dict):
         _check_header(reader, found)
     name, labels, description = _metadata(found)
+    if "transcripts" in found:
+        labels[TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
     base = defaults(reader, found["defaults"]) if "defaults" in found else Defaults()
     limits = _limits(reader, found["limits"]) if "limits" in found else PlanLimits()
     inputs = _inputs(reader, found["inputs"]) if "inputs" in found else {}
@@ -167,6 +173,18 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
         labels = {key: value for key, value in read.items() if value is not None}
     name = found.text("name", PLAN_NAME_FORM, _AGENT_HINT) or ""
     return name, labels, found.text("description") or ""
+
+
+def _transcripts(reader: Reader, node: Node) -> str:
+    """The value of the label that says how long transcripts are kept."""
+    if node.value is False or node.value == "off":
+        return "off"
+    kept_s = duration_s(node.value) if isinstance(node.value, str) else None
+    if kept_s is None or not TRANSCRIPTS_S_MIN <= kept_s <= TRANSCRIPTS_S_MAX:
+        message = f"transcripts must be off, or a duration from 1m to {TRANSCRIPTS_S_MAX // 86_400:g}d"
+        reader.problem("plan.value", node, message, "such as transcripts: 7d")
+        return ""
+    return str(int(kept_s))
 
 
 def _limits(reader: Reader, node: Node) -> PlanLimits:

@@ -93,6 +93,7 @@ def _plan() -> Schema:
         "tools": _named(v.PART_FORM, {"$ref": "#/$defs/tool"}),
         "tasks": _named(v.NAME_FORM, {"$ref": "#/$defs/task"}) | {"minProperties": 1},
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
+        "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},
         "outputs": _named(v.NAME_FORM, {}),
     }
 
@@ -170,11 +171,19 @@ _URL_ONLY: Schema = {"env": False, "cwd": False}
 
 def _tool_config() -> Schema:
     names = {"anyOf": [{"const": [ANY_TOOL]}, {**_WORDS, "items": _text(v.TOOL_FORM), "uniqueItems": True}]}
+    approvers = {"type": "array", "minItems": 1, "maxItems": v.APPROVERS_MAX, "uniqueItems": True}
+    approval = {
+        "approvers": approvers | {"items": _text(v.PERSON_OR_ROLE_FORM)},
+        "when": {"type": "string", "minLength": 1},
+        "question": {"type": "string"},
+        "expires": _text(DURATION_FORM),
+    }
     return {
         "env": _named(v.VARIABLE_FORM, {"type": "string"}),
         "headers": _named(v.HEADER_FORM, {"type": "string"}),
         "allow": names,
         "effects": names,
+        "approval": _named(v.TOOL_OR_ANY_FORM, _section("approval", approval, ("approvers",))),
         "timeout": _text(DURATION_FORM),
         "start_timeout": _text(DURATION_FORM),
         "result_bytes_max": {"anyOf": [_text(SIZE_FORM), _integer(1, v.TOOL_RESULT_BYTES_MAX)]},

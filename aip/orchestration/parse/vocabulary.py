@@ -23,6 +23,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "tools": "Outside MCP servers, as agents of their own: `tools.NAME`.",
         "tasks": "The work. A task starts when all that it needs or refers to has ended. A plan without tasks is a service.",
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
+        "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
     },
     "metadata": {
@@ -94,6 +95,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "headers": "Headers of every request; a value may be secret:NAME or Bearer secret:NAME.",
         "allow": "The tools that may be called, by name, and resources.read or prompts.get; ['*'] for all.",
         "effects": "Tools that change the outside world, and run only once for each piece of work; ['*'] for all.",
+        "approval": "By tool, or '*' for all others: the approval of a person that each call needs first.",
         "timeout": "The longest time of one call; 30s if left out.",
         "start_timeout": "The longest time until the server has listed its tools: 30s if left out, 55s at most.",
         "result_bytes_max": "The largest answer, such as 64Ki: 1Mi if left out, 8Mi at most.",
@@ -102,6 +104,12 @@ KNOWN: dict[str, dict[str, str]] = {
         "sampling": "The model of the plan, by its name under models, that answers when the server asks for one.",
         "protocol": "The version of the protocol: auto, or 2025-11-25 or 2026-07-28 if a server cannot negotiate it.",
         "cwd": "The program's working directory.",
+    },
+    "approval": {
+        "approvers": "Persons as user:NAME or role:NAME; one of them is enough.",
+        "when": "A condition in CEL on the call's arguments, such as usd > 50; always if left out.",
+        "question": "Stands before the call, for the approver.",
+        "expires": "After this time, such as 24h, the call counts as denied.",
     },
     "replicas": {"min": "How many run all the time.", "max": "How many can run at the same time."},
     "resources": {"cpu": "Cores, such as 0.1.", "memory": "Bytes, such as 64Mi."},
@@ -256,6 +264,8 @@ IMAGE_FORM = (
 )
 CAPABILITY_FORM = r"^[a-z][a-z0-9_]{0,62}(\.[a-z][a-z0-9_]{0,62}){0,3}$"
 APPROVER_FORM = r"^((user|role):[^\s:]{1,128}|council:[a-z][a-z0-9-]{0,23})$"
+PERSON_OR_ROLE_FORM = r"^(user|role):[^\s:=]{1,128}$"  # As in `aip.Approval`.
+APPROVERS_MAX = 64  # Likewise.
 UNIT_FORM = r"^[a-z][a-z0-9_]{0,62}$"
 # Models and tools. Without dots, so that `tools.git.log` is unambiguous.
 PART_FORM = r"^[a-z][a-z0-9_-]{0,54}$"
@@ -277,6 +287,7 @@ NODE_FORM = r"^[a-z][a-z0-9_]{0,30}$"  # It becomes part of the name of a Ray re
 CONNECTOR_FORM = r"^[a-z][a-z0-9_-]{0,62}$"  # Names in effects.yaml.
 CONNECTORS_MAX = 64  # For one agent.
 TOOL_FORM = r"^[A-Za-z0-9_][A-Za-z0-9_./-]{0,127}$"  # MCP, 2025-11-25.
+TOOL_OR_ANY_FORM = rf"^(\*|{TOOL_FORM[1:-1]})$"
 VARIABLE_FORM = r"^[A-Za-z_][A-Za-z0-9_]{0,127}$"
 HEADER_FORM = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"  # RFC 9110, 5.1.
 MONEY_FORM = r"^[0-9]{1,9}(\.[0-9]{1,6})?$"  # USD, to the micro-dollar.
@@ -296,6 +307,8 @@ VOTERS_MAX = 1_000
 USD_MAX = AMOUNT_MAX // 1_000_000
 PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
+TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
+TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
 LABELS_MAX = 32  # Every message of the task has them.
 CALLS_MAX = 1_000  # Calls of one model at the same time.
 CALL_RETRIES_MAX = 10
