@@ -160,6 +160,9 @@ class Scene:
     def task(self, run: str, task: str, unit: int | None = None) -> Json:
         return self._stored.task(run, task, unit)
 
+    def waiting_messages(self, by: str = "", role: str = "", project: str | None = None) -> list[Json]:
+        return []
+
     def ask(self, name: str, method: str, /, **arguments: Any) -> Any:
         """The audit log, and the project's use."""
         return {"usd_a_day": 1_840_000} if method == "project_use" else None
