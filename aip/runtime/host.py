@@ -38,7 +38,7 @@ from ..errors import (
     Upgraded,
     UserError,
 )
-from ..ids import is_standing, project_of, type_of
+from ..ids import is_standing, levels_below, project_of, type_of
 from . import codec
 from .activation import Activation, AgentType, State
 from .agent_error import agent_error
@@ -59,6 +59,7 @@ PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes from a cold network disk.
 # Clients in the platform's own processes. The broker holds its messages back itself, and a sale may be part of an agent's turn.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
+CHILD_IDLE_S = 1.0  # Its work follows its start at once.
 
 
 class Intake(IntEnum):
@@ -697,10 +698,19 @@ class Host:
         return activation.state is State.ACTIVE and activation.server is None and not activation.turns
 
     def passivate_idle(self, now: float) -> None:
-        """Stop agents that have had no message for a while. The next one activates them again."""
+        """Stop agents that have had no message for a while. The next one activates them again.
+
+        A child in a team has one piece of work, and leaves soon after it, however that has ended.
+        """
         before = now - self._cell.limits.idle_passivate_s
         for activation in list(self.agents.values()):
-            if self.is_idle(activation) and activation.last_used <= before:
+            if self.is_idle(activation) and (
+                activation.last_used <= before
+                or (
+                    activation.last_used <= now - CHILD_IDLE_S
+                    and levels_below(activation.address) is not None
+                )
+            ):
                 self._cell.tasks.start(self.stop(activation))
 
 

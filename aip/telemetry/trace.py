@@ -21,6 +21,7 @@ working on. Where several are possible it is placed below their task, else below
     effect.refused      refusal                 by agent and time
     message.refused     refusal                 by sender and time; failing that by recipient
     messages            a message for each row  its cause; failing that its attempt
+    note.team.spent     `spent` of a message    the message that a child in a team has answered
     anything else       note                    by agent and time
 
 A `messages` entry holds rows of calls that have ended, `MessageRow` each, for one run: `{"run": RUN, "rows": [[…], …]}`.
@@ -152,6 +153,7 @@ class Tracer:
         self._gates: dict[str, Node] = {}
         self._effects: dict[tuple[str, str], Node] = {}  # Begun and not ended, by agent and key.
         self._rows: list[MessageRow] = []
+        self._costs: list[Json] = []  # Notes of children in teams.
 
     # The journal
 
@@ -272,6 +274,8 @@ class Tracer:
             self._rows += [MessageRow(*row) for row in entry["detail"].get("rows") or ()]
         elif kind in ("effect.begun", "effect.done", "effect.failed", "effect.kept"):
             self._effect(kind.partition(".")[2], entry)
+        elif kind == "note.team.spent":
+            self._costs.append(entry)
         elif kind in ("effect.refused", "message.refused"):
             self._refusal(entry)
         else:
@@ -364,6 +368,20 @@ class Tracer:
             placed.append((row, node))
         for row, node in placed:
             self._place_found(known.get(row.causation) or self._attempt_of(row), node)
+        self._place_costs(known)
+
+    def _place_costs(self, messages: Mapping[str, Node]) -> None:
+        """Give each message to a child what it has added to the child's cost: a note has the total of all attempts."""
+        totals: dict[str, Json] = {}
+        for entry in self._costs:
+            child, total = str(entry["subject"]), entry["detail"].get("said") or {}
+            node = messages.get(entry["detail"].get("id"))
+            # Any agent can write a note of this kind.
+            if node is None or node.kind != "message" or any(type(one) is not int for one in total.values()):
+                self._note_entry(entry)
+                continue
+            before, totals[child] = totals.get(child, {}), total
+            node.facts["spent"] = {unit: max(0, total[unit] - before.get(unit, 0)) for unit in total}
 
     def _attempt_of(self, row: MessageRow) -> Node | None:
         """The attempt with the label RUN/TASK/UNIT/GENERATION.ATTEMPT. If a crash started it twice, the one at that time."""
