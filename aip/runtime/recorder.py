@@ -37,6 +37,7 @@ from ..errors import (
     ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
+    DeadlineExceeded,
     EffectInDoubt,
     Fenced,
     InputNeeded,
@@ -378,6 +379,8 @@ class Recorder:
             replays = (
                 asked.is_exact and isinstance(error, AIPError) and not isinstance(error, ENDS_THE_ATTEMPT)
             )
+            if isinstance(error, DeadlineExceeded) and 0 < self._turn.envelope.deadline <= self._clock():
+                replays = False  # The time of the attempt is over, which the receiver may notice first.
         labels = tuple(self._turn.seen_labels(()))
         record = None if error is None else to_record(error)
         ended = StepEnded(begun.number, self._clock(), result, record, labels, replays, is_stream)
