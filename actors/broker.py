@@ -3,10 +3,11 @@
     accept     content → capability and arguments → guard, as the sender → journal → fsync → the message's id
     deliver    guard, as the sender → call by a client cell, on behalf of the sender's person → journal
 
-`broker_guard.py` has the checks, `broker_requests.py` what people and protocols ask of it.
+`broker_guard.py` has the checks, `broker_requests.py` what people and protocols ask of it, `broker_approvals.py` their decisions.
 
 Each project has a journal of its own in `state/broker`, so that one cannot fill the other's, and its size is the project's. The
-process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits.
+process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits in a line or for a
+time.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import os
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ import msgspec
 from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
-from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, views
+from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, timers, views
 from aip.messaging.addresses import is_url
 from aip.messaging.messages import FORM, Line, folder, progress_then
 from aip.messaging.webhooks import Webhooks
@@ -34,6 +36,7 @@ from aip.notifications import Delivery as Notifications
 from aip.notifications import NotDelivered, Notification, Send
 from aip.projects import DEFAULT
 from aip.runtime import codec
+from aip.runtime.approval import APPROVED, Grant, digest, label
 from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.drain import Step, Work
@@ -44,6 +47,7 @@ from aip.settings import Home
 from aip.stored_runs import last_view
 from aip.telemetry.metrics import Measure
 
+from .broker_approvals import BrokerApprovals
 from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
@@ -60,6 +64,7 @@ LEAVE_AFTER_S = 30.0  # Without a message that waits.
 
 _new_messages = msgspec.msgpack.Decoder(list[NewMessage])
 _encode = msgspec.msgpack.Encoder().encode
+_timer_of = attrgetter("timer")
 
 
 class ProjectMessages:
@@ -96,6 +101,8 @@ class ProjectMessages:
             clock=broker.clock,
             rng=broker.rng,
             start_task=broker.task,
+            note=broker.feed.note,
+            has_ended=lambda run: has_ended(broker.site.home, run),
         )
 
     def _append(self, *written: tuple[int, bytes]) -> None:
@@ -112,8 +119,23 @@ class ProjectMessages:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), wait_s)
 
-    def accept(self, messages: Iterable[Message]) -> tuple[list[str | AIPError], list[Line]]:
-        """Journal new messages in one write: of each its id, or the error that refuses it; and the lines that they join."""
+    def accept(self, messages: Sequence[Message]) -> tuple[list[str | AIPError], list[Line]]:
+        """Journal new messages: of each its id, or the error that refuses it; and the lines that they join."""
+        if not any(map(_timer_of, messages)):
+            return self._accept_at_once(messages)
+        answers, lines = self._accept_at_once([one for one in messages if one.timer is None])
+        others = iter(answers)
+        return [next(others) if one.timer is None else self._set_timer(one) for one in messages], lines
+
+    def _set_timer(self, message: Message) -> str | AIPError:
+        try:
+            id, written = timers.accept(self.messages, message)
+            self.delivery.write(*written)
+        except AIPError as refusal:
+            return refusal
+        return id
+
+    def _accept_at_once(self, messages: Sequence[Message]) -> tuple[list[str | AIPError], list[Line]]:
         ahead = Ahead()
         answers = self.messages.accept_all(messages, ahead)
         self._append(*ahead.written)
@@ -154,6 +176,7 @@ class Broker(Process):
         root.mkdir(parents=True, exist_ok=True)
         self.projects = {path.name: ProjectMessages(self, path) for path in root.iterdir() if path.is_dir()}
         self.methods.update(BrokerRequests(self).methods, send=self._send, drain=rpc(self._drain))
+        self.methods.update(BrokerApprovals(self).methods)
         self._kept_effects = KeptEffects(self, self.project, self.projects, self.keep)
 
     def measures(self) -> Iterable[Measure]:
@@ -167,13 +190,22 @@ class Broker(Process):
         while True:
             for one in self.projects.values():
                 one.delivery.serve(*one.messages.lines())  # After a start, and after a full disk.
+                one.delivery.set_alarm()
                 one.delivery.write(*queues.overdue(one.messages, self.clock(), self.rng))
                 if one.notifying.done():
                     one.notifying = self.task(one.notifications.run())
                 one.updates.forget_unwatched()
-            if all(one.delivery.is_idle for one in self.projects.values()):
+            if any(one.messages.scheduled for one in self.projects.values()):
+                self.task(self._stay())
+            elif all(one.delivery.is_idle for one in self.projects.values()):
                 await self._cell.leave(LEAVE_AFTER_S)
             await asyncio.sleep(UPKEEP_EVERY_S)
+
+    async def _stay(self) -> None:
+        """Keep the platform up, as a schedule does."""
+        with contextlib.suppress(AIPError):  # The orchestrator restarts.
+            async with self._joined():
+                pass
 
     async def _expire_outdated(self) -> None:
         while True:
@@ -214,11 +246,14 @@ class Broker(Process):
 
     async def accept(self, given: Sequence[NewMessage]) -> list[str | AIPError]:
         """Check the messages of the present peer, and `keep` those that pass."""
+        return await self.keep(await self.admitted(given))
+
+    async def admitted(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
         if not self._cell.is_there:
             async with self._joined():
                 pass  # For its placement.
         await self.types.read({one.recipient for one in given})
-        return await self.keep(self.guard.admit(given))
+        return self.guard.admit(given)
 
     async def keep(self, checked: Sequence[Message | AIPError]) -> list[str | AIPError]:
         """Journal new messages, and have them delivered: their ids, when they are durable. Errors stay in their places."""
@@ -253,6 +288,14 @@ class Broker(Process):
             found = self.projects[path.name] = ProjectMessages(self, path)
         return found
 
+    def projects_of(self, tenant: str | None) -> list[ProjectMessages]:
+        """The messages of a project; of all for the platform's owner (None)."""
+        return list(self.projects.values()) if tenant is None else [self.project(tenant)]
+
+    def approved(self, message: Message) -> tuple[Grant, ...]:
+        """The approvals that the work of a message has got."""
+        return self.project(message.tenant).messages.get(message.id)[1].approved
+
     # Delivering -----------------------------------------------------------------------------------------------------
 
     async def deliver(self, message: Message, answers: bytes) -> bytes:
@@ -265,7 +308,8 @@ class Broker(Process):
             async with self._joined():  # For the guard's placement, and so that the platform stays up.
                 return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self._joined() as cell:
-            credential = self.guard.renewed(message)
+            approved = self.approved(message)
+            credential = self.guard.renewed(message, approved)
             if message.run:
                 await asyncio.to_thread(check_payer, self.site.home, message)
             labels = [("message", message.id), ("sender", message.sender)]
@@ -273,6 +317,8 @@ class Broker(Process):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
+            if approved:
+                labels.append((APPROVED, label(_as_sent_by(cell.address, message, approved))))
             updates = self.project(message.tenant).updates
             fields: dict[str, Any] = {
                 "idempotency_key": message.work or message.id,
@@ -282,7 +328,7 @@ class Broker(Process):
                 "budget": message.budget,
                 "labels": tuple(labels),
             }
-            what = message.recipient, message.capability, codec.decode(message.payload), ATTEMPT_S
+            what = message.recipient, message.capability, msgspec.Raw(message.payload), ATTEMPT_S
             if await self.types.streams(message):
                 parts = cell.stream(*what, answers=answers, **fields)
                 return await self._gather(message.id, updates, parts)
@@ -296,7 +342,7 @@ class Broker(Process):
         """One attempt of a message to a topic or a URL."""
         while self.guard.holds_back(message):  # noqa: ASYNC110 - shared memory wakes nobody
             await asyncio.sleep(LOOK_EVERY_S)
-        credential = self.guard.renewed(message)
+        credential = self.guard.renewed(message, self.approved(message))
         if type_of(message.recipient) == TOPIC:
             return await self._publish(message, credential)
         sent = {"message": message.id, "sender": message.sender, "content": codec.decode(message.payload)}
@@ -380,10 +426,23 @@ def _tenant_of(checked: Message | AIPError) -> str | None:
     return checked.tenant if type(checked) is Message else None
 
 
+def _as_sent_by(client: str, message: Message, approved: Sequence[Grant]) -> list[Grant]:
+    """The approvals of a message. One of the message itself also covers the call by which it is delivered."""
+    own, call = (
+        digest(message.run, sender, message.recipient, message.capability, message.payload)
+        for sender in (message.sender, client)
+    )
+    return [*approved, *(Grant(call, one.by) for one in approved if one.digest == own != call)]
+
+
+def has_ended(home: Home, run: str) -> bool:
+    return bool((last_view(home, run) or {}).get("finished_at_s"))
+
+
 def check_payer(home: Home, message: Message) -> None:
     """Raises `BudgetExceeded` where the run that pays for a message has ended."""
     run = message.run
-    if message.budget.startswith(f"{run}/") and (last_view(home, run) or {}).get("finished_at_s"):
+    if message.budget.startswith(f"{run}/") and has_ended(home, run):
         raise BudgetExceeded(
             f"run {run} has ended, and with it the budget that pays for this message",
             hint="`aip messages retry` sends it at your own expense",

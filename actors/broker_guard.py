@@ -1,6 +1,7 @@
 """The broker's checks of a message: its sender, the capability that takes it, and the guard.
 
-The guard judges each message as a call of its sender: when it is accepted, and again before each attempt and each lease.
+The guard judges each message as a call of its sender: when it is accepted, and again before each attempt and each lease. One
+that needs an approval is accepted, and held at its first attempt.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from aip.errors import AIPError, NotFound, PlatformUnavailable, from_record, to_record
+from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
 from aip.ids import check_address, is_channel, is_well_known, new_id, project_account, type_of, well_known
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
 from aip.messaging.addresses import is_url
 from aip.runtime import codec
+from aip.runtime.approval import APPROVED, Grant, label
 from aip.runtime.credential import CredentialInvalid, end_after
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.frame_auth import SenderNotAllowed
@@ -137,8 +139,11 @@ class BrokerGuard:
             try:
                 capability, payload = given.capability, given.content
                 content = codec.decode(payload)
-                is_whole = is_message(content)
-                if kind:
+                is_whole = not given.work and is_message(content)
+                cancels = given.timer is not None and given.timer.cancels
+                if given.work:
+                    self._types.manifest(kind)
+                elif kind and not cancels:
                     capability, arguments = addressed(self._types.manifest(kind), capability, content)
                     payload = codec.encode(arguments, self._broker.site.limits)
                 made = Message(
@@ -149,25 +154,30 @@ class BrokerGuard:
                     payload,
                     now,
                     given.key,
-                    "",
+                    given.work,
                     tenant,
                     credential,
                     budget,
                     run,
                     content.get("conversation", "") if is_whole else given.conversation,
                     (given.content,) if is_whole else (),
+                    timer=given.timer,
                 )
-                self._check(made, judged, credential, now)
+                if not cancels:
+                    try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
+                        self._check(made, judged, credential, now)
+                    except ApprovalNeeded:
+                        pass
                 checked.append(made)
             except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to this message alone
                 checked.append(_typed(error))
         return checked
 
-    def renewed(self, message: Message) -> str:
+    def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
         """A new credential for an attempt, for which the guard has checked the message again. Raises what refuses it."""
         now = self._broker.clock()
         credential = self.policy.credentials.renewed(message.credential, end_after(now + ATTEMPT_S))
-        self._check(message, judged_recipient(message.recipient, message.tenant), credential, now)
+        self._check(message, judged_recipient(message.recipient, message.tenant), credential, now, approved)
         return credential
 
     def holds_back(self, message: Message) -> bool:
@@ -190,10 +200,16 @@ class BrokerGuard:
                 f"{sender} would pay from {budget}, which is no account of its run or project"
             )
 
-    def _check(self, message: Message, judged: str, credential: str, now: float) -> None:
+    def _check(
+        self, message: Message, judged: str, credential: str, now: float, approved: Sequence[Grant] = ()
+    ) -> None:
         """The guard, as where the sender is. Raises what refuses the message."""
-        if (refusal := self._guard.arrives(_envelope(message, judged, credential, now), now)) is not None:
-            self._note_refusal(message, refusal)
+        envelope = _envelope(message, judged, credential, now)
+        if approved:
+            envelope = msgspec.structs.replace(envelope, labels=((APPROVED, label(approved)),))
+        if (refusal := self._guard.arrives(envelope, now)) is not None:
+            if not isinstance(refusal, ApprovalNeeded):
+                self._note_refusal(message, refusal)
             raise refusal
 
     def _note_refusal(self, message: Message | NewMessage, refusal: AIPError) -> None:

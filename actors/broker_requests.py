@@ -75,13 +75,9 @@ class BrokerRequests:
             await self._add_webhook(id, tenant=tenant, **webhook)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
 
-    def _of(self, tenant: str | None) -> list[ProjectMessages]:
-        """The messages of a project; of all for the platform's owner (None)."""
-        return list(self._broker.projects.values()) if tenant is None else [self._broker.project(tenant)]
-
     def _find(self, id: str, tenant: str | None, sender: str = "") -> ProjectMessages:
         """Raises `NotFound`, also for a message of another project, or of another sender than this one."""
-        projects = self._of(tenant)
+        projects = self._broker.projects_of(tenant)
         found = next((one for one in projects if id in one.messages), None)
         if found is None or sender not in ("", found.messages.get(id)[0].sender):
             raise NotFound(f"there is no message {id[:80]!r}", hint="see `aip messages list`")
@@ -93,7 +89,7 @@ class BrokerRequests:
         """The newest messages first."""
         found = [
             views.listed(message, progress)
-            for project in self._of(tenant)
+            for project in self._broker.projects_of(tenant)
             for message, progress in itertools.islice(project.messages.listed(state), min(limit, LISTED_MAX))
         ]
         return sorted(found, key=lambda one: one["accepted_at"], reverse=True)[:limit]
@@ -101,9 +97,11 @@ class BrokerRequests:
     async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> dict[str, Any]:
         return views.whole(*self._find(id, tenant, sender).messages.get(id))
 
-    async def _settled(self, id: str, tenant: str | None = None, sender: str = "") -> dict[str, Any]:
-        """A message when it has ended or asks, and after `WAIT_S` as it is then."""
-        await self._find(id, tenant, sender).updates.settled(id, WAIT_S)
+    async def _settled(
+        self, id: str, tenant: str | None = None, sender: str = "", wait_s: float = WAIT_S
+    ) -> dict[str, Any]:
+        """A message when it has ended or waits for a person, and after `WAIT_S` at the latest as it is then."""
+        await self._find(id, tenant, sender).updates.settled(id, min(wait_s, WAIT_S))
         return await self._show(id, tenant)
 
     async def _sent(
@@ -123,7 +121,7 @@ class BrokerRequests:
         """
         found = [
             (message, progress)
-            for project in self._of(tenant)
+            for project in self._broker.projects_of(tenant)
             for message, progress in project.messages.of_sender(sender)
             if progress.at >= since
             and (not type or base_type(message.recipient) == type)
@@ -198,9 +196,13 @@ class BrokerRequests:
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
 
     async def _erase_conversations(self, person: str, tenant: str) -> int:
-        """Cancel the messages to a person's conversations, and remove them from the disk: how many there were."""
+        """Cancel the messages and timers of a person's conversations, and remove them from the disk: how many there were."""
         project = self._broker.project(tenant)
-        ids = [message.id for message, _ in project.messages.listed() if is_of(message.recipient, person)]
+        ids = [
+            message.id
+            for message, _ in project.messages.listed()
+            if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
+        ]
         await project.delivery.erase(ids)
         await project.journal.compact()
         return len(ids)
@@ -230,14 +232,14 @@ class BrokerRequests:
 
     def _hand_out(self, project: ProjectMessages, id: str, lease: tuple[int, bytes]) -> bool:
         """Lease a message to a consumer, unless a kill order holds it back, or the guard refuses it now."""
-        message, now = project.messages.get(id)[0], self._broker.clock()
+        message, progress = project.messages.get(id)
         if self._broker.guard.holds_back(message):
             return False
         project.delivery.write(lease)
         try:
-            self._broker.guard.renewed(message)
+            self._broker.guard.renewed(message, progress.approved)
         except AIPError as refusal:
-            project.delivery.write(project.messages.failed(id, refusal, now, self._broker.rng))
+            project.delivery.fail(id, refusal)
             return False
         return True
 

@@ -1,7 +1,7 @@
 """The cell of a client: a process without Ray that calls agents.
 
 It hosts no agents. It has an endpoint for replies, the kill fence and an audit feed, so that its messages are checked and
-recorded like those of agents.
+recorded like those of agents. A call that has to wait for an approval or a time goes on as a message (`waiting_calls.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,16 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, InputNeeded, NotFound, PlatformUnavailable, Refused, Upgraded
+from aip.errors import (
+    AIPError,
+    ApprovalNeeded,
+    InputNeeded,
+    NotFound,
+    PlatformUnavailable,
+    Refused,
+    Sleeping,
+    Upgraded,
+)
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
@@ -31,15 +40,17 @@ from aip.runtime.caller_log import LogReader
 from aip.runtime.calls import Listener
 from aip.runtime.cell import Cell
 from aip.runtime.checkpoint import MemoryCheckpoints
-from aip.runtime.credential import CALL, Claims, Credentials, condition, end_after
+from aip.runtime.credential import CALL, Claims, Credentials, condition, end_after, person_of
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard import Guard
+from aip.runtime.host import INNER_CLIENTS
 from aip.runtime.peer_identity import PeerProver
 from aip.runtime.placement import Placement
 from aip.runtime.question import encode_answers
 from aip.runtime.succession import MOVES_MAX
 from aip.settings import Limits
 
+from . import waiting_calls
 from .broker_client import ROOT, BrokerClient
 from .link import Endpoint
 from .membership import adopt, decode
@@ -182,7 +193,7 @@ class ClientCell:
         self,
         target: str,
         capability: str,
-        arguments: Mapping[str, Any],
+        arguments: Mapping[str, Any] | msgspec.Raw,
         timeout_s: float,
         *,
         person: Claims | None = None,
@@ -196,7 +207,7 @@ class ClientCell:
 
         `on_progress` gets the agent's progress, `log` its log lines. Cancelling the task that waits here cancels the call at the
         agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` has the key to repeat the call
-        with, and with `answers`.
+        with, and with `answers`. `ApprovalNeeded` and `Sleeping` have it too, and the `message_id` under which the work goes on.
         """
         fields |= self._credential(person, may, timeout_s)
         if answers:
@@ -209,13 +220,23 @@ class ClientCell:
         except InputNeeded as needed:
             needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
             raise
+        except (ApprovalNeeded, Sleeping) as waits:
+            return await self._hand_over(envelope, waits)
         return codec.decode(answer or b"\xc0")
+
+    async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
+        if self.name.startswith(
+            INNER_CLIENTS
+        ):  # The broker has the message, and a sale is paid only for an answer.
+            raise waits
+        sender = sender_of(person_of(call.credential) or self._credentials.owner)
+        return await waiting_calls.outcome(self._broker, sender, call, waits)
 
     async def stream(
         self,
         target: str,
         capability: str,
-        arguments: Mapping[str, Any],
+        arguments: Mapping[str, Any] | msgspec.Raw,
         timeout_s: float,
         *,
         person: Claims | None = None,
@@ -230,12 +251,19 @@ class ClientCell:
         fields |= self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
+        count = chars = 0
         for move in range(MOVES_MAX + 1):
             envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, fields)
             try:
                 async with aclosing(self._cell.dispatch_stream(envelope)) as parts:
                     async for part in parts:
-                        yield codec.decode(part)
+                        value = codec.decode(part)
+                        count, chars = count + 1, chars + (len(value) if isinstance(value, str) else 0)
+                        yield value
+                return
+            except (ApprovalNeeded, Sleeping) as waits:
+                for value in waiting_calls.rest(await self._hand_over(envelope, waits), count, chars):
+                    yield value
                 return
             except InputNeeded as needed:
                 needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
@@ -347,7 +375,7 @@ class ClientCell:
         kind: Kind,
         target: str,
         capability: str,
-        arguments: Mapping[str, Any],
+        arguments: Mapping[str, Any] | msgspec.Raw,
         timeout_s: float,
         fields: Mapping[str, Any],
     ) -> Envelope:

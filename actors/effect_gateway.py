@@ -179,7 +179,17 @@ class EffectGateway(Process):
         return make_connectors(self._config, self.vault, identities=identities, proxy=Proxy(self.site.home))
 
     async def _approvals(self, run: str, attempt: str, digest: str) -> Sequence[str]:
-        """Approvals from the run itself: those in an agent's message are only the claim of its cell."""
+        """Approvals from the run or the broker itself: those in an agent's message are only the claim of its cell.
+
+        `attempt` is that of a task, or the id of a message.
+        """
+        if not attempt.startswith(f"{run}/"):
+            asked = _encode({"id": attempt, "digest": digest})
+            return (
+                _persons.decode(await self.peers.request_with_retry(BROKER, "approved", asked))
+                if attempt
+                else ()
+            )
         asked = _encode({"attempt": attempt, "digest": digest})
         return _persons.decode(await self.peers.request_with_retry(f"run-{run}", "approved", asked))
 

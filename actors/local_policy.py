@@ -414,7 +414,8 @@ class LocalPolicy:
         subject = agent if self._reads_senders else base_type(agent)
         approved = proposal.approved or ()
         if proposal.approved is None and self._reads_approved and claimed(envelope):
-            attempt = dict(envelope.labels).get("attempt", "")
+            given_labels = dict(envelope.labels)
+            attempt = given_labels.get("attempt") or given_labels.get("message", "")
             approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
         credential = self.credentials.of(envelope)
         if not credential.allows_connector(proposal.connector):

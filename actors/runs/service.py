@@ -5,8 +5,8 @@
 
 `PLAN.AGENT` is a type of agents like a deployed class, so every client, message and agent can call it, under any key. The process
 of the run hosts it and passes each call on in the run's name: names of the plan, grants, budget and kill orders hold as for a
-task. The call keeps its person, deadline, idempotency key and answers; parts of a stream, progress, log lines, questions and
-errors come back the same way, and a caller who leaves cancels it there.
+task. The call keeps its person, deadline, idempotency key, answers and approvals; parts of a stream, progress, log lines,
+questions and errors come back the same way, and a caller who leaves cancels it there.
 
 A service rests like a run that waits for a person: its pool is a member of the platform without a cell, and the first message for
 it has the orchestrator start the run's process and the cells of its agents, at the same time.
@@ -15,7 +15,7 @@ it has the orchestrator start the run's process and the cells of its agents, at 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from itertools import count
 from typing import Any, ClassVar, Protocol
@@ -27,9 +27,11 @@ from aip.errors import BudgetExceeded, UsageError
 from aip.ids import base_type, plain_type, project_of
 from aip.runtime import codec
 from aip.runtime.activation import AgentType
+from aip.runtime.approval import APPROVED, claimed
 from aip.runtime.caller_log import LogReader
 from aip.runtime.cell import Cell
 from aip.runtime.envelope import Envelope, Progress
+from aip.runtime.frame_auth import BROKER
 from aip.runtime.ports import Activated, EffectGrant
 from aip.runtime.turn import CURRENT
 
@@ -78,6 +80,18 @@ def refuse_taken(types: Iterable[str], taken: Iterable[str], service: str = "") 
             if service
             else "give the plan another name: metadata.name",
         )
+
+
+def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) -> tuple[tuple[str, str], ...]:
+    """The labels of a call that is passed on. Approvals stay if they are those of a message, directly or through agents."""
+    given = dict(envelope.labels)
+    labels = {**given, **of_plan, "task": agent}
+    labels.pop("attempt", None)
+    labels.pop(APPROVED, None)
+    is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)
+    if is_of_broker and "message" in given and (approved := claimed(envelope)):
+        labels |= {"message": given["message"], APPROVED: approved}
+    return tuple(labels.items())
 
 
 class ServedRun(Protocol):

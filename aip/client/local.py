@@ -439,7 +439,7 @@ class Platform(PlatformAPI):
         return RunIndex(self.home, keeps=True)
 
     def watch(self, run_id: str) -> Iterator[dict[str, Any]]:
-        version, began, waiting_since = -1, 0.0, time.monotonic()
+        version, began, waiting_since, is_asleep = -1, 0.0, time.monotonic(), False
         while True:
             view = self._live(run_id, version, LONG_POLL_S)
             now = time.monotonic()
@@ -453,13 +453,20 @@ class Platform(PlatformAPI):
                         f"the platform in {self.home.root} has ended",
                         hint=f"run {run_id} continues when it starts again: aip up",
                     )
+                if last is not None and last.get("wakes_at_s") is not None:  # It sleeps, without a process.
+                    if not is_asleep:
+                        yield last
+                    version, waiting_since, is_asleep = -1, now, True
+                    self.ask("orchestrator", "expect")  # Keeps the platform up for a waiting program.
+                    time.sleep(CHANGES_PAUSE_S)
+                    continue
                 if not has_begun(self.home, run_id) and self._is_queued(run_id):
                     waiting_since = now
                 if now - waiting_since > LINE_TIMEOUT_S * 2:
                     raise PlatformUnavailable(f"the process of run {run_id} did not restart")
                 time.sleep(STARTING_POLL_S)
                 continue
-            waiting_since, began = now, began or now
+            waiting_since, began, is_asleep = now, began or now, False
             if view["version"] != version:
                 version = view["version"]
                 yield view
@@ -681,6 +688,9 @@ class Platform(PlatformAPI):
 
         `on_question` answers what the agent asks (`ctx.question`); None declines. Without it the call raises `InputNeeded`, and
         can be repeated with the `answers` by the questions' ids, and with the same `idempotency_key`.
+
+        Work that needs an approval, or sleeps, raises `ApprovalNeeded` or `Sleeping`, and goes on as the message
+        `details["message_id"]`. The same call under `details["idempotency_key"]` gets its outcome.
         """
         if ":" in target.partition("/")[0]:
             target = self.deploy(Path.cwd(), target)
@@ -845,6 +855,23 @@ class Platform(PlatformAPI):
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> dict[str, Any]:
         return self._message("answer", id, answers=answers)
+
+    def waiting_messages(self, by: str = "", role: str = "") -> list[dict[str, Any]]:
+        """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
+        if not (self.home.state / "broker").exists():
+            return []
+        found: list[dict[str, Any]] = self._ask_broker("waiting", by=by or whoami(), role=role)
+        return found
+
+    def decide_message(
+        self, id: str, approval: str, approve: bool = True, *, comment: str = "", by: str = "", role: str = ""
+    ) -> dict[str, Any]:
+        """Approve or deny the `approval` that `waiting_messages` names for a message. `role` is as in `decide`.
+
+        Raises `Denied` for a person who is no approver, and `UsageError` for a decision that is late or repeated.
+        """
+        decision = {"approve": approve, "comment": comment, "by": by or whoami(), "role": role}
+        return self._message("decide", id, approval=approval, **decision)
 
     def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[dict[str, Any]]:
         taken: list[dict[str, Any]] = self._ask_broker("take", queue=queue, count=count, lease_s=lease_s)

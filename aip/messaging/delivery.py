@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
-from ..errors import AIPError, PlatformUnavailable
+from ..errors import AIPError, PlatformUnavailable, to_record
 from ..runtime.journal_format import Record
+from . import approvals, timers, views
 from .messages import ENDED, Line, Message, Messages, State, Written
+
+ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.
+ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
+DUE_AT_ONCE = 100  # Then other work has its turn.
 
 T = TypeVar("T")
 Send = Callable[
@@ -32,8 +37,13 @@ class Delivery:
         rng: random.Random,
         start_task: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        note: Callable[[str, str, Mapping[str, Any]], None] = lambda kind, subject, detail: None,
+        has_ended: Callable[[str], bool] = lambda run: False,
     ) -> None:
-        """`append` journals records, as `StateJournal` does. `send` raises `AIPError`."""
+        """`append` journals records, as `StateJournal` does. `send` raises `AIPError`. `note` writes into the audit log."""
+        self._note = note
+        self._has_ended = has_ended
+        self._alarm_at: float | None = None  # While the alarm is on.
         self._messages = messages
         self._append = append
         self._send = send
@@ -54,6 +64,57 @@ class Delivery:
         self._append(*written)
         for kind, payload in written:
             self._messages.apply(Record(0, 0, kind, payload))
+        self.set_alarm()
+
+    def fail(self, id: str, error: AIPError) -> None:
+        """End an attempt in an error. Work that needs an approval, or sleeps, waits instead."""
+        message, record, now = self._messages.get(id)[0], to_record(error), self._clock()
+        if (asked := approvals.asked_in(record)) and not message.keep_s:
+            try:
+                held = approvals.hold(self._messages, id, record, asked, now)
+            except AIPError as refusal:
+                error = refusal
+            else:
+                self.write(held)
+                self._note("approval.asked", id, views.audited(message, asked))
+                return
+        sleeps = timers.sleep(self._messages, id, record, now)
+        self.write(sleeps or self._messages.failed(id, error, now, self._rng))
+
+    def set_alarm(self) -> None:
+        """Go on with held and scheduled messages when they are due, unless that is under way."""
+        if self._is_held or (first := self._messages.next_due()) is None:
+            return
+        if self._alarm_at is None:
+            self._alarm_at = first[0]
+            self._start_task(self._keep_time())
+        elif first[0] < self._alarm_at and ALARM in self._pending:
+            self._pending[ALARM].cancel()
+
+    async def _keep_time(self) -> None:
+        try:
+            count = 0
+            while not self._is_held and (first := self._messages.next_due()) is not None:
+                self._alarm_at, id = first
+                if (left_s := self._alarm_at - self._clock()) > 0 or count == DUE_AT_ONCE:
+                    count = 0
+                    await self._unless_cancelled(ALARM, self._sleep(min(max(left_s, 0.0), ALARM_S_MAX)))
+                else:
+                    count += 1
+                    self._end_wait(id)
+        finally:
+            self._alarm_at = None
+
+    def _end_wait(self, id: str) -> None:
+        (message, progress), now = self._messages.get(id), self._clock()
+        if asked := approvals.awaited(progress):
+            self.write(approvals.expire(self._messages, id, now))
+            self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
+        elif message.timer and message.timer.every_s and message.run and self._has_ended(message.run):
+            self.cancel(id)
+        else:
+            self.write(*timers.go_off(self._messages, id, now, self._rng))
+        self.serve(message.line)
 
     def cancel(self, id: str) -> None:
         self.write(*self._messages.cancel(id, self._clock()))
@@ -121,4 +182,4 @@ class Delivery:
             self.write(self._messages.done(id, attempt.result(), self._clock()))
             return
         known = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
-        self.write(self._messages.failed(id, known, self._clock(), self._rng))
+        self.fail(id, known)

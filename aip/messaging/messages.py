@@ -7,9 +7,14 @@
                  accepted                                       an error that a retry may cure, up to five times
                  failed, refused                                any other error; the guard
                  asking                                         a question of the agent
+                 held                                           work that needs an approval (`approvals.py`)
+                 scheduled                                      work that sleeps (`timers.py`)
                  cancelled, expired                             a person; an error after seven days
     asking       accepted                                       an answer
                  cancelled, expired                             a person; seven days
+    held         accepted                                       an approval; for durable work also a denial, or its time
+                 refused, expired, cancelled                    a denial; its time; a person
+    scheduled    accepted, cancelled                            its time; a person, or the agent that has set the timer
     done, failed, refused, cancelled, expired                   nothing: each message ends once
 
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
@@ -18,12 +23,13 @@ send them again, as new messages. An effect that is kept (`keep_s`) is tried aga
 A message to a URL is tried for a day, as a webhook is. No attempt comes earlier than the last error has asked for.
 
 **Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
-next. A message that asks leaves its line, and joins it at the end with the answer. All versions of an agent's code share a line,
-since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
+next. A message that asks, is held or is scheduled is outside its line, and joins it at the end. All versions of an agent's code
+share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
 """
 
 from __future__ import annotations
 
+import heapq
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -41,6 +47,7 @@ from .. import notifications
 from ..backoff import Backoff, asked_in
 from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
 from ..ids import QUEUE, new_id
+from ..runtime.approval import Grant
 from ..runtime.journal_format import Form, Lift, Record
 from ..settings import Home
 from . import topics, webhooks
@@ -57,8 +64,8 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart o
 KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
-# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations.
-FORM = Form((Lift(),))
+# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers.
+FORM = Form((Lift(), Lift()))
 
 Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
@@ -70,6 +77,8 @@ class State(StrEnum):
     ACCEPTED = "accepted"
     WORKING = "working"
     ASKING = "asking"
+    HELD = "held"
+    SCHEDULED = "scheduled"
     DONE = "done"
     FAILED = "failed"
     REFUSED = "refused"
@@ -81,10 +90,14 @@ _STOPPED = frozenset({State.CANCELLED, State.EXPIRED})
 NEXT: Mapping[State, frozenset[State]] = {
     State.ACCEPTED: frozenset({State.WORKING}) | _STOPPED,
     State.WORKING: frozenset({State.ACCEPTED, State.ASKING, State.DONE, State.FAILED, State.REFUSED})
+    | {State.HELD, State.SCHEDULED}
     | _STOPPED,
     State.ASKING: frozenset({State.ACCEPTED}) | _STOPPED,
+    State.HELD: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
+    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.CANCELLED}),
     **dict.fromkeys((State.DONE, State.FAILED, State.REFUSED, *_STOPPED), frozenset()),
 }
+_WAITS = State.HELD, State.ASKING, State.SCHEDULED
 ENDED = frozenset(state for state, following in NEXT.items() if not following)
 
 
@@ -94,6 +107,21 @@ class QueueFull(Refused):
     code = "refused.queue_full"
     retryable = True
     default_hint = "send again later; `aip messages list` shows what waits"
+
+
+class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The time of a message, as its sender gives it. One that `cancels` is delivered nowhere."""
+
+    key: str = ""
+    at: float = 0.0
+    after_s: float = 0.0
+    every_s: float = 0.0
+    cancels: bool = False
+
+    def first_due_at(self, now: float) -> float:
+        if self.every_s and 0 < self.at < now:
+            return now + (self.at - now) % self.every_s
+        return self.at or now + (self.after_s or self.every_s)
 
 
 class NewMessage(msgspec.Struct, frozen=True, gc=False):
@@ -110,6 +138,10 @@ class NewMessage(msgspec.Struct, frozen=True, gc=False):
     budget: str = ""  # The account that pays for the work, as for a call.
     id: str = ""  # Of a message whose work has begun as a call under that idempotency key.
     conversation: str = ""
+    work: str = (
+        ""  # The idempotency key of a call that is handed over. `content` is its arguments, as they are.
+    )
+    timer: Timer | None = None
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -131,6 +163,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # Whole messages (`aip.Message`), in order: the sender's, and the agent's questions.
     said: tuple[bytes, ...] = ()
     keep_s: float = 0.0  # Of an effect that is kept: it is sent again for so long, however often that fails.
+    timer: Timer | None = None
 
     @property
     def line(self) -> Line:
@@ -147,11 +180,21 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
     at: float  # When the message came into this state.
     failures: int = 0
-    due_at: float = 0.0  # Of the next attempt.
+    due_at: float = 0.0  # Of the next attempt, or of the end of the wait for an approval.
     answers: bytes = b""  # To the agent's questions.
     answer: bytes = b""  # The agent's.
     error: ErrorRecord | None = None  # The last one, or the question.
     lease: str = ""  # Of the consumer that has taken the message from a queue, until `due_at`.
+    approved: tuple[Grant, ...] = ()
+    since: float | None = (
+        None  # The end of its last wait for a time or an approval: its age counts from then.
+    )
+    last: str = ""  # The last message of a timer that repeats.
+
+
+def age_from(message: Message, progress: Progress) -> float:
+    """The time from which the days of a message count."""
+    return progress.since or message.accepted_at
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -208,6 +251,14 @@ class Messages:
         self._by_sender: dict[str, dict[str, None]] = {}
         self.topics = Topics()
         self.taken: dict[str, None] = {}  # By consumers of queues.
+        self.held: dict[str, None] = {}
+        self.asking: dict[str, None] = {}
+        self.scheduled: dict[str, None] = {}
+        self._due: list[
+            tuple[float, str]
+        ] = []  # A heap of the held and scheduled ones, with outdated entries.
+        self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by sender without its version.
+        self._timers: dict[tuple[str, str], str] = {}  # The last one by such a sender and its key.
         self.size_bytes = 0
         self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
 
@@ -242,6 +293,27 @@ class Messages:
     def head(self, line: Line) -> tuple[Message, Progress] | None:
         """The next message of a line, whether or not it is due."""
         id = next(iter(self._lines.get(line, ())), None)
+        return None if id is None else self.get(id)
+
+    def next_due(self) -> tuple[float, str] | None:
+        """Time and id of the held or scheduled message that is due first."""
+        while self._due:
+            due_at, id = first = self._due[0]
+            if (id in self.held or id in self.scheduled) and self._progress[id].due_at == due_at:
+                return first
+            heapq.heappop(self._due)
+        return None
+
+    def is_set(self, id: str) -> bool:
+        """Whether a message is a timer that is not yet due, or repeats."""
+        return id in self.scheduled and self._progress[id].since is None
+
+    def timers_set(self, sender: str) -> int:
+        return len(self._set.get(unversioned(sender), ()))
+
+    def last_timer(self, message: Message) -> tuple[Message, Progress] | None:
+        """The last timer of a message's sender with the key of its timer."""
+        id = self._timers.get(_timer_key(message))
         return None if id is None else self.get(id)
 
     # Decisions ------------------------------------------------------------------------------------------------------
@@ -348,10 +420,10 @@ class Messages:
         record = to_record(error)
         if isinstance(error, InputNeeded):
             return self.move(id, State.ASKING, now, error=record)
-        failures = progress.failures + 1
+        failures, age_s = progress.failures + 1, now - age_from(message, progress)
         if is_url(message.recipient):
             backoff = notifications.BACKOFF
-            is_last = bool(error.details.get("final")) or now - message.accepted_at >= notifications.AGE_MAX_S
+            is_last = bool(error.details.get("final")) or age_s >= notifications.AGE_MAX_S
         else:
             backoff, is_last = BACKOFF, failures >= FAILURES_MAX and not message.keep_s
         if not error.retryable or is_last:
@@ -359,7 +431,7 @@ class Messages:
             return self.move(
                 id, State.REFUSED if is_refusal else State.FAILED, now, error=record, failures=failures
             )
-        if now - message.accepted_at >= (message.keep_s or KEPT_S):
+        if age_s >= (message.keep_s or KEPT_S):
             return self.move(id, State.EXPIRED, now, error=record, failures=failures)
         due_at = now + backoff.pause_after_s(failures, asked_in(error.details), rng)
         return self.move(id, State.ACCEPTED, now, error=record, failures=failures, due_at=due_at)
@@ -369,6 +441,14 @@ class Messages:
         if self.get(id)[1].state is not State.ASKING:
             raise UsageError(f"message {id} asks nothing", hint=f"see aip messages show {id}")
         return self.move(id, State.ACCEPTED, now, answers=answers, error=None, due_at=now)
+
+    def resume(self, id: str, now: float, **changes: Any) -> Written:
+        """Let a message that was held or scheduled join its line."""
+        return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
+
+    def continued(self, id: str, progress: Progress) -> Written:
+        """Give a new timer the progress of the one that it replaces."""
+        return _PROGRESS, _encode((id, progress))
 
     def say(self, id: str, *said: bytes) -> Written:
         """Add whole messages to the conversation."""
@@ -398,6 +478,7 @@ class Messages:
             key=f"{id}/again",
             work=message.work or id,
             budget=budget,
+            timer=None,
         )
 
     def outdated(self, now: float) -> list[Written]:
@@ -410,7 +491,11 @@ class Messages:
         for id, message in self._messages.items():
             if now - message.accepted_at < KEPT_S:
                 break
-            if self._progress[id].state in (State.ACCEPTED, State.ASKING):
+            progress = self._progress[id]
+            if (
+                progress.state in (State.ACCEPTED, State.ASKING)
+                and now - age_from(message, progress) >= KEPT_S
+            ):
                 written.append(self.move(id, State.EXPIRED, now))
         return written
 
@@ -448,7 +533,7 @@ class Messages:
     def snapshot(self) -> bytes:
         # Both maps get and lose each id together, so they have one order.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
-        order = list(chain(self._ended, *self._lines.values()))
+        order = list(chain(self._ended, *self._lines.values(), self.held, self.asking, self.scheduled))
         return _encode(_Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all()))
 
     def restore(self, snapshot: bytes) -> None:
@@ -458,14 +543,25 @@ class Messages:
             self.size_bytes += _size(message, progress)
         for id in found.order:
             self._place(self._messages[id], self._progress[id])
+        for message, progress in found.kept:
+            if progress.state is State.ASKING:  # Up to version 2, `order` does not have them.
+                self.asking[message.id] = None
         self.webhooks.restore(found.webhooks)
         for subscription in found.subscriptions:
             self.topics.add(subscription)
 
     def _enter(self, alike: list[Message]) -> None:
         """Add a series of new messages. They share the record of their progress, which is immutable."""
-        self._add(alike, Progress(State.ACCEPTED, alike[0].accepted_at))
-        self._join(alike)
+        first, now = alike[0], alike[0].accepted_at
+        if first.timer is None:
+            self._add(alike, Progress(State.ACCEPTED, now))
+            self._join(alike)
+            return
+        assert len(alike) == 1, "timers are accepted one by one"
+        state = State.DONE if first.timer.cancels else State.SCHEDULED
+        progress = Progress(state, now, due_at=first.timer.first_due_at(now))
+        self._add(alike, progress)
+        self._place(first, progress)
 
     def _add(self, alike: list[Message], progress: Progress) -> None:
         sent = self._by_sender.setdefault(alike[0].sender, {})
@@ -476,6 +572,8 @@ class Messages:
             sent[id] = None
             if message.key:
                 self._by_key[message.key] = id
+            if message.timer is not None and message.timer.key:
+                self._timers[_timer_key(message)] = id
 
     def _change(self, id: str, progress: Progress) -> None:
         message = self._messages[id]
@@ -492,6 +590,8 @@ class Messages:
             self.taken[id] = None
         else:
             self.taken.pop(id, None)
+        if progress.state in _WAITS or id in self.held or id in self.asking or id in self.scheduled:
+            self._place_waiting(message, progress)
         if progress.state in (State.ACCEPTED, State.WORKING):
             if id not in self._lines.get(line, ()):
                 self._join([message])
@@ -505,6 +605,24 @@ class Messages:
                 del self._waiting[message.recipient]
         if progress.state in ENDED:
             self._ended[id] = None
+
+    def _place_waiting(self, message: Message, progress: Progress) -> None:
+        """Keep track of a message that begins or ends a wait outside its line."""
+        id = message.id
+        for state, ids in zip(_WAITS, (self.held, self.asking, self.scheduled), strict=True):
+            if progress.state is state:
+                ids[id] = None
+            else:
+                ids.pop(id, None)
+        if message.timer is not None:
+            timers = self._set.setdefault(sender := unversioned(message.sender), set())
+            (timers.add if self.is_set(id) else timers.discard)(id)
+            if not timers:
+                del self._set[sender]
+        if len(self._due) > 2 * (len(self.held) + len(self.scheduled)):  # Most entries are outdated.
+            self._due = sorted((self._progress[one].due_at, one) for one in chain(self.held, self.scheduled))
+        elif progress.state in (State.HELD, State.SCHEDULED):
+            heapq.heappush(self._due, (progress.due_at, id))
 
     def _join(self, alike: list[Message]) -> None:
         """Put a series of messages at the end of its line."""
@@ -522,6 +640,12 @@ class Messages:
             del self._by_sender[message.sender]
         if self._by_key.get(message.key) == id:
             del self._by_key[message.key]
+        if message.timer is not None and self._timers.get(_timer_key(message)) == id:
+            del self._timers[_timer_key(message)]
+
+
+def _timer_key(message: Message) -> tuple[str, str]:
+    return unversioned(message.sender), message.timer.key if message.timer else ""
 
 
 def without_answer(progress: Progress) -> bytes:
@@ -539,4 +663,6 @@ def _size(message: Message, progress: Progress | None = None) -> int:
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))
+    if progress and progress.state is State.HELD:
+        size_bytes += len(_encode(progress.error))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

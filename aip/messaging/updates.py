@@ -111,7 +111,7 @@ class Updates:
         return [one for one in feed.updates if one.number > number]
 
     async def settled(self, id: str, wait_s: float) -> None:
-        """Return when a message waits for nothing but its sender, and after `wait_s` at the latest."""
+        """Return when a message has ended or waits for a person, and after `wait_s` at the latest."""
         if not is_settled(self._messages.get(id)[1]):
             await _wait(self._settling[id], wait_s)
 
@@ -124,8 +124,8 @@ class Updates:
 
 
 def is_settled(progress: Progress) -> bool:
-    """Whether a message has ended, or asks something."""
-    return progress.state in ENDED or progress.state is State.ASKING
+    """Whether a message has ended, or waits for a person."""
+    return progress.state in ENDED or progress.state in (State.ASKING, State.HELD)
 
 
 async def _wait(waiting: set[Future], wait_s: float) -> None:

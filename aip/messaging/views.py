@@ -6,9 +6,15 @@ from typing import Any
 
 import msgspec
 
+from ..errors import from_record
 from ..runtime import codec
-from .messages import ENDED, Message, Progress, State
+from ..runtime.approval import Asked
+from ..runtime.question import questions_in
+from .approvals import awaited
+from .messages import ENDED, KEPT_S, Message, Progress, State, age_from
 from .webhooks import Webhook
+
+_DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
 
 def listed(message: Message, progress: Progress) -> dict[str, Any]:
@@ -24,7 +30,9 @@ def listed(message: Message, progress: Progress) -> dict[str, Any]:
         "changed_at": progress.at,
         "ended_at": progress.at if progress.state in ENDED else None,
         "failures": progress.failures,
-        "due_at": progress.due_at if progress.state is State.ACCEPTED and progress.due_at else None,
+        "due_at": progress.due_at if progress.state in _DUE and progress.due_at else None,
+        "timer": message.timer.key if message.timer else "",
+        "every_s": (message.timer and message.timer.every_s) or None,
     }
 
 
@@ -36,7 +44,60 @@ def whole(message: Message, progress: Progress) -> dict[str, Any]:
         "said": [codec.decode(one) for one in message.said],
         "answer": codec.decode(progress.answer) if progress.answer else None,
         "error": None if progress.error is None else msgspec.structs.asdict(progress.error),
+        "approval": waiting(message, progress) if progress.state is State.HELD else None,
     }
+
+
+def waiting(message: Message, progress: Progress) -> dict[str, Any]:
+    """The approval or the question for which a message waits."""
+    shown = {
+        "message": message.id,
+        "project": message.tenant,
+        "sender": message.sender,
+        "recipient": message.recipient,
+        "asked_at": progress.at,
+    }
+    if asked := awaited(progress):
+        shown |= {"kind": "approval", "expires_at": progress.due_at}
+    else:
+        questions = questions_in(from_record(progress.error)) if progress.error else ()
+        asked = Asked(run="", digest="", question=questions[0].text if questions else "", approvers=())
+        expires_at = age_from(message, progress) + KEPT_S
+        shown |= {
+            "kind": "question",
+            "questions": msgspec.to_builtins(list(questions)),
+            "expires_at": expires_at,
+        }
+    return {
+        **shown,
+        "approval": asked.digest,
+        "question": asked.question,
+        "approvers": list(asked.approvers),
+        "agent": asked.agent,
+        "capability": asked.capability,
+        "arguments": _arguments(asked),
+        "run": asked.run or message.run,
+    }
+
+
+def _arguments(asked: Asked) -> Any:
+    try:
+        return asked.arguments
+    except (ValueError, RecursionError):  # An agent's own error must not break the list of all.
+        return "".join(asked.pieces)
+
+
+def audited(message: Message, asked: Asked) -> dict[str, Any]:
+    """An approval as the audit log names it. Its digest stands for the arguments."""
+    detail = {
+        "digest": asked.digest,
+        "approvers": list(asked.approvers),
+        "sender": message.sender,
+        "agent": asked.agent or message.recipient,
+        "capability": asked.capability or message.capability,
+        "run": asked.run or message.run,
+    }
+    return {**detail, "tenant": message.tenant} if message.tenant else detail
 
 
 def taken(message: Message, progress: Progress) -> dict[str, Any]:

@@ -15,7 +15,8 @@ each other. From any other process a cell accepts only items in that process's o
     probe                from a cell that may host the agent that waits
 
 A client names itself: it sends as `client/<its name>` and for no run. Only the broker's client, which proves its name, sends for
-runs: it delivers the messages of their agents. The run, chain and labels of an agent's message are claims of its cell, and policy
+runs: it delivers the messages of their agents. No other client may claim an approval (the label `approved`).
+The run, chain and labels of an agent's message are claims of its cell, and policy
 and kill orders treat them as such. A false probe can end a call as a deadlock, and do no more.
 
 The receiver's own guard (`Guard.arrives`) is asked after this. Between the cells of one process (a test, the simulator) peers
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 from ..errors import Refused
 from ..ids import project_account
+from .approval import APPROVED
 from .envelope import Cancel, Claim, Credit, Envelope, Frame, HandOver, Item, Kind, Probe
 from .peer_identity import VISITOR, PeerIdentity
 from .ports import Locator
@@ -125,6 +127,8 @@ class FrameAuth:
         kind, _, key = sender.partition("/")
         if kind == CLIENT:
             allowed = key == source and (not envelope.run or source.startswith(BROKER))
+            if allowed and not source.startswith(BROKER) and APPROVED in dict(envelope.labels):
+                return f"{source} claims an approval, which only a run and the broker can"
         elif kind == RUN:
             allowed = source == f"{RUN}-{key}" and envelope.run == key
         else:

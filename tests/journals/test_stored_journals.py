@@ -242,6 +242,11 @@ def test_messages_that_were_accepted(folder: Path) -> None:
     held = Messages()
     replay(open_copy(folder, messages.FORM), held)
     states = {message.id: str(progress.state) for message, progress in held.listed()}
+    assert list(held.asking) == ["m-3"]
+    if folder.name not in ("broker-1", "broker-2"):
+        assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
+        assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
+        assert held.next_due() == (87_422.0, "m-8")
     assert states == {
         "m-1": "done",
         "m-2": "accepted",

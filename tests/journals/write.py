@@ -31,7 +31,7 @@ from aip.council.messages import Kind as CouncilKind
 from aip.council.pbft import TIMEOUT_TICKS, Replica
 from aip.economy import bank
 from aip.economy.bank import Books, Entry
-from aip.errors import ErrorRecord, InputNeeded, MailboxFull
+from aip.errors import ApprovalNeeded, ErrorRecord, InputNeeded, MailboxFull, to_record
 from aip.identity import outside_agents, reputation
 from aip.identity.card import Card
 from aip.identity.did import did_of
@@ -40,7 +40,8 @@ from aip.identity.reputation import Beta, Evidence, Factor
 from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.memory.items import Item, Relation
-from aip.messaging import Message, Messages, Webhook, messages
+from aip.messaging import Message, Messages, Webhook, approvals, messages
+from aip.messaging.messages import Timer
 from aip.messaging.topics import Subscription
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
@@ -251,6 +252,16 @@ def letters(journal: Journal) -> None:
     keep(held.say("m-5", b"\xa5hello"))
     keep(held.webhooks.add(Webhook("m-5", "w", "https://hooks.example.com/aip", "aip"), 1_017.0))
     keep(*held.topics.subscribe(Subscription("topic/news", "queue/orders")))
+    for number in (6, 7):
+        keep(*held.accept(Message(f"m-{number}", "client/eve", to, "read", b"\x80", 1_018.0)))
+        keep(held.begin(f"m-{number}", 1_019.0))
+        asked = Asked(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
+        error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
+        keep(approvals.hold(held, f"m-{number}", error, asked, 1_020.0))
+    keep(approvals.decide(held, "m-7", asked.digest, True, "user:ada", ["editor"], "", 1_021.0))
+    keep(
+        *held.accept(Message("m-8", to, to, "read", b"\x80", 1_022.0, timer=Timer("daily", every_s=86_400.0)))
+    )
 
 
 def strangers(journal: Journal) -> None:

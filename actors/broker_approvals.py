@@ -1,0 +1,146 @@
+"""Requests to the broker about work that waits: it takes calls over, lists approvals and questions, and takes decisions.
+
+    decide     the approver's role → audit log, synced → journal, synced → the next attempt
+
+`aip.messaging.approvals` has the rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, NotFound, from_record
+from aip.messaging import Message, NewMessage, State, approvals, views
+from aip.projects import ProjectStore
+from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER, VISITOR
+from aip.runtime.question import decode_answers, encode_answers
+
+from .client_cell import sender_of
+from .process import rpc
+from .runs.people import roles_of
+
+if TYPE_CHECKING:
+    from .broker import Broker, ProjectMessages
+
+
+class BrokerApprovals:
+    """The handlers of these requests, by name in `methods`."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._book = ProjectStore(broker.site.home)
+        self._deciding = asyncio.Lock()  # Of two decisions at once, only the one that counts is logged.
+        self.methods = {
+            "take_over": rpc(self._take_over),
+            "waiting": rpc(self._waiting),
+            "decide": rpc(self._decide),
+            "approved": rpc(self._approved),
+        }
+
+    async def _take_over(self, error: Any, answers: bytes, **call: Any) -> dict[str, Any]:
+        """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
+        _only_clients("hand a call over")
+        broker, record = self._broker, msgspec.convert(error, ErrorRecord)
+        (message,) = await broker.admitted([NewMessage(**call)])
+        if isinstance(message, AIPError):
+            raise message
+        project = broker.project(message.tenant)
+        messages, delivery, now = project.messages, project.delivery, broker.clock()
+        if not (id := messages.known(message)):
+            if approvals.asked_in(record):
+                approvals.check_room(messages)
+            id = message.id
+            delivery.write(*messages.accept(message))
+            delivery.write(messages.move(id, State.WORKING, now, answers=answers))
+            delivery.fail(id, from_record(record))
+        elif (progress := messages.get(id)[1]).state is State.ASKING:
+            known = decode_answers(progress.answers)
+            if (given := known | decode_answers(answers)) != known:
+                delivery.write(messages.answer(id, encode_answers(given), now))
+        await project.journal.durable()
+        delivery.serve(message.line)
+        return views.whole(*messages.get(id))
+
+    async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[dict[str, Any]]:
+        """The approvals and questions that wait, the oldest first. `mine`: the person `by` is asked."""
+        found = []
+        for project in self._broker.projects_of(tenant):
+            for id in (*project.messages.held, *project.messages.asking):
+                message, progress = project.messages.get(id)
+                if asked := approvals.awaited(progress):
+                    is_mine = bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
+                else:
+                    is_mine = message.sender == sender_of(by)
+                found.append({**views.waiting(message, progress), "mine": is_mine})
+        return sorted(found, key=lambda one: one["asked_at"])
+
+    async def _decide(
+        self,
+        id: str,
+        approval: str,
+        approve: bool,
+        by: str,
+        role: str = "",
+        comment: str = "",
+        tenant: str | None = None,
+    ) -> dict[str, Any]:
+        """Approve or deny what a message is held for. `role` is that of the person's access key."""
+        _only_clients("decide an approval")
+        broker, decision = self._broker, "approve" if approve else "deny"
+        async with self._deciding:
+            project = self._find(id, tenant)
+            message, progress = project.messages.get(id)
+            asked = approvals.awaited(progress)
+            roles = self._roles(message, asked, by, role) if asked else ()
+            approvals.decide(project.messages, id, approval, approve, by, roles, comment, broker.clock())
+            assert asked is not None
+            detail = {
+                **views.audited(message, asked),
+                "decision": decision,
+                "by": by,
+                "role": "" if by in asked.approvers else approvals.approver(asked, by, roles),
+                "comment": comment[:COMMENT_CHARS_MAX],
+            }
+            await broker.feed.record("approval.decided", id, detail)
+            try:  # It may have expired or been cancelled meanwhile.
+                messages = self._find(id, tenant).messages
+                project.delivery.write(
+                    approvals.decide(messages, id, approval, approve, by, roles, comment, broker.clock())
+                )
+            except AIPError as error:
+                broker.feed.note("approval.void", id, {**detail, "error": error.message})
+                raise
+            state = str(project.messages.get(id)[1].state)
+        await project.journal.durable()
+        project.delivery.serve(message.line)
+        return {"message": id, "approval": approval, "decision": decision, "by": by, "state": state}
+
+    async def _approved(self, id: str, digest: str) -> list[str]:
+        """The persons who approved the action with this digest for a message at work. The effect gateway asks before it acts."""
+        found = (one.messages.get(id)[1] for one in self._broker.projects_of(None) if id in one.messages)
+        at_work = (one for one in found if one.state is State.WORKING)
+        return [grant.by for one in at_work for grant in one.approved if grant.digest == digest]
+
+    def _find(self, id: str, tenant: str | None) -> ProjectMessages:
+        for project in self._broker.projects_of(tenant):
+            if id in project.messages:
+                return project
+        raise NotFound(f"there is no message {id[:80]!r}", hint="`aip approve` lists what waits for you")
+
+    def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
+        policy, of_call = self._broker.guard.policy, asked.approvers if asked.agent else ()
+        return roles_of(
+            self._book, message.tenant, policy.credentials.owner, policy.members(), by, role, of_call
+        )
+
+
+def _only_clients(what: str) -> None:
+    """Raises `SenderNotAllowed` for a process of the platform, such as a cell."""
+    peer = PEER.get()
+    if peer is not None and peer != VISITOR:
+        raise SenderNotAllowed(f"{peer.name} may not {what}")
