@@ -50,7 +50,7 @@ from .ids import check_capability, memory_address
 from .message import MESSAGE_FIELD, Message, text_message
 
 if TYPE_CHECKING:
-    from datetime import timedelta
+    from datetime import datetime, timedelta
 
     from .runtime.question import Question
     from .runtime.turn_keys import TurnKeys
@@ -99,7 +99,13 @@ class Turn(Protocol):
         action: Callable[[], Awaitable[Any]] | None = None,
     ) -> Any: ...
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None: ...
-    async def send(self, target: str, message: str | Mapping[str, Any], capability: str) -> str: ...
+    async def send(
+        self,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str,
+        timer: Mapping[str, Any] | None = None,
+    ) -> str: ...
     def stream(
         self, target: str | None, capability: str, arguments: Mapping[str, Any], timeout_s: float | None
     ) -> AsyncIterator[Any]: ...
@@ -224,15 +230,40 @@ class Context:
         """Send and do not wait for an answer: at most once (docs/semantics.md, D2)."""
         await self._turn.tell(target, capability, arguments or {})
 
-    async def send(self, target: str, message: str | Mapping[str, Any], capability: str = "") -> str:
+    async def send(
+        self,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str = "",
+        *,
+        at: datetime | float | None = None,
+        after: str | float | timedelta | None = None,
+        every: str | float | timedelta | None = None,
+        key: str = "",
+    ) -> str:
         """Have a message delivered, however long that takes: it is on disk when this returns its id (docs/semantics.md, Q1).
 
             await ctx.send("archive", {"text": report}, "store")
             await ctx.send("reviewer", "Please look at chapter 2")      # a text, for the one text parameter
 
         Without `capability` it goes to the agent's only one, else to `ask`. The answer is kept for people, not returned.
+
+        With a time the message is a timer (docs/messages.md), which replaces this agent's timer with the same `key`:
+
+            await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
+            await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its rhythm
+
+        `at` is a datetime with a time zone, or seconds since the Unix epoch. With `every`, `at` or `after` is the first time.
         """
-        return await self._turn.send(target, message, capability)
+        if at is None and after is None and every is None and not key:
+            return await self._turn.send(target, message, capability)
+        return await self._turn.send(target, message, capability, _timer(at, after, every, key))
+
+    async def cancel_timer(self, key: str) -> None:
+        """Cancel this agent's timer with this key, if it has one. A message that is due already is delivered."""
+        if not isinstance(key, str) or not key:
+            raise UsageError(f"cancel_timer: {key!r} is no key", hint="give the `key` of ctx.send")
+        await self._turn.send(self.agent, {}, "aip.cancel_timer", {"key": key, "cancels": True})
 
     def stream(
         self,
@@ -626,6 +657,41 @@ class Approval:
         return cls(
             *(approvers if isinstance(approvers, list) else ()), **texts, expires=given.get("expires_s")
         )
+
+
+def _timer(
+    at: datetime | float | None,
+    after: str | float | timedelta | None,
+    every: str | float | timedelta | None,
+    key: str,
+) -> dict[str, Any]:
+    """The fields of `aip.messaging.messages.Timer`. Raises `UsageError`."""
+    from datetime import datetime
+
+    if not isinstance(key, str):
+        raise UsageError(f"send: the key {key!r} is no text")
+    if at is not None and after is not None:
+        raise UsageError("send: both `at` and `after` are given", hint="give one of them")
+    timer: dict[str, Any] = {}
+    if at is not None:
+        at_s = at.timestamp() if isinstance(at, datetime) and at.utcoffset() is not None else at
+        if isinstance(at_s, bool) or not isinstance(at_s, int | float) or not 0 < at_s < float("inf"):
+            raise UsageError(
+                f"send: at={at!r} is no time",
+                hint="give a datetime with a time zone, or seconds since the Unix epoch",
+            )
+        timer["at"] = float(at_s)
+    if after is not None:
+        timer["after_s"] = seconds_of(after, "send: after")
+    if every is not None:
+        timer["every_s"] = seconds_of(every, "send: every")
+        if not timer["every_s"]:
+            raise UsageError("send: a timer cannot repeat every 0 s", hint='give a duration, such as "1h"')
+    if not timer:
+        raise UsageError(
+            "send: `key` names a timer, and no time is given", hint="add `at`, `after` or `every`"
+        )
+    return {**timer, "key": key}
 
 
 def seconds_of(duration: str | float | timedelta, where: str) -> float:

@@ -154,7 +154,9 @@ class LocalResolver:
         added: dict[str, Any],
         updated: list[str],
         sent: list[tuple[str, str, Any]],
+        timers: dict[str, dict[str, Any]] | None = None,
     ) -> None:
+        self._timers = {} if timers is None else timers
         self._kinds = kinds
         self._added = added
         self._updated = updated
@@ -173,8 +175,18 @@ class LocalResolver:
         self._updated.append(uri)
 
     async def send(self, message: Mapping[str, Any]) -> str:
-        self._sent.append((message["recipient"], message["capability"], codec.decode(message["content"])))
-        return f"m-{len(self._sent)}"
+        timer = message.get("timer")
+        if timer and timer.get("cancels"):
+            self._timers.pop(timer["key"], None)
+            return ""
+        sent = message["recipient"], message["capability"], codec.decode(message["content"])
+        self._sent.append(sent)
+        id = f"m-{len(self._sent)}"
+        if timer:
+            self._timers[timer["key"] or id] = timer | dict(
+                zip(("target", "capability", "message"), sent, strict=True)
+            )
+        return id
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         self._added |= json.loads(added_source(tasks))
@@ -416,6 +428,7 @@ class TestPlatform:
         self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
         self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
         self.sent: list[tuple[str, str, Any]] = []  # Target, capability and content of each `ctx.send`.
+        self.timers: dict[str, dict[str, Any]] = {}  # Those that are set, by key. None goes off.
         names = [f"cell-test-{index}" for index in range(cells)]
         self.membership = Membership(
             epoch=1,
@@ -441,7 +454,7 @@ class TestPlatform:
             checkpoints=self.checkpoints,
             audit=self.audit,
             guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
-            resolver=LocalResolver(self._kinds, self.added, self.updated, self.sent),
+            resolver=LocalResolver(self._kinds, self.added, self.updated, self.sent, self.timers),
             budgets=budgets,
             effects=LocalEffects(self._gateway, name, generation, self._orders.revision, time.time),
             credentials=CREDENTIALS,

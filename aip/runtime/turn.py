@@ -408,7 +408,13 @@ class CellTurn:
             target = await self._find(target, capability)
         await self.cell.dispatch_tell(self._envelope(Kind.TELL, target, capability, arguments, None, ""))
 
-    async def send(self, target: str, message: str | Mapping[str, Any], capability: str) -> str:
+    async def send(
+        self,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str,
+        timer: Mapping[str, Any] | None = None,
+    ) -> str:
         if self.stopped is not None:
             raise self.stopped
         services, cause = self.cell.services, self.envelope
@@ -422,7 +428,13 @@ class CellTurn:
         name, number = self.keys.count(SENT)  # In its scope, since a repeated attempt may skip others.
         to = f"{base_type(target)}/{target.partition('/')[2]}"  # The same after an upgrade.
         about = (*work, number if name == SENT else (name, number), to, capability, content)
-        key = hashlib.sha256(msgspec.msgpack.encode(about)).hexdigest()
+        if timer is not None:
+            name = sendable(timer["key"])
+            if not name and "every_s" in timer:  # Else each start of the agent would add one.
+                name = hashlib.sha256(msgspec.msgpack.encode((to, capability, content))).hexdigest()[:32]
+            timer = {**timer, "key": name}
+        # Without the time of a timer, which a repeated attempt may compute anew.
+        key = hashlib.sha256(msgspec.msgpack.encode(about if timer is None else (*about, name))).hexdigest()
         return await services.send(
             {
                 "sender": self.agent,
@@ -434,6 +446,7 @@ class CellTurn:
                 "credential": cause.credential,
                 "run": self.run,
                 "budget": cause.budget,
+                "timer": timer,
             }
         )
 

@@ -437,9 +437,15 @@ class GuestTurn:
             "agents in sandboxes do not label data", hint="the policy's catalogue labels their answers"
         )
 
-    async def send(self, target: str, message: str | Mapping[str, Any], capability: str) -> str:
+    async def send(
+        self,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str,
+        timer: Mapping[str, Any] | None = None,
+    ) -> str:
         content = message if isinstance(message, str) else dict(message)
-        id: str = await self._host_call("send", target, content, capability)
+        id: str = await self._host_call("send", target, content, capability, dict(timer or {}))
         return id
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:

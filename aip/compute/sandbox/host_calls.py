@@ -18,7 +18,7 @@
     unhold       number, spent                                   its settlement
     split        name, amounts                                   ctx.split; gives a number, the `part` of later calls
     updated      uri                                             ctx.resource_updated
-    send         target, message, capability                     ctx.send
+    send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
 
@@ -158,10 +158,19 @@ class _Updated(_Arguments, frozen=True):
     uri: Annotated[str, Meta(max_length=URI_CHARS_MAX)]
 
 
+class _Timer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    key: Text = ""
+    at: float | None = None
+    after_s: float | None = None
+    every_s: float | None = None
+    cancels: bool = False
+
+
 class _Send(_Arguments, frozen=True):
     target: Text
     message: str | Values
     capability: Text
+    timer: _Timer = _Timer()
 
 
 class _AddTasks(_Arguments, frozen=True):
@@ -405,7 +414,19 @@ class HostCalls:
 
     async def _send_message(self, ctx: Context, call: wire.HostCall) -> str:
         given = _read(call, _Send)
-        return await ctx.send(given.target, given.message, given.capability)
+        timer = given.timer
+        if timer.cancels:
+            await ctx.cancel_timer(timer.key)
+            return ""
+        return await ctx.send(
+            given.target,
+            given.message,
+            given.capability,
+            at=timer.at,
+            after=timer.after_s,
+            every=timer.every_s,
+            key=timer.key,
+        )
 
     async def _add_tasks(self, ctx: Context, call: wire.HostCall) -> None:
         await ctx.add_tasks(_read(call, _AddTasks).tasks)
