@@ -84,7 +84,7 @@ from .evidence import evidence_of
 from .history import measured_weights
 from .log import begin_new_log, log_path
 from .people import RunPeople
-from .service import NoCheckpoints, service_types
+from .service import NoCheckpoints, passed_labels, service_types
 from .spec import Addresses, RunSpec, folder, read_spec
 from .spending import KILL_SWITCH, SpendReporter, WatchedUnits
 from .sub_run import LentBudgets, answer, child_id, child_spec, outcome, within_budget
@@ -560,9 +560,6 @@ class RunProcess(Process):
         self._sequence += 1
         self._busy_at_s = time.monotonic()  # Most calls are too short for `_rest_when_waiting` to see them.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
-        labels = {**dict(envelope.labels), **self._plan.labels, "task": agent}
-        labels.pop("attempt", None)
-        labels.pop(APPROVED, None)
         return msgspec.structs.replace(
             envelope,
             id=self.cell.new_id(),
@@ -579,7 +576,7 @@ class RunProcess(Process):
             credential=self.people.for_caller(envelope.credential, deadline),
             # A person's call stays one: the ids of its questions go by that.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
-            labels=tuple(labels.items()),
+            labels=passed_labels(envelope, self._plan.labels, agent),
             incarnation=0,
         )
 
