@@ -7,14 +7,16 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
+from ...agent import Approval
+from ...errors import UsageError
 from ...secret import is_reference
 from ...settings import Home
-from ...spelling import normal_name
+from ...spelling import identity, normal_name
 from .untrusted import ALL, NAME_CHARS_MAX, RESULT_BYTES_MAX, TOOLS_MAX
 
 SECRET = re.compile(
@@ -49,6 +51,11 @@ class ServerConfig(BaseModel):
         default_factory=list,
         max_length=TOOLS_MAX,
         description="Tools that change the outside: called through `ctx.effect`, so that a retry does nothing twice",
+    )
+    approval: dict[ToolName, dict[str, Any]] = Field(
+        default_factory=dict,
+        max_length=TOOLS_MAX,
+        description="By tool, or '*' for all others: the approval that each call needs, as `Approval.as_json` has it",
     )
     login: str = Field(
         "", max_length=140, description="The secret with the login that `aip mcp login` made: secret:NAME"
@@ -90,6 +97,19 @@ class ServerConfig(BaseModel):
             raise ValueError(f"`{field.field_name}` has '*' beside names: keep ['*'], or the names")
         return names
 
+    @field_validator("approval")
+    @classmethod
+    def _one_approval_each(cls, approvals: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+        if len(set(map(identity, approvals))) < len(approvals):
+            raise ValueError("`approval` names one tool in two spellings")
+        try:
+            for given in approvals.values():
+                if unknown := given.keys() - Approval.from_json(given).as_json().keys():
+                    raise ValueError(f"an approval has no {min(unknown)!r}")
+        except UsageError as error:
+            raise ValueError(error.message) from None
+        return approvals
+
     @model_validator(mode="after")
     def _one_way(self) -> Self:
         if (self.command is None) == (self.url is None):
@@ -110,6 +130,12 @@ class ServerConfig(BaseModel):
     def has_effects(self, tool: str, own_name: Callable[[str], str] = str) -> bool:
         """Whether a call of it is an effect. `own_name` has the server's name for a spelling."""
         return ALL in self.effects or tool in map(own_name, self.effects)
+
+    def approval_of(self, tool: str) -> Approval | None:
+        """The approval that a call needs, whichever spelling of the tool its sender has chosen."""
+        named = (given for name, given in self.approval.items() if identity(name) == identity(tool))
+        found = next(named, self.approval.get(ALL))
+        return None if found is None else Approval.from_json(found)
 
     @property
     def argv(self) -> list[str]:

@@ -172,6 +172,7 @@ class Connection:
                 self.catalogue = await self._list_tools(client)
                 self.catalogue.require("allow", config.allow)
                 self.catalogue.require("effects", config.effects)
+                self.catalogue.require("approval", list(config.approval))
                 for tool, why in self.catalogue.unusable.items():
                     _log.warning("%s: tool %s is left out: %s", config.name, tool, why)
                 self._opened.set_result(None)

@@ -34,7 +34,7 @@ from typing import Any, ClassVar
 from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
-from ...agent import Agent, Context
+from ...agent import Agent, Context, Terms
 from ...backoff import Backoff
 from ...errors import AgentFailed, DeadlineExceeded, EffectInDoubt, InputNeeded, InvalidPayload
 from ...model_tools import digest
@@ -115,6 +115,9 @@ class ToolServer(Agent):
     def describe(self) -> dict[str, Any]:
         """The answer to `aip.describe`."""
         return {"protocol": self._connection.protocol, **self._connection.catalogue.described()}
+
+    def terms_of(self, capability: str) -> Terms:
+        return Terms(approval=self.config.approval_of(capability))
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         connection = await self._connected()
