@@ -43,6 +43,7 @@ from .errors import (
     ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
+    DeadlineExceeded,
     EffectInDoubt,
     Fenced,
     InputNeeded,
@@ -67,6 +68,7 @@ PICTURE_MIMES = (
     "image/gif",
 )  # Every endpoint for pictures takes these.
 ERROR_CHARS_MAX = 600  # The longest error that a model reads.
+QUEUED_S_MAX = 60.0  # Beside a capability's own time limit, which begins when its message leaves the mailbox.
 ENDS_THE_TURN = (BudgetExceeded, ApprovalNeeded, InputNeeded, Killed, Cancelled, Fenced, EffectInDoubt)
 ANY_AGENT = "capability:"
 SERVERS = ("tools", "models")  # Sections of a plan whose agents have a dot in their names.
@@ -107,6 +109,16 @@ class Tool:
     capability: str
     doc: str
     schema: Mapping[str, Any]
+    timeout_s: float | None = None  # Of a call; None: the platform's default.
+    is_effect: bool = False
+
+    def outcome_of(self, error: AIPError) -> AIPError:
+        """The error that a failed call counts as. A model that read of an effect's time-out would call it under a new key."""
+        if self.is_effect and isinstance(error, DeadlineExceeded):
+            return EffectInDoubt(
+                f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}"
+            )
+        return error
 
     def as_json(self) -> dict[str, Any]:
         function = {"name": self.name, "description": self.doc, "parameters": dict(self.schema)}
@@ -155,7 +167,10 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
         meant.add((agent, capability))
         name = free_name(agent, capability, tools)
         doc = str(said.get("doc") or capability)[:DOC_CHARS_MAX]
-        tools[name] = Tool(name, agent, capability, doc, said.get("input") or _OPEN)
+        own_s = said.get("timeout_s")
+        timeout_s = own_s + QUEUED_S_MAX if isinstance(own_s, int | float) and own_s > 0 else None
+        schema = said.get("input") or _OPEN
+        tools[name] = Tool(name, agent, capability, doc, schema, timeout_s, said.get("effect") is True)
     if len(tools) > TOOLS_MAX:
         raise UsageError(
             f"tools: {len(tools)} of them, and a model takes {TOOLS_MAX}",

@@ -1,0 +1,66 @@
+"""The time limit of a model's tool, and an effect that outlasts it."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+
+import pytest
+from model_kit import model
+from scripted_server import Say, scripted
+
+import aip
+from aip.errors import DeadlineExceeded, EffectInDoubt
+from aip.model_tools import Reference, chosen, offered
+from aip.models import LLMAgent
+from aip.settings import DEFAULT_LIMITS
+from aip.testing import configured, platform
+
+HASTY = dataclasses.replace(DEFAULT_LIMITS, call_timeout_s=1.0)
+
+
+class Bank(aip.Agent):
+    @aip.capability(timeout_s=600)
+    async def audit(self, ctx: aip.Context) -> bool:
+        return ctx.remaining_s > 500
+
+    @aip.capability
+    async def look(self) -> None:
+        await asyncio.Event().wait()
+
+    @aip.capability(effect=True)
+    async def pay(self) -> None:
+        await asyncio.Event().wait()
+
+
+async def ask(tool: str) -> str:
+    with scripted(
+        Say(calls=((tool, {}),)), lambda request: Say(request["messages"][-1]["content"])
+    ) as server:
+        clerk = configured(LLMAgent, "clerk", model="writer", tools=["bank"])
+        async with platform(clerk, Bank, model(server)) as p:
+            for agent in ("clerk/a", "bank/any", "models.writer/any"):
+                await p.call(agent, "aip.start")
+            for cell in p.cells.values():  # Not before: it also limits the start of an agent.
+                cell.limits = HASTY
+            return await p.call("clerk/a", "ask", prompt="go", timeout_s=3_600)
+
+
+async def test_a_tool_gets_the_time_that_its_capability_names() -> None:
+    assert await ask("audit") == "true"
+
+
+async def test_the_model_reads_that_a_tool_was_too_slow() -> None:
+    assert (await ask("look")).startswith("error: ")
+
+
+async def test_an_effect_that_was_too_slow_ends_the_ask_in_doubt() -> None:
+    with pytest.raises(EffectInDoubt):
+        await ask("pay")
+
+
+def test_the_deadline_of_an_effect_is_a_doubt_whichever_side_notices_it() -> None:
+    tools = offered(chosen(Reference.parse("bank"), Bank().describe()))
+    late = DeadlineExceeded("no answer")
+    assert isinstance(tools["pay"].outcome_of(late), EffectInDoubt)
+    assert tools["look"].outcome_of(late) is late
