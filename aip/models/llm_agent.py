@@ -9,6 +9,7 @@ From a plan alone:
           instructions: You read papers and answer in one paragraph.
           model: writer                                  # of `models:`
           tools: [researcher.web.search, tools.git]      # capabilities of other agents, tools of outside servers
+          team: [checker]                                # agents that it may delegate to (`team.py`)
           steps_max: 6
           budget: {usd_micro: 20000}                     # of one ask
 
@@ -62,7 +63,7 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from ..agent import Agent, Context, capability, turn_of
 from ..errors import AgentFailed, AIPError, InvalidPayload, Refused, UsageError
-from ..ids import name_in_plan, plain_type
+from ..ids import levels_below, name_in_plan, plain_type
 from ..model_tools import (
     ENDS_THE_TURN,
     ERROR_CHARS_MAX,
@@ -80,6 +81,7 @@ from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
 from .chat import ToolCall
+from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
 
 STEPS_MAX = 100  # Whatever is configured: each step pays for the whole conversation again.
 CALL_S_MAX = 3_600.0  # The time limit of a model call in a turn without a deadline.
@@ -93,7 +95,16 @@ REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory takes.
 QUESTION_CHARS_MAX = 4_000  # The longest question that a memory takes.
 EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields of all turns together (`chat.py`).
 STATE_VERSION = 3  # Version 2 had no extra fields.
-CLASS_SETTINGS = ("steps_max", "max_output_tokens", "temperature", "budget", "memory")
+CLASS_SETTINGS = (
+    "steps_max",
+    "max_output_tokens",
+    "temperature",
+    "budget",
+    "memory",
+    "team",
+    "depth_max",
+    "children_max",
+)
 NOT_SETTINGS = {  # As other frameworks call them.
     "max_tokens": "max_output_tokens",
     "max_steps": "steps_max",
@@ -116,15 +127,6 @@ class Memory(BaseModel):
     name: str | None = None  # Of another memory than its own.
 
 
-class AskBudget(BaseModel):
-    """The most that the model calls of one ask may use. Its tools spend from the budget of the run."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    tokens: int | None = Field(default=None, ge=1)
-    usd_micro: int | None = Field(default=None, ge=1)
-
-
 class LLMConfig(BaseModel):
     """The configuration in a plan. What it leaves out is as the class has it."""
 
@@ -139,6 +141,9 @@ class LLMConfig(BaseModel):
     temperature: float | None = Field(default=None, ge=0, le=2)
     budget: AskBudget = AskBudget()
     memory: Memory = Memory()
+    team: Members = {}
+    depth_max: int = Field(default=2, ge=1, le=DEPTH_MAX)  # Levels of children below this agent.
+    children_max: int = Field(default=8, ge=1, le=CHILDREN_MAX)  # Of one ask.
 
 
 class LLMAgent(Agent):
@@ -180,6 +185,8 @@ class LLMAgent(Agent):
         if self._schema is not None:
             structured_output.check_schema(self._schema)
         self._offered: dict[str, Tool] | None = None
+        self._team = Team(ctx.agent, config.team, config.depth_max, config.children_max)
+        self._is_child = levels_below(ctx.agent) is not None
         self._memory = Conversation(config.memory.turns_max, config.memory.bytes_max)
         self._memory.restore(ctx.restored)
 
@@ -202,9 +209,38 @@ class LLMAgent(Agent):
     async def _ask(
         self, prompt: str, ctx: Context, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        tools = await self._tools(ctx)
-        limits = AskLimits(tools, self.config.steps_max)
-        spent, pictures = _Spent(self.config.budget), Pictures()
+        tools, spent = await self._tools(ctx), _Spent(self.config.budget)
+        children = await Children.open(self._team, ctx, self.config.budget)
+        try:
+            with children.within_budget():
+                async with aclosing(self._loop(prompt, ctx, tools, children, spent, streamed)) as parts:
+                    async for part in parts:
+                        if "answer" in part:
+                            await self._report(ctx, spent)
+                        yield part
+        except AIPError:
+            await self._report(ctx, spent)
+            raise
+
+    async def _report(self, ctx: Context, spent: _Spent) -> None:
+        """Note the cost of a child's model calls for the trace: that of all attempts so far."""
+        if self._is_child:
+            used = spent.as_json()
+            try:
+                await ctx.note("team.spent", {unit: used[unit] for unit in ("tokens", "usd_micro")})
+            except AIPError as error:
+                ctx.log.warning("its cost is missing in the trace: %s", error.message)
+
+    async def _loop(
+        self,
+        prompt: str,
+        ctx: Context,
+        tools: Mapping[str, Tool],
+        children: Children,
+        spent: _Spent,
+        streamed: bool,
+    ) -> AsyncGenerator[dict[str, Any], None]:
+        limits, pictures = AskLimits(tools, self.config.steps_max), Pictures()
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
         messages = [*self._opening(), *self._memory.messages(), {"role": "user", "content": asked}]
         while True:
@@ -217,7 +253,7 @@ class LLMAgent(Agent):
             if not tools:
                 request["schema"] = self._schema
             answer: dict[str, Any] = {}
-            async with aclosing(self._think(ctx, request, spent, pictures, streamed)) as parts:
+            async with aclosing(self._think(children.ctx, request, spent, pictures, streamed)) as parts:
                 async for part in parts:
                     if "delta" in part:
                         yield part
@@ -228,12 +264,13 @@ class LLMAgent(Agent):
                 break
             messages.append(answer["message"])
             checked = limits.check(calls)
-            for call, result in zip(checked, await self._act(ctx, limits, checked, pictures), strict=True):
+            results = await self._act(ctx, children, limits, checked, pictures)
+            for call, result in zip(checked, results, strict=True):
                 messages.append({"role": "tool", "tool_call_id": call.request.id, "content": result})
                 yield {"tool": call.request.name, "result": result}
         value = answer["parsed"] if self._schema is not None and not tools else answer["text"]
         if self._schema is not None and tools:
-            value = await self._structured(ctx, messages, answer, spent, pictures)
+            value = await self._structured(children.ctx, messages, answer, spent, pictures)
         if answer["finish"] == "length":
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
@@ -345,7 +382,7 @@ class LLMAgent(Agent):
             self._memory.add(prompt, result_text(value), extra)
             await ctx.checkpoint(self._memory.to_state())
 
-        if self.config.memory.turns_max:
+        if self.config.memory.turns_max and not self._is_child:  # A child is asked once.
             await (ctx.step("conversation", add_turn) if turn_of(ctx).is_durable else add_turn())
         await self._keep(prompt, result_text(value), ctx)
 
@@ -360,7 +397,7 @@ class LLMAgent(Agent):
                 if reference.agent is not None:
                     described = await ctx.call(reference.agent, "aip.describe")
                 found += chosen(reference, described)
-            self._offered = offered(found)
+            self._offered = offered([*found, *await self._team.tools(ctx)])
         return self._offered
 
     def _own(self) -> list[Found]:
@@ -371,14 +408,19 @@ class LLMAgent(Agent):
         ]
 
     async def _act(
-        self, ctx: Context, limits: AskLimits, checked: list[CheckedCall], pictures: Pictures
+        self,
+        ctx: Context,
+        children: Children,
+        limits: AskLimits,
+        checked: list[CheckedCall],
+        pictures: Pictures,
     ) -> list[str]:
         """Make the calls concurrently. Returns the results as text for the model; raises the first error that ends the ask."""
         outcomes: list[Any] = [call.reply for call in checked]
 
         async def make(index: int, call: CheckedCall) -> None:
             try:
-                outcomes[index] = pictures.result_text(await self._call(ctx, call))
+                outcomes[index] = pictures.result_text(await self._call(ctx, children, call))
             except AIPError as error:
                 outcomes[index] = error
 
@@ -391,13 +433,18 @@ class LLMAgent(Agent):
             for call, outcome in zip(checked, outcomes, strict=True)
         ]
 
-    async def _call(self, ctx: Context, call: CheckedCall) -> Any:
-        assert call.tool is not None
+    async def _call(self, ctx: Context, children: Children, call: CheckedCall) -> Any:
+        tool = call.tool
+        assert tool is not None
         # Counted in the turn, which may have several asks.
         key = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key.rpartition('-')[0])}"
-        if call.tool.agent == "":
-            return await ctx.call_own(call.tool.capability, call.arguments, idempotency_key=key)
-        return await ctx.call(call.tool.agent, call.tool.capability, call.arguments, idempotency_key=key)
+        if tool.agent == TEAM:
+            return await children.delegate(tool.capability, call.arguments, key)
+        if tool.agent == "":
+            return await ctx.call_own(tool.capability, call.arguments, idempotency_key=key)
+        return await ctx.call(
+            tool.agent, tool.capability, call.arguments, timeout_s=tool.timeout_s, idempotency_key=key
+        )
 
 
 def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
@@ -445,7 +492,7 @@ class _Spent:
     """The usage of one ask's model calls, and what is left of the ask's own budget."""
 
     def __init__(self, budget: AskBudget) -> None:
-        self._limits = budget.model_dump(exclude_none=True)
+        self._limits = budget.amounts()
         self._used = {"tokens": 0, "usd_micro": 0, "requests": 0}
 
     def add(self, usage: dict[str, Any]) -> None:
@@ -557,6 +604,7 @@ class AskLimits:
     def failed(self, call: CheckedCall, error: AIPError) -> str:
         """The text that the model reads for a failed call. Raises the error if it ends the ask."""
         assert call.tool is not None
+        error = call.tool.outcome_of(error)
         if isinstance(error, ENDS_THE_ATTEMPT):
             raise error
         if isinstance(error, InvalidPayload):

@@ -1,0 +1,231 @@
+"""Teams: an `LLMAgent` delegates work to children, which it starts from agents of its plan (docs/teams.md).
+
+Each member of a team is a tool of the model. Each call of that tool gets a child of its own:
+
+    spawn    a new agent of the member's type, under the member's name in the plan, so that policies and kill orders know it
+    split    a part of the budget. A child that has used it up fails, and its parent's model reads that
+    only     the capabilities of the member's `may`, within those of the parent
+    call     with the rest of the parent's time, so that a cancellation or a kill of the parent ends it
+
+A child's key is made of the idempotency key of its call. So a repeated attempt of the parent finds the same child, with its
+records, its effects and the rest of its part. The key also holds the number of levels that may follow below the child, which no
+model can change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints
+
+from ..agent import Context, turn_of
+from ..errors import AgentFailed, AgentLost, BudgetExceeded, Refused, UnknownCapability, UsageError
+from ..ids import child_key, levels_below, type_of
+from ..model_tools import DOC_CHARS_MAX, Found, Reference, chosen
+from ..runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
+from ..runtime.transcript import party
+
+DEPTH_MAX = 4  # Levels of children, as in the strict policy. Each adds two levels of accounts.
+CHILDREN_MAX = 100  # Of one ask, as in the strict policy. Each may have a part, of which a turn has 256.
+LOST_MAX = 3  # Losses of one child in one attempt. After that the parent's attempt ends too.
+LOST_PAUSE_S = 0.2  # Times the number of losses: the child's cell is being replaced.
+CHILD_S_MAX = 3_600.0  # The time limit of a child in a turn without a deadline.
+MARK_CHARS = 16
+TEAM = "aip.team"  # In place of an agent, in the tool of a member.
+ASK = "ask"
+
+
+class AskBudget(BaseModel):
+    """The most that an ask may use: its model calls and its children. Its tools spend from the budget of the run."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    tokens: int | None = Field(default=None, ge=1)
+    usd_micro: int | None = Field(default=None, ge=1)
+
+    def amounts(self) -> dict[str, int]:
+        return self.model_dump(exclude_none=True)
+
+
+class Member(BaseModel):
+    """The terms on which an agent of the plan is delegated to."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    about: str = Field(
+        default="", max_length=DOC_CHARS_MAX
+    )  # For the model; else the capability's docstring.
+    budget: AskBudget = AskBudget()  # Of each child; else half of the parent's.
+    may: list[Annotated[str, StringConstraints(pattern=CAPABILITIES_FORM)]] | None = Field(
+        default=None, max_length=PATTERNS_MAX - 1
+    )
+
+
+def _as_map(team: Any) -> Any:
+    if isinstance(team, list | tuple) and all(isinstance(name, str) for name in team):
+        team = dict.fromkeys(team)
+    if not isinstance(team, Mapping):
+        raise ValueError("a team is a list of the plan's names for agents, or a map of these to their terms")
+    return {name: {} if terms is None else terms for name, terms in team.items()}
+
+
+def _checked(team: dict[str, Member]) -> dict[str, Member]:
+    for text in team:
+        try:
+            agent = Reference.parse(text).agent
+        except UsageError:
+            agent = None
+        if agent is None or not set(agent).isdisjoint("./:@"):
+            raise ValueError(
+                f"{text!r} is no member: write AGENT or AGENT.CAPABILITY, of the plan's `agents`"
+            )
+    return team
+
+
+Members = Annotated[
+    dict[str, Member],
+    BeforeValidator(_as_map, json_schema_input_type=list[str] | dict[str, Member | None]),
+    AfterValidator(_checked),
+]
+
+
+class PartSpent(AgentFailed):
+    """A team or a child has used up its part. Unlike `BudgetExceeded` it pauses no run: a larger budget would not help."""
+
+    code = "llm.budget_spent"
+    retryable = False
+    default_hint = "raise `budget` of the agent, or that of the member in its `team`"
+
+
+class TooManyChildren(Refused):
+    code = "refused.children"
+    default_hint = "raise children_max"
+
+
+class Team:
+    """The members of one agent's team."""
+
+    def __init__(self, agent: str, members: Mapping[str, Member], depth_max: int, children_max: int) -> None:
+        allowed = levels_below(agent)
+        self.levels = depth_max if allowed is None else min(depth_max, allowed)
+        self.members = members if self.levels else {}
+        self.children_max = children_max
+        self.capabilities: dict[str, str] = {}  # That each member is called for; known after `tools`.
+
+    async def tools(self, ctx: Context) -> list[Found]:
+        """A tool for each member. Raises `NotFound` and `UnknownCapability`."""
+        return [(TEAM, text, await self._described(ctx, text)) for text in self.members]
+
+    async def _described(self, ctx: Context, text: str) -> Mapping[str, Any]:
+        name, _, capability = text.partition(".")
+        # Not the plan's own agent: that may be this one, or one that waits for it.
+        address = f"{await _type_of(ctx, name)}/{child_key(ctx.run, name, 0, '0' * MARK_CHARS)}"
+        try:
+            found = chosen(Reference(name, capability or ASK), await ctx.call(address, "aip.describe"))
+        except UnknownCapability as error:
+            raise UnknownCapability(error.message.replace("tools:", "team:", 1), hint=error.hint) from None
+        if len(found) > 1:
+            raise UnknownCapability(
+                f"team: {text} names {len(found)} capabilities",
+                hint=f"name one, such as {name}.{found[0][1]}",
+            )
+        _, self.capabilities[text], said = found[0]
+        return {**said, "doc": f"Delegate work to {name}. {self.members[text].about or said.get('doc', '')}"}
+
+
+class Children:
+    """The children of one ask. `ctx` pays from the ask's own budget, where a team shares one."""
+
+    def __init__(self, team: Team, ctx: Context, budget: Mapping[str, int], part: str) -> None:
+        self.ctx = ctx
+        self._team = team
+        self._budget = budget
+        self._part = part
+        self._count = 0
+
+    @classmethod
+    async def open(cls, team: Team, ctx: Context, budget: AskBudget) -> Children:
+        amounts, part = budget.amounts(), ""
+        if team.members and amounts:
+            part = f"team-{_mark(turn_of(ctx).keys.numbered(TEAM))}"
+            ctx = await ctx.split(part, **amounts)
+        return cls(team, ctx, amounts, part)
+
+    @contextmanager
+    def within_budget(self) -> Iterator[None]:
+        """Raise `PartSpent` where the ask's own budget has no room."""
+        try:
+            yield
+        except BudgetExceeded as error:
+            if _is_of(error, self._part):
+                raise PartSpent(f"the team has used up its budget: {error.message}") from None
+            raise
+
+    async def delegate(self, member: str, arguments: Mapping[str, Any], key: str) -> Any:
+        """Have a new child of this member answer. `key` is the idempotency key of the call."""
+        ctx, most = self.ctx, self._team.children_max
+        if self._count >= most:
+            raise TooManyChildren(f"you have delegated {most} times, the limit: do the rest yourself")
+        self._count += 1
+        mark = _mark(party(ctx.agent), ctx.principal.id, key)
+
+        async def outcome() -> dict[str, Any]:
+            try:
+                return {"answer": await self._answer(member, mark, arguments, key)}
+            except BudgetExceeded as error:
+                if not _is_of(error, f"child-{mark}", self._part):
+                    raise
+                return {"spent": error.message}
+
+        # As a step, so that a child that has ended is not started again, also if a later attempt finds room in the budget.
+        ended = await (ctx.step(f"child-{mark}", outcome) if turn_of(ctx).is_durable else outcome())
+        if "spent" in ended:
+            raise PartSpent(
+                f"{member} has used up its part of the budget before its answer: {ended['spent']}"
+            )
+        return ended["answer"]
+
+    async def _answer(self, member: str, mark: str, arguments: Mapping[str, Any], key: str) -> Any:
+        ctx, team = self.ctx, self._team
+        name, terms, capability = member.partition(".")[0], team.members[member], team.capabilities[member]
+        kind, own_key = await _type_of(ctx, name), child_key(ctx.run, name, team.levels - 1, mark)
+        halves = {unit: -(-amount // 2) for unit, amount in self._budget.items()}
+        if amounts := halves | terms.budget.amounts():
+            ctx = await ctx.split(f"child-{mark}", **amounts)
+        if terms.may is not None:
+            ctx = ctx.only(f"{name}.{capability}", *terms.may)
+        losses = 0
+        while True:
+            try:
+                child = await ctx.spawn(kind, own_key)
+                timeout_s = ctx.remaining_s if ctx.remaining_s < float("inf") else CHILD_S_MAX
+                return await ctx.call(child, capability, arguments, timeout_s=timeout_s, idempotency_key=key)
+            except AgentLost:
+                losses += 1
+                if losses > LOST_MAX:
+                    raise
+                await asyncio.sleep(LOST_PAUSE_S * losses)
+
+
+async def _type_of(ctx: Context, name: str) -> str:
+    find = getattr(turn_of(ctx), "find", None)
+    if find is None:
+        raise UsageError(
+            "an agent in a sandbox cannot lead a team",
+            hint="name the others in `tools`, or change its `isolation`",
+        )
+    return type_of(await find(name, "aip.start"))
+
+
+def _mark(*about: str) -> str:
+    return hashlib.sha256("\0".join(about).encode(errors="replace")).hexdigest()[:MARK_CHARS]
+
+
+def _is_of(error: BudgetExceeded, *parts: str) -> bool:
+    """Whether the account without room is one of these parts, or a part of one."""
+    account = str(error.details.get("account", ""))
+    return any(part and f"/{part}." in account for part in parts)
