@@ -192,8 +192,12 @@ class DiskStorage:
                         f"{self._folder} is held by {other}", folder=str(self._folder), holder=other
                     ) from None
                 time.sleep(SEALING_LOOK_S)
-        os.ftruncate(file, 0)
-        _write_all(file, holder.encode() + b"\n")
+        try:
+            os.ftruncate(file, 0)
+            _write_all(file, holder.encode() + b"\n")
+        except OSError:  # The disk is full. With the lock, this process could never try again.
+            os.close(file)
+            raise
         return file
 
 
