@@ -87,7 +87,7 @@ class CheckpointShard(Process):
         )
         self._table = state.table
         self._steps = StepStore(
-            self.site.home.state,
+            self.site.home,
             storage_holder,
             self.clock,
             lambda agent: _only(agent, self._table.holder(agent)),
@@ -112,6 +112,7 @@ class CheckpointShard(Process):
             staying=rpc(self._staying),
             standing=rpc(self._standing),
             erase_conversations=rpc(self._erase_conversations),
+            erase_transcripts=rpc(self._erase_transcripts),
         )
         self._outdated = asyncio.Event()
         self._outdated.set()
@@ -222,6 +223,15 @@ class CheckpointShard(Process):
         while (busy := sum(map(len, self._table.outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
             await asyncio.sleep(RETIRE_EVERY_S)
         return len(erased), busy
+
+    async def _erase_transcripts(self, person: str, tenant: str | None, by: str) -> int:
+        """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
+        _only("the transcripts of a person", VISITOR.name)
+        count = await self._steps.erase(person, tenant)
+        if count:
+            project = "all" if tenant is None else tenant or "default"
+            self.feed.note("transcripts.erased", project, {"transcripts": count, "by": by})
+        return count
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 

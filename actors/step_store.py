@@ -7,49 +7,59 @@ effect begins: no effect outlives the answer of the model that asked for it.
 
 Memory has the work that is in progress. Work that has ended or waits is written to its file in the background, and so is work
 that has been silent for long: its attempt may have died.
+
+Transcripts leave when they are due (`transcript_lifetime.py`), when their run ends, and with their person. Each of these finds
+its transcripts in the index, removes their files, then their records in the journal, and last their rows: after a crash in
+between, a repetition completes it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
-from collections.abc import Callable, Coroutine, Sequence
-from pathlib import Path
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, ErrorRecord, from_record, to_record
+from aip.errors import AIPError, Corrupt, ErrorRecord, NotFound, from_record, to_record
+from aip.orchestration.run_lifecycle import ENDED
+from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
-from aip.runtime.disk import DiskStorage
+from aip.runtime.disk import NO_ROOM, DiskStorage
 from aip.runtime.journal import DiskFull
-from aip.runtime.journal_format import Record as JournalRecord
 from aip.runtime.ports import Clock
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.step_log import (
+    RECORD_KIND,
     FiledRecord,
     Log,
+    PartRecord,
     Record,
     StepTable,
     Superseded,
-    decode_record,
     encode_record,
+    joined,
 )
 from aip.runtime.transcript import State, Work
-from aip.runtime.transcript_files import INLINE_BYTES_MAX, TranscriptFiles, is_reference
+from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
+from aip.runtime.transcript_index import ALL, person_key
+from aip.settings import Home
+from aip.stored_runs import last_view, last_view_changed
 
 from .peers import Peers
 
-RECORD_KIND = 1
 FILE_EVERY_S = 0.5
 FILED_AT_ONCE_MAX = 1_000
 SILENT_S = 600.0
 # The journal keeps what was filed until it is compacted: after so many bytes, or so long after something was filed.
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
-PAGE_BYTES_MAX = (
-    MESSAGE_BYTES_MAX // 3
-)  # Of entries in one answer; one more, the largest, still fits a packet.
+SWEEP_EVERY_S = 2.0
+# After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
+SWEEP_AFTER_START_S = 60.0
+# Of entries in one answer; one more, the largest, still fits a packet.
+PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
 
 
 class Open(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -86,26 +96,22 @@ _encode = msgspec.msgpack.Encoder().encode
 _DONE = Answer()
 
 
-class _Journaled(StepTable):
-    def apply(self, record: Any) -> None:
-        super().apply(decode_record(record.payload) if isinstance(record, JournalRecord) else record)
-
-
 class StepStore:
     """`check` raises if the peer does not hold an agent. The journal is made by the first piece of durable work."""
 
     def __init__(
         self,
-        state: Path,
+        home: Home,
         holder: str,
         clock: Clock,
         check: Callable[[str], None],
         start_task: Callable[[Coroutine[Any, Any, None]], object],
         note: Callable[[str, str, dict[str, Any]], None],
     ) -> None:
-        self.files = TranscriptFiles(state)
-        self.table = _Journaled()
-        self._folder = state / "steps"
+        self.files = TranscriptFiles(home.state)
+        self.table = StepTable()
+        self._home = home
+        self._folder = home.state / "steps"
         self._holder = holder
         self._clock = clock
         self._check = check
@@ -114,14 +120,24 @@ class StepStore:
         self._journal: StateJournal | None = None
         self._written_bytes = 0  # Since the journal was compacted.
         self._compact_at: float | None = None
-        self._filing = asyncio.Lock()
+        self._filing = asyncio.Lock()  # Held to write or remove logs.
+        self._changing: frozenset[str] = frozenset()  # Works whose requests wait, since they may be removed.
+        self._started_s = clock()
+        self._lasting: dict[str, int] = {}  # Runs that had not ended, with the time of their stored view.
+        self._is_closed = False
         if self._folder.is_dir():
             self._opened()
+            self._compact_at = clock()  # The last process may have left what it had filed or removed.
 
     def _opened(self) -> StateJournal:
         if self._journal is None:
-            storage = DiskStorage(self._folder, holder=self._holder)
-            self._journal = StateJournal(storage, self.table, start_task=self._start_task)
+            with _needing_room("the journal of steps"):
+                storage = DiskStorage(self._folder, holder=self._holder)
+            try:
+                self._journal = StateJournal(storage, self.table, start_task=self._start_task)
+            except BaseException:
+                storage.close()
+                raise
             self._start_task(self._keep_filing())
         return self._journal
 
@@ -137,9 +153,14 @@ class StepStore:
             await self._journal.durable()
 
     async def close(self) -> None:
+        self._is_closed = True
         if self._journal is not None:
-            await self.file()
-            await self._compact()
+            try:
+                await self.file()
+                await self._end_runs()
+                await self._compact()
+            except (OSError, AIPError) as error:  # The journal has it all.
+                self._not_filed(error)
             await self._journal.close()
 
     # Requests of cells ----------------------------------------------------------------------------------------------
@@ -163,6 +184,7 @@ class StepStore:
             return _DONE
         # Files are small and read on the loop: filing must not come between a look at one and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
+        await self._unchanged(id)
         filed = self.files.read(id)
         if isinstance(request, Open):
             self._check(request.work.agent)
@@ -190,33 +212,48 @@ class StepStore:
                 id, request.attempt, request.number, entry, request.state, filed, self._clock()
             )
 
+        await self._unchanged(id)
         records = decide()
         if records and len(entry) > INLINE_BYTES_MAX:
-            try:
-                entry = await asyncio.to_thread(self.files.put_large, id, entry)
-            except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                    raise
-                raise DiskFull(f"the disk has no room for a step of {len(entry)} bytes") from None
+            digest = digest_of(entry)
+            self._keep([*records[:-1], PartRecord(id, digest)])
+            await self.durable()
+            with _needing_room(f"a step of {len(entry)} bytes"):
+                entry = await asyncio.to_thread(self.files.put_large, id, digest, entry)
+            await self._unchanged(id)
+            log = self.table.whole(id, self.files.read(id))
+            if log is None or digest not in log.parts:  # The work was removed meanwhile.
+                self.files.remove_parts(id, [digest])
             records = decide()
         self._keep(records)
+
+    async def _unchanged(self, id: str) -> None:
+        while id in self._changing:
+            async with self._filing:
+                pass
 
     # Files ----------------------------------------------------------------------------------------------------------
 
     async def _keep_filing(self) -> None:
-        is_failing = False
+        failing: set[object] = set()
         while True:
-            await asyncio.sleep(FILE_EVERY_S)
-            try:
-                await self.file()
-                if self._written_bytes > COMPACT_BYTES or self._clock() >= (self._compact_at or float("inf")):
-                    await self._compact()
-            except (OSError, AIPError) as error:  # The journal has it all, until the disk has room again.
-                if not is_failing:
-                    self._note("transcript.not_filed", str(self.files.folder), {"error": str(error)[:500]})
-                is_failing = True
-            else:
-                is_failing = False
+            for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
+                await asyncio.sleep(FILE_EVERY_S)
+                # Each on its own: a full disk stops filing, and a sweep makes room.
+                for work in (self.file, self._compact_if_due, *(() if turn else (self.sweep,))):
+                    if self._is_closed:
+                        return
+                    try:
+                        await work()
+                    except (OSError, AIPError) as error:
+                        if work not in failing:
+                            self._not_filed(error)
+                        failing.add(work)
+                    else:
+                        failing.discard(work)
+
+    def _not_filed(self, error: Exception) -> None:
+        self._note("transcript.not_filed", str(self.files.folder), {"error": str(error)[:500]})
 
     async def file(self) -> None:
         """Write the work that is not in progress to its files, and let it leave memory."""
@@ -229,26 +266,210 @@ class StepStore:
                 await self._file(due[start : start + FILED_AT_ONCE_MAX])
 
     async def _file(self, due: list[Log]) -> None:
-        copies = [msgspec.structs.replace(log, entries=list(log.entries)) for log in due]
+        copies = [msgspec.structs.replace(log, entries=[*log.entries], parts=[*log.parts]) for log in due]
+        damaged: dict[str, Corrupt] = {}
 
         def write() -> None:
+            whole = []
             for log in copies:
-                filed = self.files.read(log.work.id) if log.first else None
-                before = filed.entries[: log.first] if filed is not None else []
-                self.files.write(msgspec.structs.replace(log, first=0, entries=[*before, *log.entries]))
+                try:
+                    whole.append(joined(self.files.read(log.work.id), log))
+                except Corrupt as error:  # It must not keep the others in memory.
+                    damaged[log.work.id] = error
+                    if log.first:  # The work must not go on without its first entries, which are lost.
+                        self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
+                    whole.append(lifetime.erased(log, log.touched_s) if log.first else log)
+            self.files.write(whole, self._clock())
 
         await asyncio.to_thread(write)
-        same = [
-            log for log, copy in zip(due, copies, strict=True) if log == copy
-        ]  # No attempt came meanwhile.
-        self._keep([FiledRecord(log.work.id) for log in same])
-        self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
+        for error in damaged.values():
+            self._not_filed(error)
+        # Not those to which an attempt has added meanwhile.
+        self._leave([log.work.id for log, copy in zip(due, copies, strict=True) if log == copy])
+
+    def _leave(self, ids: Sequence[str]) -> None:
+        if ids:
+            self._keep([FiledRecord(id) for id in ids])
+            self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
+
+    async def _compact_if_due(self) -> None:
+        if self._written_bytes > COMPACT_BYTES or self._clock() >= (self._compact_at or float("inf")):
+            await self._compact()
 
     async def _compact(self) -> None:
-        # Not while the work in progress is most of the journal, which would be written again and again.
         await self._opened().compact()
+        # The next is not due while the work in progress is most of the journal, which would be written again and again.
         at_hand_bytes = sum(len(entry) for log in self.table.logs.values() for entry in log.entries)
         self._written_bytes, self._compact_at = -at_hand_bytes, None
+
+    # Removal --------------------------------------------------------------------------------------------------------
+
+    async def sweep(self) -> None:
+        """Remove the transcripts that are due, and end those of runs that have ended."""
+        await self._end_runs()
+        now = self._clock()
+        if now < self._started_s + SWEEP_AFTER_START_S:
+            return
+        index = self.files.index
+        for due_s in await asyncio.to_thread(index.times):
+            if due_s > now:
+                break
+            async with self._filing:
+                await self._sweep(due_s)
+
+    async def _sweep(self, due_s: int) -> None:
+        lasts: dict[str, bool] = {}
+
+        def after(log: Log) -> Log | None:
+            if log.due_s != due_s:  # It was opened or filed again.
+                return log
+            run = log.work.run
+            if lifetime.is_of_task(log.work) and RUN.match(run):
+                if run not in lasts:
+                    lasts[run] = self._end_of(run) is None
+                if lasts[run]:
+                    return msgspec.structs.replace(log)
+            return None
+
+        await self._change(await asyncio.to_thread(self.files.index.ids, ALL, due_s), after)
+        await asyncio.to_thread(self.files.index.drop, due_s)
+
+    async def _end_runs(self) -> None:
+        at_hand = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
+
+        def ended() -> dict[str, float]:
+            found, lasting = {}, {}
+            for run in filter(RUN.match, {*at_hand, *self.files.awaited_runs()}):
+                changed = last_view_changed(self._home, run) if (self._home.runs / run).is_dir() else -1
+                if changed != self._lasting.get(run) and (at_s := self._end_of(run)) is not None:
+                    found[run] = at_s
+                else:
+                    lasting[run] = changed
+            self._lasting = lasting
+            return found
+
+        for run, at_s in (await asyncio.to_thread(ended)).items():
+            async with self._filing:
+                await self._end_run(run, at_s)
+
+    def _end_of(self, run: str) -> float | None:
+        """When a run has ended; None while it lasts. A run that is not in this home has ended long ago."""
+        if not (self._home.runs / run).is_dir():
+            return 0.0
+        try:
+            view = last_view(self._home, run)
+        except (NotFound, ValueError):  # Such a view proves no end.
+            return None
+        return None if view is None or view["state"] not in ENDED else float(view["finished_at_s"] or 0.0)
+
+    async def _end_run(self, run: str, at_s: float) -> None:
+        now, kept = self._clock(), []
+
+        def after(log: Log) -> Log | None:
+            if at_s and log.started_s > at_s and self._end_of(run) is None:  # A person has retried the run.
+                kept.append(log.work.id)
+                return log
+            return lifetime.after_its_run(log, now)
+
+        filed = await asyncio.to_thread(self.files.index.ids, ("awaits", run))
+        at_hand = [id for id, log in self.table.logs.items() if log.work.run == run]
+        if await self._change([*filed, *at_hand], after):
+            await self._compact()
+        if not kept:
+            self.files.forget_run(run)
+
+    async def erase(self, person: str, tenant: str | None) -> int:
+        """Remove a person's transcripts from files and journal, in one project or in all. Returns their number."""
+        if self._journal is None:
+            return 0
+        now, kept, erased = self._clock(), set(), set()
+
+        def after(log: Log) -> Log | None:
+            if not lifetime.is_of_person(log.work, person, tenant):
+                if log.work.person:
+                    kept.add(log.work.id)
+                return log
+            erased.add(log.work.id)
+            is_over = log.state == "succeeded" and log.work.id not in at_hand
+            return None if is_over else lifetime.erased(log, now)
+
+        async with self._filing:
+            filed = await asyncio.to_thread(self.files.index.ids, person_key(person))
+            logs = self.table.logs
+            at_hand = {id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)}
+            with _needing_room("the marks of erased work"):
+                await self._change([*filed, *at_hand], after)
+                await self._compact()
+                await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
+        return len(erased)
+
+    async def _change(self, ids: Sequence[str], after: Callable[[Log], Log | None]) -> int:
+        """Replace or remove transcripts, and return how many were removed. `after` runs in a thread, and gives the same log to
+        leave one as it is. The caller holds `_filing`."""
+        ids, removed = list(dict.fromkeys(ids)), 0
+        for start in range(0, len(ids), FILED_AT_ONCE_MAX):
+            some = ids[start : start + FILED_AT_ONCE_MAX]
+            self._changing = frozenset(some)
+            try:
+                changed, gone = await asyncio.to_thread(self._change_files, some, after)
+                self._leave([id for id in (*changed, *gone) if id in self.table.logs])
+            finally:
+                self._changing = frozenset()
+            removed += len(gone)
+        return removed
+
+    def _change_files(
+        self, ids: list[str], after: Callable[[Log], Log | None]
+    ) -> tuple[list[str], list[str]]:
+        files, changed, gone = self.files, [], []
+        for id in ids:
+            try:
+                log = self.table.whole(id, files.read(id))
+            except Corrupt:  # It serves no attempt, and may have what is to be removed.
+                files.remove_parts(id, files.parts_on_disk(id))
+                gone.append(id)
+                continue
+            if log is None:
+                gone.append(id)  # A crash may have left its draft.
+            elif (
+                log.is_erased and id in self.table.logs
+            ):  # A crash came between an erasure's file and its record.
+                changed.append(log)
+            elif (new := after(log)) is not log:
+                if new is None or new.is_erased:
+                    files.remove_parts(id, log.parts)
+                if new is None:
+                    gone.append(id)
+                else:
+                    changed.append(new)
+        files.remove(gone)  # First: it makes room.
+        files.write(changed, self._clock())
+        return [log.work.id for log in changed], gone
+
+
+def erase_offline(home: Home, person: str, clock: Clock) -> int:
+    """Erase a person's transcripts in all projects while no platform runs. Raises `JournalHeld` if one does."""
+
+    async def erase() -> int:
+        store = StepStore(
+            home, "aip audit erase", clock, lambda _: None, asyncio.ensure_future, lambda *_: None
+        )
+        try:
+            return await store.erase(person, None)
+        finally:
+            await store.close()
+
+    return asyncio.run(erase())
+
+
+@contextmanager
+def _needing_room(what: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        raise DiskFull(f"the disk has no room for {what}") from None
 
 
 class ShardSteps:

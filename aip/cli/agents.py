@@ -287,7 +287,7 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
     "--project", metavar="NAME", default="default", help="Those in this project instead of your own."
 )
 def erase(whom: str, project: str) -> None:
-    """Erase a person's conversations at the gateway: the states of their agents, and the messages to these."""
+    """Erase a person's conversations at the gateway: their agents, the messages to these, and their transcripts."""
     from ..client.conversations import erase_conversations
     from ..projects import ProjectStore
     from ..projects.project import check_member
@@ -298,9 +298,8 @@ def erase(whom: str, project: str) -> None:
         erased = erase_conversations(platform, check_member(whom), tenant, person())
 
     def render() -> None:
-        session.write(
-            f"erased: {text.count(erased['agents'], 'agent')}, {text.count(erased['messages'], 'message')}"
-        )
+        counts = (text.count(erased[f"{noun}s"], noun) for noun in ("agent", "message", "transcript"))
+        session.write(f"erased: {', '.join(counts)}")
         session.say("not reached: memories, the logs and results of runs, backups")
         session.say(text.line(f"next  aip memory erase {whom}"))
 

@@ -103,6 +103,9 @@ SECTIONS = {
         ),
         "run": Listed("run:run", "Inspect runs: list, show, events, files, trace, diff, replay."),
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
+        "transcript": Listed(
+            "transcript:transcript", "Read what agents asked of their models and tools: list, show."
+        ),
         "approve": Listed("run.control:approve", "Approve or deny what a held run asks."),
         "cancel": Listed("run.control:cancel", "Cancel a run and stop its agents."),
         "pause": Listed("run.control:pause", "Pause a run: running attempts finish, and no new ones start."),

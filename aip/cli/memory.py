@@ -283,7 +283,7 @@ def erase(person: str, dry_run: bool) -> None:
         return [{"memory": name, **row} for name, report in reports.items() for row in report[kind]]
 
     session = current_session()
-    left = ["the journals and results of runs", "backups"]
+    left = ["transcripts", "the journals and results of runs", "backups"]
     value = {
         "person": person,
         "dry_run": dry_run,
@@ -303,7 +303,7 @@ def erase(person: str, dry_run: bool) -> None:
         if counts("doubtful"):
             session.say("next  aip memory forget MEMORY ID…   for doubtful ones that mean this person")
         if not dry_run:
-            session.say(text.line(f"next  aip audit erase {person}   for the audit log"))
+            session.say(text.line(f"next  aip audit erase {person}   for the audit log and transcripts"))
 
     show_value(session, value, render)
 

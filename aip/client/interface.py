@@ -3,6 +3,7 @@
     interface       for                  implemented by
     RunReader       records of runs      the others
     TaskReader      their tasks too      `local.StoredRuns`, which reads files without a platform, and every platform
+    TranscriptSource  transcripts       the same, and `aip.runtime.transcript_reader`
     RunWatcher      runs at work         every platform, and `aip submit --address` for the run of a Ray job
     PlatformAPI     a running platform   `local.Platform`, `remote.RemotePlatform`
     KillSwitch      kill orders          `aip.actors.kill_service.KillService`, which works on files, and `remote.RemotePlatform`
@@ -87,6 +88,20 @@ class TaskReader(RunReader, Protocol):
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> Json:
         """Attempts, the source of the error, and input and output of one unit, by default of the first that failed."""
+        ...
+
+
+class TranscriptSource(Protocol):
+    """Reads the transcripts of durable work (docs/transcripts.md)."""
+
+    def transcripts(
+        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
+    ) -> Json:
+        """A page of summaries in `transcripts`, the latest first. Its `next` is the `before` of the following page, or None."""
+        ...
+
+    def transcript(self, id: str, *, whole: bool = False) -> Json:
+        """Attempts and steps of a piece of work. A request to a model has only what is new, unless it is `whole`."""
         ...
 
 

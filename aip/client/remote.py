@@ -419,6 +419,18 @@ class RemotePlatform(PlatformAPI):
         found: Json = self._get(f"/runs/{run_id}/tasks/{quote(task, safe='')}", unit=unit)
         return found
 
+    def transcripts(
+        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
+    ) -> Json:
+        found: Json = self._get(
+            "/transcripts", run=run, task=task, agent=agent, limit=str(limit), before=before
+        )
+        return found
+
+    def transcript(self, id: str, *, whole: bool = False) -> Json:
+        found: Json = self._get(f"/transcripts/{quote(id, safe='')}", whole=whole)
+        return found
+
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None:
         self._act(run_id, "cancel", reason=reason)
 

@@ -26,6 +26,7 @@ _RULES = (
     (r"(keys|secrets|operators)/.*|platform/|(platform|policy|releases)/.*\.(key|pem)", Treatment.PRIVATE),
     (r"(state|runs|memory)/.*/segment-\d+\.log|runs/[^/]+/log\.jsonl", Treatment.LOG),
     (r"audit/audit\.(jsonl|tree/.+|messages/.+)", Treatment.LOG),
+    (r"state/transcripts/due/.*\.index", Treatment.GROWS),
     (r"state/(.*\.jsonl|runs\.index|kill/lineage/.+)|artifacts/refs/.+", Treatment.GROWS),
     (r"(state|runs|memory|artifacts|code|policy|audit|releases)/.*", Treatment.WHOLE),
 )

@@ -51,6 +51,7 @@ from .requests import (
     service_of,
 )
 from .run_routes import RUN_ROUTES
+from .transcript_routes import TRANSCRIPT_ROUTES
 
 IDENTITY_PATHS = ("/v1/keys", LIST_PATH, DOCUMENT_PATH)  # They need no key.
 
@@ -391,5 +392,6 @@ ROUTES = [
     Operation("/credentials/status", revoked, "Credentials that this platform has revoked", needs_key=False),
     *RUN_ROUTES,
     *MESSAGE_ROUTES,
+    *TRANSCRIPT_ROUTES,
     *COUNCIL_ROUTES,
 ]

@@ -4,6 +4,7 @@ It keeps entries as bytes, in their order, and reads none of them (`transcript.p
 
     open      a new attempt; those before it are `Superseded`
     append    the next entry of the latest attempt; one that is there already changes nothing
+    part      a large entry is about to get a file of its own, which has to leave with the work
     filed     the work's file has all entries, and the work leaves memory
 
 A work that is opened again, or appended to after it was filed, comes back without the entries of its file: `first` counts them.
@@ -16,7 +17,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..errors import AIPError, BulkheadFull, Undelivered
+from ..errors import AIPError, BulkheadFull, Corrupt, Undelivered
+from .journal_format import Record as JournalRecord
 from .transcript import State, Work
 
 WORKS_MAX = 200_000  # At hand. As many as a cell has agents.
@@ -39,6 +41,13 @@ class StepsLost(AIPError):
     retryable = True
 
 
+class StepsErased(AIPError):
+    """The records of unfinished work were erased with its person. Without them it could act twice, so it does not go on."""
+
+    code = "steps.erased"
+    default_hint = "start it anew with `aip retry`, or with another idempotency key"
+
+
 class Log(msgspec.Struct, array_like=True):
     """The entries of a work from number `first` on. In a file they are all there."""
 
@@ -49,6 +58,10 @@ class Log(msgspec.Struct, array_like=True):
     state: State = "running"
     started_s: float = 0.0
     touched_s: float = 0.0
+    parts: list[str] = []  # Digests of its large entries, also of those that a crash kept from being entries.
+    filed_us: int = 0  # With `due_s`: its place in the index (`transcript_index.py`).
+    due_s: int = 0
+    is_erased: bool = False  # Then only its id and its state are left.
 
     @property
     def count(self) -> int:
@@ -74,7 +87,13 @@ class FiledRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     id: str
 
 
-Record = OpenRecord | EntryRecord | FiledRecord
+class PartRecord(msgspec.Struct, frozen=True, array_like=True, tag="p"):
+    id: str
+    digest: str
+
+
+Record = OpenRecord | EntryRecord | FiledRecord | PartRecord
+RECORD_KIND = 1
 _encode = msgspec.msgpack.Encoder().encode
 _record: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 
@@ -87,12 +106,25 @@ def decode_record(data: bytes) -> Record:
     return _record.decode(data)
 
 
+def joined(filed: Log | None, known: Log) -> Log:
+    """A log that is at hand, with the entries of its file before its own."""
+    before = filed or Log(known.work)
+    if before.is_erased:
+        return before
+    if len(before.entries) < known.first:
+        raise Corrupt(f"the file of {known.work.id} lacks some of its first {known.first} entries")
+    entries, parts = [*before.entries[: known.first], *known.entries], sorted({*before.parts, *known.parts})
+    return msgspec.structs.replace(known, first=0, entries=entries, parts=parts)
+
+
 class StepTable:
     def __init__(self) -> None:
         self.logs: dict[str, Log] = {}
 
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
         """`filed`: the work's file, if there is one."""
+        if filed is not None and filed.is_erased:
+            raise StepsErased(f"the records of {work.id} were erased with its person, or lost")
         known = self.logs.get(work.id) or filed
         if work.id not in self.logs and len(self.logs) >= WORKS_MAX:
             raise BulkheadFull(f"{WORKS_MAX} pieces of durable work are in progress, the limit")
@@ -105,7 +137,7 @@ class StepTable:
     ) -> list[Record]:
         """`number` is that of the entry in its work, from 0. `filed` is needed if the work is not at hand."""
         known = self.logs.get(id) or filed
-        if known is None or known.attempt != attempt:
+        if known is None or known.attempt != attempt or known.is_erased:
             raise Superseded(f"attempt {attempt} at {id} is no longer the latest one")
         if number < known.count:
             return []
@@ -114,8 +146,10 @@ class StepTable:
         back = [] if id in self.logs else [OpenRecord(known.work, attempt, known.count, known.started_s, now)]
         return [*back, EntryRecord(id, entry, state, now)]
 
-    def apply(self, record: Record) -> None:
+    def apply(self, record: Record | JournalRecord) -> None:
         match record:
+            case JournalRecord():
+                self.apply(decode_record(record.payload))
             case OpenRecord(work=work):
                 log = self.logs.setdefault(
                     work.id, Log(work, 0, record.count, [], "running", record.started_s)
@@ -125,16 +159,15 @@ class StepTable:
                 log = self.logs[record.id]
                 log.entries.append(record.entry)
                 log.state, log.touched_s = record.state, record.at_s
+            case PartRecord():
+                self.logs[record.id].parts.append(record.digest)
             case FiledRecord():
                 self.logs.pop(record.id, None)
 
     def whole(self, id: str, filed: Log | None) -> Log | None:
         """The log of a work with all its entries."""
         known = self.logs.get(id)
-        if known is None:
-            return filed
-        before = filed.entries[: known.first] if filed is not None else []
-        return msgspec.structs.replace(known, first=0, entries=[*before, *known.entries])
+        return filed if known is None else joined(filed, known)
 
     def snapshot(self) -> bytes:
         return _encode(self.logs)

@@ -49,7 +49,7 @@ async def test_erased_conversations_leave_no_byte_and_others_stay(
 
         assert (await http.delete("/v1/conversations/user:ada", headers=bob)).status_code == 403
         erased = await http.delete("/v1/conversations/user:ada", headers=admin)
-        assert erased.json() == {"person": "user:ada", "agents": 2, "messages": 1}
+        assert erased.json() == {"person": "user:ada", "agents": 2, "messages": 1, "transcripts": 0}
         assert (on_disk("Elm Street"), on_disk("Pine Street")) == (False, False)
         assert (await http.get("/v1/messages")).json() == []
         assert await note("user:ada", "again", {}) == ["again"]

@@ -6,6 +6,7 @@ Both are recorded in it, and cannot be undone.
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING
 
 import click
 
@@ -13,8 +14,13 @@ from ...errors import NotFound, UsageError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Session, current_session, person
+from ..framework.session import Json, Session, current_session, person
 from .log import AUDIT_LOG, log_of, offline_log, vault_of
+
+if TYPE_CHECKING:
+    from ...governance.audit.log_writer import OfflineLog
+
+SHARD = "checkpoint-0"
 
 
 @click.command(
@@ -35,41 +41,72 @@ from .log import AUDIT_LOG, log_of, offline_log, vault_of
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
-    """Destroy the key of a person's values in the log, so that they can never be read again.
+    """Destroy the key of a person's values in the log, so that they can never be read again, and remove their transcripts.
 
-    PERSON is the name that agents gave with the values, in any case and with or without `user:`. All proofs stay valid. Copies
-    elsewhere, such as a backup of the keys or a decrypted export, are not erased. The entry about the erasure names the key,
-    not the person.
+    PERSON is the name that agents gave with the values, or that the person has at the gateway, in any case and with or without
+    `user:`. All proofs stay valid. Copies elsewhere, such as a backup of the keys or a decrypted export, are not erased. The
+    entries about the erasure do not name the person.
     """
     from ...governance.audit.log_writer import count_sealed_with
     from ...governance.audit.segments import lines
+    from ...runtime.transcript_reader import TranscriptReader
 
     session = current_session()
     log = log_of(session, None)
     keys = vault_of(session).spellings(name, lines(log))
-    if not keys:
+    stored = TranscriptReader(session.home.state)
+    transcripts = stored.count_of(name, None)
+    has_transcripts = transcripts or stored.knows(name)
+    if not keys and not has_transcripts:
         raise NotFound(
-            "the log has no values of that person", hint="use the name that agents gave with the values"
+            "the log has no values of that person, who has no transcripts either",
+            hint="use the name that agents gave with the values",
         )
     entries = sum(count_sealed_with(lines(log), key) for key in keys.values())
     if not dry_run:
-        _confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}?")
+        also = f", and {text.count(transcripts, 'transcript')}" if has_transcripts else ""
+        _confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}{also}?")
         with session.platform_if_any() as platform:
             if platform is not None:
                 for spelling in keys:
                     platform.ask(AUDIT_LOG, "erase", person=spelling, by=person(), reason=reason)
+                if has_transcripts:
+                    transcripts = platform.ask(
+                        SHARD, "erase_transcripts", person=name, tenant=None, by=person()
+                    )
             else:
                 with offline_log(session) as writer:
                     for spelling in keys:
                         writer.erase(spelling, person(), reason, session.clock())
+                    if has_transcripts:
+                        transcripts = _erase_transcripts(session, writer, name)
 
     def render() -> None:
         done = "would be" if dry_run else "were"
-        session.write(f"{text.count(entries, 'record')} {done} erased: key {', '.join(keys.values())}")
+        if keys:
+            session.write(f"{text.count(entries, 'record')} {done} erased: key {', '.join(keys.values())}")
+        if has_transcripts:
+            session.write(f"{text.count(transcripts, 'transcript')} {done} erased")
 
-    first, *others = keys.values()
-    more = {"other_keys": others} if others else {}
+    first, *others = keys.values() or [None]
+    more: Json = {"other_keys": others} if others else {}
+    if has_transcripts:
+        more["transcripts"] = transcripts
     show_value(session, {"key": first, **more, "entries": entries, "erased": not dry_run}, render)
+
+
+def _erase_transcripts(session: Session, log: OfflineLog, name: str) -> int:
+    """Erase a person's transcripts while no platform runs."""
+    from aip.actors.step_store import erase_offline
+
+    from ...governance.audit.entry import batch_by
+
+    count = erase_offline(session.home, name, session.clock)
+    if count:
+        log.enter(
+            batch_by(person(), [("transcripts.erased", "all", {"transcripts": count})], session.clock())
+        )
+    return count
 
 
 @click.command(

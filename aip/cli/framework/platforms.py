@@ -59,6 +59,7 @@ THROUGH_GATEWAY = frozenset(
         "run events",
         "run files",
         "run trace",
+        "transcript",
         "kill raise",
         "kill status",
         "kill reset make",

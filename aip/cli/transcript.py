@@ -1,0 +1,209 @@
+"""`aip transcript list | show`: what agents asked of their models and tools, and what came back (docs/transcripts.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ..errors import NotFound
+from ..ids import LAST
+from .framework import text
+from .framework.arguments import RunAddress, RunAddressType
+from .framework.command import CommandGroup
+from .framework.output import Column, Row, show_rows, show_value
+from .framework.session import Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ..client.interface import TranscriptSource
+
+INDENT = "     "
+SHOWN_CHARS_MAX = 2_000  # Of one text, without `--whole`.
+
+
+@contextmanager
+def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
+    """The transcripts of this machine, from their files, or those behind a gateway."""
+    _, place = session.place
+    if place is None:
+        from ..runtime.transcript_reader import TranscriptReader
+
+        yield TranscriptReader(session.home.state, now=session.clock())
+        return
+    from ..client import RemotePlatform
+
+    with RemotePlatform(place) as platform:
+        yield platform
+
+
+def find_transcript(source: TranscriptSource, typed: str) -> str:
+    """The id that was typed, or that of the latest transcript for `last`."""
+    if typed != LAST:
+        return typed
+    for row in _rows(source, 50):
+        if row["readable"]:
+            return str(row["id"])
+    raise NotFound("there are no transcripts yet", hint="durable work has them, such as `ask` of an LLMAgent")
+
+
+def _rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
+    from ..runtime.transcript_reader import LISTED_MAX
+
+    before: str | None = ""
+    while before is not None and most > 0:
+        page = source.transcripts(limit=min(most, LISTED_MAX), before=before, **filters)
+        for id in page["damaged"]:
+            current_session().say(f"{id} is damaged, and is not listed")
+        yield from page["transcripts"]
+        before, most = page["next"], most - len(page["transcripts"])
+
+
+@click.group(
+    "transcript",
+    cls=CommandGroup,
+    examples="""
+    aip transcript list last
+    aip transcript show last
+    """,
+)
+def transcript() -> None:
+    """Read what agents asked of their models and tools: list, show."""
+
+
+def _usd(row: Row) -> str:
+    return text.amount("usd_micro", row["usage"]["usd_micro"])
+
+
+COLUMNS = (
+    Column("ID", lambda row: row["id"]),
+    Column("STARTED", lambda row: text.moment(row["started_at_s"])),
+    Column("AGENT", lambda row: f"{row['agent']}.{row['capability']}"),
+    Column("FOR", lambda row: row["task"] or row["person"]),
+    Column("STATE", lambda row: row["state"]),
+    Column("STEPS", lambda row: row["steps_total"], right=True),
+    Column("TOKENS", lambda row: f"{row['usage']['tokens']:,}", right=True),
+    Column("USD", _usd, right=True),
+)
+
+
+@transcript.command(
+    "list",
+    examples="""
+    aip transcript list
+    aip transcript list last/answer
+    aip transcript list --agent support --limit 200 -o json
+    """,
+)
+@click.argument("address", metavar="[RUN[/TASK]]", type=RunAddressType(), required=False)
+@click.option("--agent", metavar="NAME", default="", help="Only those of this agent of a plan, or type.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="The most to list.")
+def list_transcripts(address: RunAddress | None, agent: str, limit: int) -> None:
+    """List the transcripts of a run, a task, an agent or all, the latest first. It needs no running platform."""
+    session, run, task = current_session(), "", ""
+    if address is not None:
+        with session.runs() as known:
+            run, task = address.find(known), address.task or ""
+    with transcripts_of(session) as source:
+        rows = _rows(source, limit, run=run, task=task, agent=agent)
+        show_rows(session, rows, COLUMNS, nothing="no transcripts")
+
+
+@transcript.command(
+    "show",
+    examples="""
+    aip transcript show last
+    aip transcript show last --whole -o json > refund.json
+    """,
+)
+@click.argument("id", metavar="ID")
+@click.option("--whole", is_flag=True, help="Print each request to a model whole, and long texts in full.")
+def show(id: str, whole: bool) -> None:
+    """Show a piece of work step by step: prompts, answers, tool calls, approvals, tokens, money and time.
+
+    ID is from `aip transcript list`, or `last`. It needs no running platform.
+    """
+    session = current_session()
+    with transcripts_of(session) as source:
+        found = source.transcript(find_transcript(source, id), whole=whole)
+
+    def render() -> None:
+        for line in _Page(text.BLOCK_CHARS_MAX if whole else SHOWN_CHARS_MAX).lines(found):
+            session.write(line)
+
+    show_value(session, found, render)
+
+
+class _Page:
+    """A transcript for a terminal. Each line of a text is indented, so that none can pass for a step."""
+
+    def __init__(self, chars_max: int) -> None:
+        self._chars_max = chars_max
+
+    def lines(self, found: Json) -> Iterator[str]:
+        yield _joined(found["id"], f"{found['agent']}.{found['capability']}", found["state"], *_cost(found))
+        where = "/".join(filter(None, (found["run"], found["task"])))
+        yield _joined(where, found["person"], f"kept until {text.moment(found['kept_until_s'])}")
+        yield from self._said("given", found["arguments"])
+        for step in found["steps"]:
+            yield ""
+            yield from self._step(step)
+        yield ""
+        yield found["state"]
+        yield from self._outcome(found, "answer")
+        if len(found["attempts"]) > 1:
+            yield ""
+            for attempt in found["attempts"]:
+                when, error = text.moment(attempt["started_at_s"]), attempt["error"] or {}
+                yield _joined(f"attempt {attempt['number']}", when, attempt["state"], error.get("code", ""))
+                if attempt["parted"]:
+                    yield from self._said("parted", attempt["parted"])
+
+    def _step(self, step: Json) -> Iterator[str]:
+        name = ".".join(filter(None, (step["agent"], step["capability"]))) or step["name"]
+        took = step["ended_at_s"] and text.duration(step["ended_at_s"] - step["started_at_s"])
+        state = "dropped by a retry" if step["dropped"] else step["state"]
+        yield _joined(f"{step['number']:<3}", step["kind"], name, state, took or "", *_cost(step))
+        request, result = step["request"], step["result"]
+        if step["kind"] == "model" and isinstance(request.get("messages"), list):
+            for message in request["messages"]:
+                told = message if isinstance(message, dict) else {"content": message}
+                # The model's own earlier answer stands above.
+                if told.get("content") and not (step["continues"] and told.get("role") == "assistant"):
+                    yield from self._said(text.line(told.get("role", ""), 20), told["content"])
+        elif request is not None:
+            yield from self._said("with", request)
+        for approval in step["approvals"]:
+            by = ", ".join(approval["by"]) or f"asked of {', '.join(approval['approvers'] or ())}"
+            yield from self._said("approval", _joined(approval["decision"], by, approval["comment"]))
+        if step["kind"] == "model" and isinstance(result, dict) and "tool_calls" in result:
+            if result.get("text"):
+                yield from self._said("answer", result["text"])
+            for call in result["tool_calls"]:
+                yield from self._said("calls", f"{call['name']} {call['arguments']}")
+        else:
+            yield from self._outcome(step, "result")
+
+    def _outcome(self, ended: Json, label: str) -> Iterator[str]:
+        if ended["error"] is not None:
+            yield from self._said("error", f"[{ended['error']['code']}] {ended['error']['message']}")
+        elif ended["result"] is not None:
+            yield from self._said(label, ended["result"])
+
+    def _said(self, label: str, value: Any) -> Iterator[str]:
+        told = value if isinstance(value, str) else text.compact_json(value)
+        first, *others = text.block(told, self._chars_max).split("\n")
+        yield f"{INDENT}{label:<9} {first}"
+        yield from (f"{INDENT}{'':<9} {line}" for line in others)
+
+
+def _cost(one: Json) -> list[str]:
+    usage = one["usage"]
+    if not usage or not usage["tokens"]:
+        return []
+    return [text.count(usage["tokens"], "token"), f"usd {_usd(one)}" if usage["usd_micro"] else ""]
+
+
+def _joined(*parts: str) -> str:
+    return "  ".join(text.line(part) for part in parts if part)

@@ -1,0 +1,231 @@
+"""W1, W5: the step store keeps each entry that it has answered, through crashes and full disks, and little in memory."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from step_kit import Shard, entry, work
+
+from aip.actors import step_store
+from aip.at_rest.conversion import lying_open, open_home, seal_home, seal_rest
+from aip.consensus.home_files import Treatment, treatment_of
+from aip.errors import Corrupt
+from aip.runtime import disk, transcript_files
+from aip.runtime.disk import convert_journals
+from aip.runtime.journal import DiskFull
+from aip.runtime.step_log import StepsErased, Superseded
+from aip.runtime.transcript_files import INLINE_BYTES_MAX
+
+A, B = work("a"), work("b")
+LARGE = "x" * INLINE_BYTES_MAX
+
+
+@pytest.fixture
+async def shard(tmp_path: Path) -> AsyncIterator[Shard]:
+    made = Shard(tmp_path)
+    yield made
+    made.kill()
+
+
+def no_room(*_: Any, **__: Any) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+async def test_a_home_without_durable_work_gets_no_folder(shard: Shard) -> None:
+    assert await shard.store.erase("user:ada", None) == 0
+    await shard.store.close()
+    assert shard.listed() == []
+    assert not list(shard.home.state.glob("[st][tr][ea][pn]*"))
+
+
+async def test_entries_and_attempts_survive_a_restart(shard: Shard) -> None:
+    await shard.steps.open(A)
+    await shard.steps.append(A.id, 1, 0, entry("one"), "running")
+    shard.restart()
+    await shard.steps.append(A.id, 1, 0, entry("one"), "running")  # Its answer was lost.
+    await shard.steps.append(A.id, 1, 1, entry("two"), "running")
+    shard.restart()
+    assert await shard.steps.open(A) == (2, [entry("one"), entry("two")])
+    with pytest.raises(Superseded):
+        await shard.steps.append(A.id, 1, 2, entry("late"), "running")
+
+
+async def test_filed_work_takes_no_memory_and_comes_back_with_only_its_new_entries(shard: Shard) -> None:
+    await shard.attempt(A, "Elm Street", "waiting")
+    await shard.attempt(B, state="running")
+    await shard.after(0)
+    assert list(shard.store.table.logs) == [B.id]
+    assert not any(b"Elm Street" in path.read_bytes() for path in (shard.home.state / "steps").iterdir())
+    assert len(await shard.attempt(A, state="running")) == 2
+    assert len(shard.store.table.logs[A.id].entries) == 1
+    await shard.after(step_store.SILENT_S + 1)
+    assert shard.store.table.logs == {}
+    await shard.steps.append(B.id, 1, 1, entry("after a long silence"), "running")
+    assert len((await shard.steps.open(B))[1]) == 2
+
+
+@pytest.mark.parametrize("cut", ["index", "file", "record"])
+async def test_a_crash_while_work_is_filed_loses_and_doubles_nothing(shard: Shard, cut: str) -> None:
+    await shard.attempt(A, state="waiting")
+    await shard.store.file()
+    await shard.attempt(A)
+    places = {
+        "index": (shard.store.files.index, "add"),
+        "file": (transcript_files, "_replace"),
+        "record": (shard.store, "_keep"),
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*places[cut], no_room)
+        with pytest.raises(OSError, match="No space"):
+            await shard.store.file()
+    shard.restart()
+    assert shard.listed() == [A.id]
+    await shard.store.file()
+    assert shard.listed() == [A.id]
+    assert len(await shard.attempt(A)) == 4
+
+
+async def test_large_entries_stay_out_of_the_journal_and_come_back_in_pages(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(step_store, "PAGE_BYTES_MAX", 2 * INLINE_BYTES_MAX)
+    entries = [entry(f"{n}{LARGE}") for n in range(6)]
+    await shard.steps.open(A)
+    for number, one in enumerate(entries):
+        await shard.steps.append(A.id, 1, number, one, "running")
+    assert sum(path.stat().st_size for path in (shard.home.state / "steps").iterdir()) < 4_000
+    shard.restart()
+    shard.requests = 0
+    assert await shard.steps.open(A) == (2, entries)
+    assert shard.requests == 3
+
+
+async def test_a_large_entry_that_a_crash_kept_from_its_log_leaves_with_the_work(shard: Shard) -> None:
+    await shard.steps.open(A)
+    put = shard.store.files.put_large
+    shard.store.files.put_large = lambda *given: (put(*given), no_room())  # type: ignore[method-assign]
+    with pytest.raises(DiskFull):
+        await shard.steps.append(A.id, 1, 0, entry(f"Elm Street{LARGE}"), "running")
+    shard.restart()
+    assert (await shard.attempt(A), shard.on_disk("Elm Street")) == ([], True)
+    await shard.after(32 * 86_400)
+    assert shard.files() == []
+
+
+async def test_a_full_disk_refuses_a_step_and_keeps_all_others(shard: Shard) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(disk, "_write_all", no_room)
+        with pytest.raises(DiskFull):
+            await shard.steps.open(A)
+    await shard.attempt(A, state="waiting")
+    await shard.steps.open(B)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(disk, "_write_all", no_room)
+        patch.setattr(transcript_files, "append_private", no_room)
+        for text in ("small", LARGE):
+            with pytest.raises(DiskFull):
+                await shard.steps.append(B.id, 1, 0, entry(text), "running")
+        await shard.store.close()
+    assert shard.notes == ["transcript.not_filed"]
+    shard.start()
+    assert (len(await shard.attempt(A)), await shard.attempt(B)) == (2, [])
+
+
+async def test_a_row_that_a_full_disk_has_torn_hides_no_other(shard: Shard) -> None:
+    await shard.attempt(A)
+    await shard.store.file()
+    for path in shard.store.files.folder.glob("due/*/*"):
+        path.write_bytes(path.read_bytes() + b"\xff" * 5)
+    assert shard.listed() == [A.id]
+    await shard.attempt(B)
+    await shard.store.file()
+    assert shard.listed() == [B.id, A.id]
+
+
+async def test_a_damaged_file_stops_its_own_work_alone(shard: Shard) -> None:
+    lost = work("lost")
+    for one in (A, lost):
+        await shard.attempt(one, state="waiting")
+    await shard.store.file()
+    await shard.attempt(lost, state="waiting")
+    await shard.attempt(B)
+    for one in (A, lost):
+        shard.store.files.path(one.id).write_bytes(b"\x92\x01rot")
+    await shard.store.file()
+    assert (shard.store.table.logs, shard.notes) == ({}, ["transcript.not_filed"])
+    page = shard.reader().transcripts()
+    assert ([row["id"] for row in page["transcripts"]], page["damaged"]) == ([B.id], [A.id])
+    with pytest.raises(Corrupt):
+        await shard.steps.open(A)
+    with pytest.raises(StepsErased):
+        await shard.steps.open(lost)
+
+
+async def test_a_step_costs_one_write_and_no_fsync_and_filing_two_fsyncs(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def journaled_bytes() -> int:
+        return sum(path.stat().st_size for path in (shard.home.state / "steps").iterdir())
+
+    many = [work(str(n)) for n in range(50)]
+    for one in many:
+        await shard.attempt(one)
+    await shard.store.file()
+    await shard.steps.open(A)
+    syncs: list[int] = []
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, syncs.append)
+    before = journaled_bytes()
+    for number in range(100):
+        await shard.steps.append(A.id, 1, number, b"." * 1_000, "running")
+    assert syncs == []
+    assert journaled_bytes() - before <= 100 * 1_100
+    await shard.store.durable()
+    assert len(syncs) == 1
+    for one in many:
+        await shard.attempt(one)
+    syncs.clear()
+    await shard.store.file()
+    assert len(syncs) <= 2 * len(many) + 4  # File and folder; and the indexes, which all share.
+
+
+async def test_transcripts_are_sealed_and_opened_with_their_home(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def prompts() -> list[str]:
+        return [shard.reader().transcript(one.id)["arguments"]["prompt"][:10] for one in (A, B)]
+
+    monkeypatch.setenv("HOME_KEY", "9c" * 32)
+    await shard.attempt(A, f"Elm Street{LARGE}")
+    await shard.store.close()
+    settings = shard.home.root / "aip.yaml"
+    settings.write_text("at_rest: {key: secret:HOME_KEY}")
+    seal_home(shard.home)
+    assert seal_rest(shard.home) == 2
+    shard.start()
+    await shard.attempt(B, "Oak Street")
+    for _ in ("in the journal", "in its file"):
+        assert not any(map(shard.on_disk, ("Elm Street", "Oak Street", "user:ada", "support")))
+        assert prompts() == ["Elm Street", "Oak Street"]
+        await shard.store.file()
+    await shard.store.close()
+    assert lying_open(shard.home) == []
+    settings.unlink()
+    open_home(shard.home, convert_journals)
+    monkeypatch.delenv("HOME_KEY")
+    assert prompts() == ["Elm Street", "Oak Street"]
+
+
+async def test_replicas_get_all_files_of_transcripts_and_no_draft(shard: Shard) -> None:
+    await shard.attempt(work("t", task="answer"), LARGE, "waiting")
+    await shard.store.file()
+    found = {path.relative_to(shard.home.root).as_posix() for path in shard.files()}
+    grow = {path for path in found if treatment_of(path) is Treatment.GROWS}
+    assert grow == {path for path in found if path.endswith(".index")} != set()
+    assert {treatment_of(path) for path in found - grow} == {Treatment.WHOLE}
+    assert treatment_of(f"state/transcripts/ab/{A.id}.tmp") is Treatment.LOCAL
