@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -89,22 +90,27 @@ class Shop:
         return msgspec.msgpack.decode(answer)
 
 
+@asynccontextmanager
+async def shop_with(sender: Sender) -> AsyncIterator[Shop]:
+    site, port = sender.made.site, free_port()
+    write_spec(
+        site.home, RunSpec("r-1", PLAN, "plan.yaml", b"", {"till": f"echo@{POOL}"}, [], "user:ada", 0.0)
+    )
+    (site.home.root / "effects.yaml").write_text(YAML.format(port=port))
+    gateway = EffectGateway(site, NAME, 1)
+    await gateway.open()
+    await peers_as(site, CELL).request("checkpoint-0", "activate", encode([(AGENT, CELL, 0, False)]))
+    made = Shop(sender, port, gateway)
+    yield made
+    if made.server is not None:
+        made.server.close()
+    await ended(gateway)
+
+
 @pytest.fixture
 async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
-    async with sending(tmp_path, monkeypatch) as sender:
-        site, port = sender.made.site, free_port()
-        write_spec(
-            site.home, RunSpec("r-1", PLAN, "plan.yaml", b"", {"till": f"echo@{POOL}"}, [], "user:ada", 0.0)
-        )
-        (site.home.root / "effects.yaml").write_text(YAML.format(port=port))
-        gateway = EffectGateway(site, NAME, 1)
-        await gateway.open()
-        await peers_as(site, CELL).request("checkpoint-0", "activate", encode([(AGENT, CELL, 0, False)]))
-        made = Shop(sender, port, gateway)
+    async with sending(tmp_path, monkeypatch) as sender, shop_with(sender) as made:
         yield made
-        if made.server is not None:
-            made.server.close()
-        await ended(gateway)
 
 
 async def test_what_was_sold_without_a_line_is_sent_in_order_by_the_next_broker(shop: Shop) -> None:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
+import msgspec
 import processes_kit
 import pytest
 from messages_kit import Sender, sending
 from processes_kit import POOL, Log
+from test_effect_gateway import peers_as
+from test_kept_effects import AGENT, CELL, shop_with
 
 import aip
+from aip.actors.platform_keys import cell_stamp_key
 from aip.actors.runs.service import passed_labels
 from aip.errors import ApprovalDenied, ApprovalNeeded, Denied, PlatformUnavailable, Sleeping, UsageError
+from aip.governance.effects.request_auth import Stamp, signed
 from aip.governance.policy import rollout
 from aip.runtime import durable_turn
 from aip.runtime.approval import APPROVED, Grant, label
@@ -29,6 +35,8 @@ done: list[Any] = []
 
 
 class Shop(aip.Agent):
+    post: ClassVar[Callable[..., Awaitable[Any]]]
+
     @aip.capability(effect=True, approval=aip.Approval("user:bob", "role:admin"))
     async def refund(self, usd: float) -> str:
         done.append(usd)
@@ -65,6 +73,10 @@ class Shop(aip.Agent):
     async def pass_on(self, to: str, ctx: aip.Context) -> str:
         return await ctx.send(to, {"n": 7})
 
+    @aip.capability
+    async def sell(self, ctx: aip.Context) -> Any:
+        return await self.post(tuple(ctx.labels.items()))
+
 
 @pytest.fixture
 async def sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sender]:
@@ -74,7 +86,8 @@ async def sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     shipped = rollout.read(rollout.shipped())
     config = json.loads(json.dumps(dict(shipped.data)))["aip"]["config"]
     demand = {"kinds": ["*"], "types": ["echo"], "capabilities": ["echo"], "approvers": ["user:bob"]}
-    config["approvals"].append({**demand, "question": "Echo?", "expires": "1h", "scope": "once"})
+    for one in (demand, {**demand, "kinds": ["effect"], "types": ["*"], "capabilities": ["POST", "post"]}):
+        config["approvals"].append({**one, "question": "May it?", "expires": "1h", "scope": "once"})
     place = rollout.folder(Home(tmp_path))
     revision = rollout.save_bundle(place, rollout.configured(shipped, config))
     rollout.save_versions(place, rollout.load_versions(place).stage(revision).activate())
@@ -131,6 +144,32 @@ async def test_the_policy_asks_once_for_a_message_of_a_person_an_agent_or_a_call
     for id in (needed.value.details["message_id"], *sent):
         await decide(sender, id)
         assert (await sender.until(id, "done"))["answer"] == 7
+
+
+async def test_the_effect_gateway_asks_the_broker_for_the_approvals_of_a_message(
+    sender: Sender, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[Any] = []
+
+    async def post(labels: Any) -> Any:
+        seen.append(labels)
+        now, key = time.time(), f"k{len(seen)}"
+        request = msgspec.msgpack.encode(
+            {"method": "POST", "url": f"http://127.0.0.1:{till.port}/sales", "body": "1"}
+        )
+        stamp = Stamp(CELL, 1, AGENT, 1, "m-1", 0, now, key, "sales", key, now + 30, run="r-1", labels=labels)
+        made = signed(stamp, cell_stamp_key(till.site.home, CELL, 1), request)
+        await peers_as(till.site, CELL).request("effects", "effect", msgspec.msgpack.encode((made, request)))
+
+    monkeypatch.setattr(Shop, "post", staticmethod(post), raising=False)
+    async with shop_with(sender) as till:
+        await till.line_up()
+        id = await sender.send(SHOP, {}, "sell")
+        await decide(sender, id)
+        await sender.until(id, "done")
+        with pytest.raises(ApprovalNeeded):
+            await post(seen[-1])
+        assert till.bodies == [b"1"]
 
 
 @pytest.mark.parametrize(
