@@ -182,13 +182,14 @@ class TurnLimits:
         # Equal for the same call of the same task, so that a retry does not repeat effects.
         key = f"{self.ctx.idempotency_key}:{self._keys.numbered(digest(name, arguments))}"
         try:
-            return self.pictures.result_text(
-                await self.ctx.call(tool.agent, tool.capability, arguments, idempotency_key=key)
+            result = await self.ctx.call(
+                tool.agent, tool.capability, arguments, timeout_s=tool.timeout_s, idempotency_key=key
             )
-        except ENDS_THE_ATTEMPT as error:
-            self._end(error)
         except AIPError as error:
+            if isinstance(outcome := tool.outcome_of(error), ENDS_THE_ATTEMPT):
+                self._end(outcome)
             return error_text(error)
+        return self.pictures.result_text(result)
 
     async def own_tool(
         self,
