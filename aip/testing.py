@@ -11,6 +11,8 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Writer, budget={"tokens": 1_000})        limits all calls of the test together; `p.spent` is their spending
     platform(Clerk, effects={"tickets": function})    gives agents the connector `tickets` (`ctx.effect("tickets", {...})`)
     platform(Clerk, answers={"colour": "red"})        answers `ctx.question("Which colour?", name="colour")`; None declines
+    platform(Clerk, approver=lambda asked: True)      decides approvals: True approves, False or a comment denies
+    platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
     p.kill("greeter/ada"), p.lift("greeter/ada")      raises a kill order, and lifts it
 
 Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
@@ -27,6 +29,7 @@ test has no grants of a plan, no policy and no allow-lists of connectors.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import inspect
 import json
 import os
@@ -34,12 +37,14 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
 
 from aip.actors.principal import PrincipalCheck
 
 from .agent import agent_of, type_name
-from .errors import AIPError, NotFound
+from .errors import AIPError, ApprovalDenied, ApprovalNeeded, NotFound
 from .governance.effects.connector import CONCURRENCY_MAX, RATE_PER_S_MAX, ConnectorConfig
 from .governance.effects.gateway import Audit, Gateway, Proposal, Ruling
 from .governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, cell_key, signed, stamp_of
@@ -52,6 +57,7 @@ from .orchestration.conditions import holds
 from .orchestration.parse.plan_file import added_source
 from .runtime import codec
 from .runtime.activation import AgentType
+from .runtime.approval import APPROVED, Asked, Grant, denial, label
 from .runtime.cell import Cell
 from .runtime.checkpoint import MemoryCheckpoints
 from .runtime.context_propagation import contain
@@ -65,6 +71,12 @@ from .runtime.question import encode_answers
 from .runtime.step_log import MemorySteps
 from .settings import DEFAULT_LIMITS, Limits
 
+if TYPE_CHECKING:
+    from .models.scripted import ScriptedModel, tool_call
+    from .runtime.playback import Player
+    from .testing_transcripts import play
+
+Approver = Callable[[Asked], bool | str]
 Outside = Callable[[Any], Any | Awaitable[Any]]
 
 CLIENT = "client/test"
@@ -407,7 +419,10 @@ class TestPlatform:
         budget: Mapping[str, int] | None,
         effects: Mapping[str, Outside],
         answers: Mapping[str, Any],
+        approver: Approver | None = None,
     ) -> None:
+        self.approver = approver
+        self.approvals: list[Asked] = []  # Those that the approver was asked for.
         self.answers = dict(answers)
         self.audit = MemoryAudit()
         self.checkpoints = MemoryCheckpoints()
@@ -515,8 +530,50 @@ class TestPlatform:
         fields: Any = None,
         **arguments: Any,
     ) -> Any:
-        cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, timeout_s, fields or {})
-        return codec.decode(await cell.dispatch(envelope) or b"\xc0")
+        return await self.call_with(target, capability, arguments, timeout_s, fields)
+
+    async def call_with(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float | None = None,
+        fields: Any = None,
+    ) -> Any:
+        """`call` with the arguments as a map. It is repeated after each decision of the approver, as by a run."""
+        fields = dict(fields or {})
+        labels, grants, denials = tuple(fields.get("labels", ())), list[Grant](), dict[str, Any]()
+        decided: set[str] = set()
+        while True:
+            cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, timeout_s, fields)
+            try:
+                return codec.decode(await cell.dispatch(envelope) or b"\xc0")
+            except ApprovalNeeded as needed:
+                if self.approver is None or "approval" not in needed.details:
+                    raise
+                asked = msgspec.convert(needed.details["approval"], Asked)
+                if asked.digest in decided:
+                    raise
+            decided.add(asked.digest)
+            self.approvals.append(asked)
+            decision = self.approver(asked)
+            comment = decision if isinstance(decision, str) else ""
+            if decision is True:
+                grants.append(Grant(asked.digest, asked.approvers[0]))
+            elif asked.goes_on:
+                denials[asked.digest] = denial(CREDENTIALS.owner, comment)
+            else:
+                raise ApprovalDenied(
+                    f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
+                )
+            fields["idempotency_key"] = envelope.idempotency_key or envelope.id
+            fields["labels"] = (*labels, (APPROVED, label(grants)))
+            fields["answers"] = encode_answers(self.answers | denials)
+
+    def play(self, player: Player) -> None:
+        """Have the steps of this platform's own calls answered from a transcript."""
+        for cell in self.cells.values():
+            cell.player_of = lambda envelope: player if envelope.sender == CLIENT else None
 
     async def tell(self, target: str, capability: str, /, **arguments: Any) -> None:
         cell, envelope = self._envelope(target, capability, arguments, Kind.TELL, None, {})
@@ -552,10 +609,11 @@ async def platform(
     budget: Mapping[str, int] | None = None,
     effects: Mapping[str, Outside] | None = None,
     answers: Mapping[str, Any] | None = None,
+    approver: Approver | None = None,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs."""
     kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
-    running = TestPlatform(kinds, cells, limits, checks, budget, effects or {}, answers or {})
+    running = TestPlatform(kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver)
     loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()
     loop.set_default_executor(executor_of(limits))
@@ -570,4 +628,27 @@ async def platform(
         loop.set_task_factory(factory)
 
 
-__all__ = ["AIPError", "Level", "LocalTransport", "MemoryAudit", "TestPlatform", "configured", "platform"]
+def __getattr__(name: str) -> Any:
+    """Import what tests of models need when it is named."""
+    module = {
+        "ScriptedModel": "models.scripted",
+        "tool_call": "models.scripted",
+        "play": "testing_transcripts",
+    }
+    if name not in module:
+        raise AttributeError(f"module 'aip.testing' has no attribute {name!r}")
+    return getattr(importlib.import_module(f"aip.{module[name]}"), name)
+
+
+__all__ = [
+    "AIPError",
+    "Level",
+    "LocalTransport",
+    "MemoryAudit",
+    "ScriptedModel",
+    "TestPlatform",
+    "configured",
+    "platform",
+    "play",
+    "tool_call",
+]

@@ -24,7 +24,7 @@ import random
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from concurrent.futures import Executor
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -77,6 +77,9 @@ from .succession import MOVES_MAX
 from .turn import CellTurn
 from .turn_services import TurnServices
 
+if TYPE_CHECKING:
+    from .playback import Player
+
 SWEEP_S = 0.1  # How soon a deadline or a kill order reaches a turn that is already running.
 PASSIVATE_EVERY = 50  # Sweeps between two looks for idle agents.
 
@@ -113,6 +116,9 @@ class Cell:
         self.locator = locator
         self.checkpoints = checkpoints
         self.steps = steps
+        self.player_of: Callable[[Envelope], Player | None] | None = (
+            None  # In a replay: in place of the recorder.
+        )
         self.audit = audit
         self.guard = guard
         self.clock = clock

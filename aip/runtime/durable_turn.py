@@ -19,6 +19,7 @@ from .transcript import StepKind, party
 from .turn_keys import Scope
 
 if TYPE_CHECKING:
+    from .playback import Player
     from .turn import CellTurn
 
 UNRECORDED = "aip."  # Starting and describing an agent: repeats change nothing, and an activation asks once.
@@ -31,7 +32,7 @@ class DurableTurn:
     __slots__ = ("_recorder", "_turn")
     is_durable = True
 
-    def __init__(self, turn: CellTurn, recorder: Recorder) -> None:
+    def __init__(self, turn: CellTurn, recorder: Recorder | Player) -> None:
         self._turn = turn
         self._recorder = recorder
 

@@ -54,6 +54,7 @@ from .turn_keys import TurnKeys
 from .turn_services import TurnServices
 
 if TYPE_CHECKING:
+    from .playback import Player
     from .recorder import Recorder
 
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # Whose log lines these are.
@@ -72,6 +73,7 @@ class TurnCell(Protocol):
     locator: Locator
     checkpoints: Checkpoints
     steps: Steps | None
+    player_of: Callable[[Envelope], Player | None] | None
     audit: Audit
     guard: Guard
     clock: Clock
@@ -141,7 +143,7 @@ class CellTurn:
         self.parts: dict[str, None] = {}  # Accounts that were split off the turn's own.
         self.questions: dict[str, Question] | None = None  # That it has asked its caller, by their ids.
         self._keys: TurnKeys | None = None
-        self.recorder: Recorder | None = None  # Of a durable capability, while it runs.
+        self.recorder: Recorder | Player | None = None  # Of a durable capability, while it runs.
 
     @property
     def context(self) -> Context:
@@ -256,9 +258,9 @@ class CellTurn:
             return await self._handle(instance, spec, terms, given)
         from .recorder import Recorder  # Cells without durable work do without it.
 
-        recorder = self.recorder = await Recorder.open(
-            self, cell.steps, cell.clock, cell.services.acting_for(envelope)
-        )
+        player = None if cell.player_of is None else cell.player_of(envelope)
+        person = cell.services.acting_for(envelope)
+        recorder = self.recorder = player or await Recorder.open(self, cell.steps, cell.clock, person)
         try:
             answer = await self._handle(instance, spec, terms, given)
         except BaseException as raised:

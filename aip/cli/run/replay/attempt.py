@@ -3,11 +3,12 @@
 The agent runs on the platform of `aip.testing`, with the code that the run was submitted with, at its own address and under its
 own idempotency key. Effects are answered from the record of the checkpoint shard; an effect that is not on record is refused
 (`NotReplayed`). The other agents of the plan run too and answer again, except AIP's own (models, tool servers): these reach
-outside, and refuse.
+outside, and refuse. Durable work gets the answers of models, tools and other agents from its transcript instead, as long as that
+is kept; its own capabilities run again.
 
 An agent repeats whatever it does without `ctx.effect`, such as writing a file: a replay is no sandbox. Not restored are the
 agent's memory (it starts from its last recorded checkpoint, which may be later than the attempt), the time of day, the budget,
-and the former answers of other agents.
+and without a transcript the former answers of other agents.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import functools
 import pdb
 import random
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -29,26 +31,23 @@ from aip.actors.runs.spec import Addresses
 
 from .... import testing
 from ....agent import Agent, Capability, Context
-from ....errors import AIPError, Corrupt, ErrorRecord, NotFound, Refused, UsageError, to_record
+from ....errors import AIPError, ApprovalDenied, Corrupt, ErrorRecord, NotFound, UsageError, to_record
 from ....orchestration import run_events as ev
 from ....orchestration.run import RunMachine
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Scopes
 from ....runtime.activation import AgentType
 from ....runtime.checkpoint import CheckpointTable
+from ....runtime.playback import NotReplayed, Player
 from ....runtime.ports import Activated, Checkpoints, EffectGrant
+from ....runtime.recorder import Asked
+from ....runtime.transcript_reader import LISTED_MAX, TranscriptReader
 from ....settings import DEFAULT_LIMITS
 from .journal import StoredRun, arguments_hash, recorded_effects
 
 AIP_PREFIX = "aip."  # Of the entries of AIP's own agents: models and tool servers, which reach outside.
 CALL_TIMEOUT_S = 3_600.0  # For an attempt without a timeout of its own.
 DEBUG_TIMEOUT_S = 24 * 3_600.0
-
-
-class NotReplayed(Refused):
-    """A replay does not reach outside, and has no record to answer from."""
-
-    code = "refused.not_replayed"
 
 
 @dataclass(slots=True)
@@ -293,10 +292,39 @@ class Replayed:
     error: ErrorRecord | None = None
     effects_answered: list[str] = field(default_factory=list)
     effects_refused: list[str] = field(default_factory=list)
+    transcript: str = ""
+    parted: list[str] = field(default_factory=list)  # From the transcript.
 
     @property
     def outcome(self) -> dict[str, Any]:
         return outcome(self.value, self.error)
+
+
+def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
+    """The transcript of the attempt with this name, if its capability is durable and the transcript is still kept."""
+    reader, before = TranscriptReader(stored.home.state, now=time.time()), ""
+    while before is not None:
+        page = reader.transcripts(run=stored.run, task=attempt.task, limit=LISTED_MAX, before=before)
+        for row in page["transcripts"]:
+            if row["capability"] == attempt.capability and row["agent"] == attempt.agent:
+                attempts = reader.transcript(row["id"])["attempts"]
+                if any(one["name"] == name for one in attempts):
+                    return reader.transcript(row["id"], whole=True)
+        before = page["next"]
+    return None
+
+
+def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
+    """Plays the steps that this attempt had. Own capabilities run again, unless a person has denied them."""
+    numbers = [one["number"] for one in saved["attempts"] if one["name"] == name]
+    steps = [one for one in saved["steps"] if one["attempt"] in numbers or not one["dropped"]]
+    denied = {one["key"] for one in steps if (one["error"] or {}).get("code") == ApprovalDenied.code}
+
+    def is_live(asked: Asked) -> bool:
+        is_own = asked.kind == "call" and asked.is_exact and asked.target == attempt.address
+        return is_own and asked.key not in denied
+
+    return Player(steps, is_live)
 
 
 async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger | None) -> Replayed:
@@ -313,7 +341,13 @@ async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger
         "labels": (("task", attempt.task), ("attempt", name)),
     }
     timeout_s = DEBUG_TIMEOUT_S if debugger is not None else attempt.timeout_s or CALL_TIMEOUT_S
-    async with testing.platform(*kinds, answers=attempt.answers) as platform:
+    saved = _transcript(stored, attempt, name)
+    player = None if saved is None else _player(saved, attempt, name)
+    # Nothing is performed, so an approval that the run had needs no person.
+    async with testing.platform(*kinds, answers=attempt.answers, approver=lambda _: True) as platform:
+        if saved is not None and player is not None:
+            platform.play(player)
+            again.transcript, again.parted = saved["id"], player.differences
         effects = RecordedEffects(platform.checkpoints, recorded_effects(stored.home), aliases)
         for cell in platform.cells.values():
             cell.checkpoints = effects

@@ -156,6 +156,8 @@ def _as_json(run: str, attempt: Attempt, replayed: Replayed, same: bool) -> dict
         "differences": found,
         "effects_answered": replayed.effects_answered,
         "effects_refused": replayed.effects_refused,
+        "transcript": replayed.transcript or None,
+        "parted": replayed.parted,
     }
 
 
@@ -177,6 +179,10 @@ def _show_attempt(session: Session, result: Mapping[str, Any]) -> None:
         session.write(text.line(f"at        {location}"))
     for line in difference_lines(result["differences"]):
         session.write(line)
+    if result["transcript"]:
+        session.say(f"models and tools were answered from the transcript {result['transcript']}")
+    for line in result["parted"]:
+        session.say(line)
     for key in result["effects_answered"]:
         session.say(f"effect {key}: answered from its record, not performed")
     for key in result["effects_refused"]:

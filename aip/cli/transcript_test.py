@@ -1,0 +1,116 @@
+"""`aip transcript test`: a real conversation as a test, which needs neither a model nor a platform (docs/testing.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ..errors import AIPError, UsageError
+from .framework.command import Command
+from .framework.output import show_value
+from .framework.session import Json, Session, current_session
+
+ENTRY = re.compile(r"([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):([A-Za-z_]\w*)\Z", re.ASCII)
+NAME = re.compile(r"[a-z0-9_]{1,64}\Z")
+# The conversation is in the JSON file alone: none of its texts becomes code.
+TEST = """import asyncio
+from pathlib import Path
+
+import aip.testing
+from {module} import {attribute}
+
+
+def test_{name}() -> None:
+    agent = aip.testing.configured({attribute}, config={config})
+    asyncio.run(aip.testing.play(agent, Path(__file__).with_suffix(".json")))
+"""
+
+
+@click.command(
+    "test",
+    cls=Command,
+    examples="""
+    aip transcript test last
+    aip transcript test last --name refund_of_a_lamp --agent agents:Support
+    """,
+)
+@click.argument("id", metavar="ID")
+@click.option(
+    "--name", default="", help="Of the test and its files.  [default: the agent's and the transcript's]"
+)
+@click.option(
+    "--agent",
+    "entry",
+    metavar="MODULE:CLASS",
+    default="",
+    help="The agent's class, if no plan here names it.",
+)
+@click.option(
+    "--into",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path(),
+    help="The folder for both files, from which the agent's module can be imported.  [default: this one]",
+)
+def save_test(id: str, name: str, entry: str, into: Path) -> None:
+    """Write a transcript and a test for pytest, which fails when the agent does otherwise than in this conversation.
+
+    The JSON file has all that was said, unencrypted: read it before you commit it.
+    """
+    from .transcript import find_transcript, transcripts_of
+
+    session = current_session()
+    with transcripts_of(session) as source:
+        saved = source.transcript(find_transcript(source, id), whole=True)
+    if saved["state"] not in ("succeeded", "failed"):
+        raise UsageError(f"the work of {saved['id']} is {saved['state']}", hint="take one that has ended")
+    planned, config = _of_plan(session, saved)
+    found = ENTRY.match(entry or planned)
+    if found is None:
+        raise UsageError(
+            f"{entry!r} is no class" if entry else f"no plan here names the class of {saved['agent']}",
+            hint="name it: --agent agents:Support",
+        )
+    name = name or f"{re.sub(r'[^a-z0-9]+', '_', saved['agent'])[:40]}_{saved['id'][2:8]}"
+    if not NAME.match(name):
+        raise UsageError(f"--name {name!r}: write up to 64 small letters, digits and underscores")
+    test, data = into / f"test_{name}.py", into / f"test_{name}.json"
+    if taken := next((one for one in (test, data) if one.exists()), None):
+        raise UsageError(f"{taken} exists already", hint="give another --name")
+    code = TEST.format(module=found[1], attribute=found[2], name=name, config=repr(config))
+    try:
+        into.mkdir(parents=True, exist_ok=True)
+        data.write_text(json.dumps(saved, ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
+        test.write_text(code, encoding="utf-8")
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            data.unlink()
+        raise UsageError(f"{into} cannot be written: {error.strerror}", hint="give another --into") from None
+    show_value(session, {"test": str(test), "transcript": str(data)}, lambda: session.write(str(test)))
+    session.say(f"{data} has the whole conversation; run the test with: pytest {test}")
+
+
+def _of_plan(session: Session, saved: Json) -> tuple[str, dict[str, Any]]:
+    """The class and the configuration of the agent, if it is of a run on this machine."""
+    from aip.actors.runs.spec import read_spec
+
+    if not saved["run"] or session.place[1] is not None:
+        return "", {}
+    try:
+        spec = read_spec(session.home, saved["run"])
+    except AIPError:  # The run was removed.
+        return "", {}
+    kind = saved["address"].partition("/")[0]
+    pool = next((use.spec for use in spec.pools if kind in use.spec.types), None)
+    if pool is None:
+        return "", {}
+    entry, config = pool.types[kind], pool.configs.get(kind, {})
+    return (
+        (config["entry"], config["config"])
+        if "code_root" in config and "entry" in config
+        else (entry, config)
+    )

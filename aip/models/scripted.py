@@ -1,0 +1,140 @@
+"""A model that says what a test has written down (`aip.testing.ScriptedModel`, docs/testing.md)."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from ..agent import Agent, Context, capability, unknown_capability
+from ..errors import AgentFailed
+from ..runtime import codec
+from ..runtime.activation import AgentType
+from . import structured_output
+from .chat import Answer, ToolCall, ToolChoice, checked_request
+from .errors import Unstructured
+
+_WORDS = re.compile(r"\s*\S+\s*|\s+")
+
+
+class ScriptEnded(AgentFailed):
+    """A scripted model was asked more often than its script has answers."""
+
+    code = "model.script_ended"
+    retryable = False
+    default_hint = "add an answer to the script; `requests` of the model has what it was asked"
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptedCall:
+    name: str
+    arguments: Mapping[str, Any]
+
+
+def tool_call(name: str, /, **arguments: Any) -> ScriptedCall:
+    """An answer of a scripted model that calls a tool, by the name under which it is offered."""
+    return ScriptedCall(name, arguments)
+
+
+class ScriptedModel(AgentType):
+    """The model `name` of a test. Each request takes the next entry of its script, and is kept in `requests`.
+
+        a text                               is the answer
+        `tool_call(…)`, or a list of them    calls these tools
+        an exception                         is raised
+        a function                           gets the request, and returns one of these
+        any other value                      is the answer as JSON, for an output schema
+
+    Requests and answers are checked as those of a real model are. They use no tokens and no money.
+    """
+
+    def __init__(self, name: str, *script: Any) -> None:
+        self.requests: list[dict[str, Any]] = []
+        self._script = script
+        address = name if name.startswith("models.") else f"models.{name}"
+        super().__init__(address, "", cls=type("ScriptedModel", (_Scripted,), {"model": self}))
+
+    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        self.requests.append(request)
+        number = len(self.requests)
+        if number > len(self._script):
+            raise ScriptEnded(
+                f"{self.name} is asked for answer {number}, and its script has {len(self._script)}"
+            )
+        entry = self._script[number - 1]
+        entry = entry(request) if callable(entry) else entry
+        if isinstance(entry, BaseException):
+            raise entry
+        answer = _answer_of(entry, number)
+        parsed = None
+        if request.get("schema") is not None and not answer.tool_calls:
+            parsed, problems = structured_output.parsed(answer.text, request["schema"])
+            if problems:
+                raise Unstructured(
+                    f"answer {number} of {self.name} does not fit the schema: {'; '.join(problems)}"
+                )
+        usage = dict.fromkeys(("input_tokens", "output_tokens", "cached_tokens", "tokens", "usd_micro"), 0)
+        return {
+            "text": answer.text,
+            "tool_calls": [call.as_json() for call in answer.tool_calls],
+            "parsed": parsed,
+            "finish": answer.finish,
+            "usage": {**usage, "requests": 1, "reported": True},
+            "message": answer.as_message(),
+        }
+
+
+def _answer_of(entry: Any, number: int) -> Answer:
+    calls = entry if isinstance(entry, list | tuple) else [entry]
+    if calls and all(isinstance(one, ScriptedCall) for one in calls):
+        made = tuple(
+            ToolCall(f"call-{number}-{place}", one.name, json.dumps(codec.as_json(one.arguments)))
+            for place, one in enumerate(calls, 1)
+        )
+        return Answer("", made, "tool_calls", None)
+    return Answer(entry if isinstance(entry, str) else json.dumps(codec.as_json(entry)), (), "stop", None)
+
+
+class _Scripted(Agent):
+    """The agent of a scripted model, with the capabilities of a `ModelAgent`."""
+
+    reentrant = True
+    open_ended = True
+    model: ScriptedModel
+
+    @capability
+    async def chat(
+        self,
+        messages: list[dict[str, Any]],
+        tools: list[dict[str, Any]] | None = None,
+        schema: dict[str, Any] | None = None,
+        max_output_tokens: int | None = None,
+        temperature: float | None = None,
+        stop: list[str] | None = None,
+        tool_choice: ToolChoice | None = None,
+        limit: dict[str, int] | None = None,
+    ) -> dict[str, Any]:
+        given = {
+            "messages": messages,
+            "tools": tools,
+            "schema": schema,
+            "max_output_tokens": max_output_tokens,
+            "temperature": temperature,
+            "stop": stop,
+            "tool_choice": tool_choice,
+        }
+        checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
+        return self.model.answer({name: value for name, value in given.items() if value is not None})
+
+    async def handle_stream(
+        self, capability: str, arguments: dict[str, Any], ctx: Context
+    ) -> AsyncGenerator[Any, None]:
+        """`chat_stream`: the text word by word, and the answer last."""
+        if capability != "chat_stream":
+            raise unknown_capability(type(self), capability)
+        answer = await self.chat(**self.capabilities["chat"].bind(arguments))
+        for word in _WORDS.findall(answer["text"]):
+            yield {"delta": word}
+        yield answer

@@ -1,0 +1,104 @@
+"""A run's transcript becomes a test (`aip transcript test`), and answers its replay (`aip run replay`)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import runpy
+import time
+from pathlib import Path
+
+import pytest
+import test_replay
+from click.testing import CliRunner
+from test_replay import RUN, WORKER, recorded
+
+from aip.actors.step_store import ShardSteps, StepStore
+from aip.cli.main import aip
+from aip.cli.run.replay.attempt import importable
+from aip.settings import Home
+from aip.testing import ScriptedModel, configured, platform
+
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: halves}
+inputs: {count: {type: integer}}
+agents:
+  worker: {use: "agents:Worker"}
+tasks:
+  think: {agent: worker, capability: think}
+"""
+AGENTS = """
+import random
+
+import aip
+
+
+class Worker(aip.Agent):
+    @aip.capability(durable=True)
+    async def think(self, ctx: aip.Context) -> str:
+        drawn = await ctx.step("draw", random.random)
+        answer = await ctx.model("writer").chat(messages=[{"role": "user", "content": f"Think of {drawn}"}])
+        return answer["text"]
+
+
+Helper = Worker
+"""
+SAID = '"""); raise SystemExit("a text became code")'
+
+
+class Peers:
+    def __init__(self, store: StepStore) -> None:
+        self.store = store
+
+    async def request_with_retry(self, name: str, method: str, payload: bytes) -> bytes:
+        return await self.store.serve(payload)
+
+
+async def work(home: Home) -> None:
+    """Have the run's one attempt made, with its steps recorded in the home."""
+    import agents
+
+    store = StepStore(home, "test", time.time, lambda _: None, lambda task: task.close(), lambda *_: None)
+    labels = (("task", "think"), ("attempt", f"{RUN}/think/0/1.1"))
+    async with platform(configured(agents.Worker, WORKER), ScriptedModel("writer", SAID)) as p:
+        for cell in p.cells.values():
+            cell.steps = ShardSteps(Peers(store), "shard")
+        fields = {"run": RUN, "labels": labels, "idempotency_key": f"{RUN}/think/0"}
+        await p.call(f"{WORKER}/{RUN}.worker.0", "think", fields=fields)
+    await store.close()
+
+
+@pytest.fixture
+def typed(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(test_replay, "AGENTS", AGENTS)
+    recorded(home, tmp_path, PLAN, {"think": lambda _: SAID})
+    with importable(tmp_path / "plan"):
+        asyncio.run(work(home))
+    return lambda *words: CliRunner().invoke(aip, words, env={"AIP_HOME": str(home.root)})
+
+
+def test_a_replay_has_the_recorded_answer_of_the_model(typed) -> None:
+    done = typed("run", "replay", "last/think", "-o", "json")
+    result = json.loads(done.stdout)
+    assert (done.exit_code, result["replayed"]["value"], result["parted"]) == (0, SAID, [])
+    assert result["transcript"].startswith("w-")
+
+
+def test_the_written_test_passes_until_the_agent_changes(typed, tmp_path: Path) -> None:
+    plan = tmp_path / "plan"
+    words = ("transcript", "test", "last", "--name", "thinking", "--into", str(plan))
+    assert typed(*words).exit_code == 0
+    assert "exists already" in typed(*words).stderr
+    with importable(plan):
+        runpy.run_path(str(plan / "test_thinking.py"))["test_thinking"]()
+    (plan / "agents.py").write_text(AGENTS.replace("Think of", "Forget"))
+    with importable(plan), pytest.raises(AssertionError, match=r"step 2: the model is sent .*Forget"):
+        runpy.run_path(str(plan / "test_thinking.py"))["test_thinking"]()
+
+
+@pytest.mark.parametrize("wrong", [("--agent", "agents:Worker; import os"), ("--name", "../up")])
+def test_a_wrong_name_writes_nothing(typed, tmp_path: Path, wrong: tuple[str, str]) -> None:
+    assert typed("transcript", "test", "last", "--into", str(tmp_path / "out"), *wrong).exit_code == 2
+    assert not (tmp_path / "out").exists()
