@@ -76,6 +76,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     assert gate is not None
     assert found is not None
     record = {
+        "run": run.id,
         "task": name,
         "digest": found.digest,
         "decision": "expired" if gate.by == BY_EXPIRY else gate.decision,

@@ -36,6 +36,12 @@ from typing import Any, NamedTuple
 
 Json = Mapping[str, Any]
 
+WAITS = (
+    "refused.approval",
+    "input.needed",
+    "work.sleeping",
+)  # An attempt that ends so is made again, and has not failed.
+
 OPEN = "open"
 NODES_MAX = 200_000  # No screen or tracing backend takes more; nodes beyond it are only counted.
 
@@ -247,7 +253,12 @@ class Tracer:
         self._report(event, "succeeded")
 
     def _failed(self, event: Json) -> None:
-        node = self._report(event, "failed", event.get("error"))
+        error = event.get("error")
+        if event.get("counted") is False and error and error.get("code") in WAITS:
+            node = self._report(event, "waited")
+            node.facts["waits"] = error.get("message")
+        else:
+            node = self._report(event, "failed", error)
         if event.get("again_at_s") is not None:
             node.facts["again_at_s"] = event["again_at_s"]
 

@@ -188,6 +188,7 @@ def test_the_trace_of_the_run_shows_who_was_asked_and_who_approved() -> None:
     events = json.loads(json.dumps([ev.to_json(ev.decode(record)) for record in world.journal]))
     nodes = [trace_of("r-1", view(world.machine), events).root]
     nodes += (child for node in nodes for child in node.children)
+    assert [node.outcome for node in nodes if node.kind == "attempt"] == ["waited", "succeeded"]
     (gate,) = (node for node in nodes if node.kind == "gate")
     assert (gate.name, gate.facts["by"], gate.outcome) == ("send.approval-1", "user:ada", "approve")
     (asked,) = (node for node in nodes if node.name == "approval_asked")

@@ -101,6 +101,7 @@ def test_durable_work_goes_on_with_a_denial_and_with_an_expiry(crashes: bool) ->
     world.succeed("ask")
     assert world.state == "succeeded"
     denied, expired = audited(world)
+    assert denied["run"] == "r-1"
     assert (denied["decision"], denied["comment"], denied["capability"]) == ("deny", "too much", "refund")
     assert (expired["decision"], "by" in expired) == ("expired", False)
 
