@@ -1,0 +1,9 @@
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: shop}
+models:
+  writer: {base_url: "http://127.0.0.1:8080/v1", model: small}
+tools:
+  time: {command: [python, -m, mcp_server_time], allow: [get_current_time]}
+agents:
+  support: {use: "agents:Support"}
