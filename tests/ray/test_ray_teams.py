@@ -87,7 +87,7 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
         plan = PLAN.replace("URL", server.url).replace('Payer"', 'Payer", isolation: process')
         run = submitted(platform, tmp_path, plan + TASKS)
         until(lambda: "payer.pay" in str(platform.run(run)) or platform.run(run)["state"] == "failed")
-        aip("approve", f"{run}/work")
+        aip("approve", run)
         until(is_paid.is_set)
         (cell,) = {
             one["cell"] for one in platform.agents(run) if one["running"] and ".payer:" in one["address"]
@@ -99,7 +99,7 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
     assert len(server.requests) == 6 + 1, "only the call in flight is made again"
 
     def attempts() -> list[Any]:
-        (task,) = (one for one in aip.json("run", "trace", run)["tree"]["children"] if one["kind"] == "task")
+        (task,) = (one for one in aip.json("run", "trace", run)["tree"]["children"] if one["name"] == "work")
         return [costs(one) for one in task["children"] if one["kind"] == "attempt"]
 
     until(lambda: attempts()[-1])
