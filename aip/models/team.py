@@ -182,7 +182,10 @@ class Children:
                 return {"spent": error.message}
 
         # As a step, so that a child that has ended is not started again, also if a later attempt finds room in the budget.
-        ended = await (ctx.step(f"child-{mark}", outcome) if turn_of(ctx).is_durable else outcome())
+        step = (
+            f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"  # The same when a transcript is played.
+        )
+        ended = await (ctx.step(step, outcome) if turn_of(ctx).is_durable else outcome())
         if "spent" in ended:
             raise PartSpent(
                 f"{member} has used up its part of the budget before its answer: {ended['spent']}"

@@ -103,7 +103,6 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
         return [costs(one) for one in task["children"] if one["kind"] == "attempt"]
 
     until(lambda: attempts()[-1])
-    print(aip("run", "trace", run))
     assert attempts() == [
         [("helper", 17, [("payer", 17, [])])],
         [("helper", 17, [("payer", 0, []), ("payer", 17, [])])],
