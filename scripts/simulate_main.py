@@ -29,6 +29,7 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "platform": simulate.simulate,
     "road": simulate.simulate,
     "lifecycle": partial(simulate.simulate, lifecycle=True),
+    "durable": partial(simulate.simulate, durable=True),
     "consensus": raft,
     "council": council.simulate,
 }
@@ -36,7 +37,8 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
 
 
 @click.command(
-    help="The runtime under faults or under acts of users, a group that agrees by Raft, or a council with liars: "
+    help="The runtime under faults or under acts of users, a model's loop under crashes, "
+    "a group that agrees by Raft, or a council with liars: "
     "on a virtual clock, with events drawn from seeds."
 )
 @click.argument("name", type=click.Choice(SIMULATIONS))

@@ -47,6 +47,7 @@ STATE = ("B3", "A2", "A3", "A4", "A5", "E1", "E2", "E3", "E4", "J1", "R1", "R2",
 ROWS = (*DELIVERY, *STATE, "alive", "settled", "leak", "live", "internal")
 REPLICAS = ("C1", "C2", "C3", "read", "applied")  # Only where there are any (`replication.py`).
 LIFECYCLE = ("Q2", "Q3", "S1", "S2", "S3")  # Only where users act (`lifecycle.py`).
+DURABLE = ("W1", "W2", "W7")  # Only in the loop of a model (`durable.py`).
 
 
 class Place(Protocol):
@@ -144,7 +145,7 @@ class Checker:
         self.tail.append((now, text))
 
     def violate(self, row: str, text: str) -> None:
-        assert row in (*ROWS, *REPLICAS, *LIFECYCLE), row
+        assert row in (*ROWS, *REPLICAS, *LIFECYCLE, *DURABLE), row
         self.event("VIOLATION", row, text)
         if len(self.violations) < VIOLATIONS_MAX:
             self.violations.append(Violation(row, text, self._clock()))

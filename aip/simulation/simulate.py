@@ -12,6 +12,7 @@ from typing import Any
 
 from ..runtime.replicated_journal import use_replicas
 from .clock import Stalled, VirtualLoop
+from .durable import DurableWorld
 from .invariants import Violation
 from .lifecycle import LifecycleWorld
 from .world import World
@@ -41,19 +42,23 @@ def simulate(
     many_clocks: bool = False,
     replicas: int = 1,
     lifecycle: bool = False,
+    durable: bool = False,
 ) -> Result:
     """One world from its seed to its end, or to its first violation. With `many_clocks` its cells have a clock each.
 
-    With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead.
+    With `lifecycle` nothing fails, and users stop the platform, upgrade agents and end cells instead. With `durable`
+    processes crash at the steps of a model's loop.
     """
     collecting = gc.isenabled()
     gc.disable()  # A collection closes forgotten generators, at a moment that depends on what ran before.
     loop = VirtualLoop(random.Random(f"{seed} loop"))
-    world = (
-        LifecycleWorld(seed, loop)
-        if lifecycle
-        else World(seed, loop, many_clocks=many_clocks, replicas=replicas)
-    )
+    world: World
+    if lifecycle:
+        world = LifecycleWorld(seed, loop)
+    elif durable:
+        world = DurableWorld(seed, loop)
+    else:
+        world = World(seed, loop, many_clocks=many_clocks, replicas=replicas)
     if verbose:
         world.checker.tail = deque()
     loop.set_exception_handler(world.uncaught)
