@@ -35,7 +35,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, PositiveFloat, field_validator
 
-from aip.agent import PLAIN, Agent, Approval, Context, Terms
+from aip.agent import Agent, Context
 from aip.compute.sandbox import (
     Demand,
     HostFeatures,
@@ -46,6 +46,7 @@ from aip.compute.sandbox import (
     remove_leftovers,
 )
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
+from aip.terms import PLAIN, Approval, Terms
 
 from .pool import SANDBOXED, SANDBOXED_REENTRANT
 

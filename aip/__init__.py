@@ -10,12 +10,13 @@ from . import former_names
 from .settings import VERSION
 
 if TYPE_CHECKING:
-    from .agent import Agent, AgentRef, Approval, Context, Principal, Reservation, agent_of, capability
+    from .agent import Agent, AgentRef, Context, Principal, Reservation, agent_of, capability
     from .client import Platform, connect
     from .errors import AgentFailed, AIPError
     from .message import Message
     from .models import LLMAgent
     from .orchestrator import Orchestrator
+    from .terms import Approval
 
 __version__ = VERSION
 former_names.install()
@@ -40,6 +41,7 @@ __all__ = [
 _MODULES = {
     "AIPError": "errors",
     "AgentFailed": "errors",
+    "Approval": "terms",
     "LLMAgent": "models",
     "Message": "message",
     "Orchestrator": "orchestrator",

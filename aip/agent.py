@@ -48,6 +48,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar, overlo
 from .errors import AgentFailed, InvalidPayload, UnknownCapability, UsageError
 from .ids import check_capability, memory_address
 from .message import MESSAGE_FIELD, Message, text_message
+from .terms import PLAIN, Terms, seconds_of, timer_of
+from .terms import Approval as Approval  # Authors import it with the other classes.
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta
@@ -57,9 +59,6 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 STEP = re.compile(r"[A-Za-z0-9_.:-]{1,100}\Z")  # Part of idempotency keys, which go into headers.
-APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
-APPROVERS_MAX = 64  # As for an approval that the policy demands.
-WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that waits are kept for longer.
 
 
 class Turn(Protocol):
@@ -257,7 +256,7 @@ class Context:
         """
         if at is None and after is None and every is None and not key:
             return await self._turn.send(target, message, capability)
-        return await self._turn.send(target, message, capability, _timer(at, after, every, key))
+        return await self._turn.send(target, message, capability, timer_of(at, after, every, key))
 
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if it has one. A message that is due already is delivered."""
@@ -603,128 +602,6 @@ class CapabilityRef:
         if name.startswith("__"):  # Python asks any object for some of these.
             raise AttributeError(name)
         return CapabilityRef(self._context, self._address, f"{self._capability}.{name}")
-
-
-@dataclass(frozen=True, slots=True, init=False)
-class Approval:
-    """A person's approval that each call of a capability needs first (docs/durable.md).
-
-        aip.Approval("role:editor", "user:ada", when="usd > 50", question="Refund this?", expires="24h")
-
-    One of the approvers is enough. `when` is a condition on the arguments in CEL; where it cannot be evaluated, the approval is
-    needed. After `expires` the call counts as denied.
-    """
-
-    approvers: tuple[str, ...]
-    when: str
-    question: str
-    expires_s: float | None
-
-    def __init__(
-        self,
-        *approvers: str,
-        when: str = "",
-        question: str = "",
-        expires: str | float | timedelta | None = None,
-    ) -> None:
-        if not 0 < len(approvers) <= APPROVERS_MAX or not all(
-            isinstance(one, str) and APPROVER.match(one) for one in approvers
-        ):
-            raise UsageError(
-                f"Approval{approvers!r}: name 1 to {APPROVERS_MAX} approvers",
-                hint='such as "role:editor" or "user:ada"',
-            )
-        if not isinstance(when, str) or not isinstance(question, str):
-            raise UsageError("Approval: `when` and `question` are texts", hint='such as when="usd > 50"')
-        expires_s = None if expires is None else seconds_of(expires, "Approval(expires=…)")
-        if expires_s == 0:
-            raise UsageError("Approval(expires=…) leaves no time to decide", hint='such as "24h"')
-        for name, value in zip(self.__slots__, (approvers, when, question, expires_s), strict=True):
-            object.__setattr__(self, name, value)
-
-    def as_json(self) -> dict[str, Any]:
-        return {
-            "approvers": list(self.approvers),
-            "when": self.when,
-            "question": self.question,
-            "expires_s": self.expires_s,
-        }
-
-    @classmethod
-    def from_json(cls, given: Mapping[str, Any]) -> Approval:
-        texts = {name: given.get(name, "") for name in ("when", "question")}
-        approvers = given.get("approvers")
-        return cls(
-            *(approvers if isinstance(approvers, list) else ()), **texts, expires=given.get("expires_s")
-        )
-
-
-def _timer(
-    at: datetime | float | None,
-    after: str | float | timedelta | None,
-    every: str | float | timedelta | None,
-    key: str,
-) -> dict[str, Any]:
-    """The fields of `aip.messaging.messages.Timer`. Raises `UsageError`."""
-    from datetime import datetime
-
-    if not isinstance(key, str):
-        raise UsageError(f"send: the key {key!r} is no text")
-    if at is not None and after is not None:
-        raise UsageError("send: both `at` and `after` are given", hint="give one of them")
-    timer: dict[str, Any] = {}
-    if at is not None:
-        at_s = at.timestamp() if isinstance(at, datetime) and at.utcoffset() is not None else at
-        if isinstance(at_s, bool) or not isinstance(at_s, int | float) or not 0 < at_s < float("inf"):
-            raise UsageError(
-                f"send: at={at!r} is no time",
-                hint="give a datetime with a time zone, or seconds since the Unix epoch",
-            )
-        timer["at"] = float(at_s)
-    if after is not None:
-        timer["after_s"] = seconds_of(after, "send: after")
-    if every is not None:
-        timer["every_s"] = seconds_of(every, "send: every")
-        if not timer["every_s"]:
-            raise UsageError("send: a timer cannot repeat every 0 s", hint='give a duration, such as "1h"')
-    if not timer:
-        raise UsageError(
-            "send: `key` names a timer, and no time is given", hint="add `at`, `after` or `every`"
-        )
-    return {**timer, "key": key}
-
-
-def seconds_of(duration: str | float | timedelta, where: str) -> float:
-    """The seconds of a duration: a number of them, a `timedelta`, or a text such as `1h30m`. Raises `UsageError`."""
-    from datetime import timedelta
-
-    from .amounts import duration_s
-
-    found: Any = duration_s(duration) if isinstance(duration, str) else duration
-    found = found.total_seconds() if isinstance(found, timedelta) else found
-    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 <= found <= WAIT_S_MAX:
-        raise UsageError(
-            f"{where}: {duration!r} is no duration from 0 to {WAIT_S_MAX // 86_400:g} days",
-            hint='give seconds, a timedelta, or a text such as "90s" or "3d"',
-        )
-    return float(found)
-
-
-@dataclass(frozen=True, slots=True)
-class Terms:
-    """How a capability is run, as `@capability` describes."""
-
-    durable: bool = False
-    effect: bool = False
-    approval: Approval | None = None
-
-    def as_json(self) -> dict[str, Any]:
-        """As in a manifest, which has only those that are set."""
-        flags = {name: True for name in ("durable", "effect") if getattr(self, name)}
-        return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}
-
-
-PLAIN = Terms()
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
 
 import msgspec
 
-from ..agent import Agent, Capability, Context, Principal, Terms, Turn, unknown_capability
+from ..agent import Agent, Capability, Context, Principal, Turn, unknown_capability
 from ..errors import (
     AgentFailed,
     AgentLost,
@@ -35,6 +35,7 @@ from ..errors import (
 )
 from ..ids import WELL_KNOWN, base_type, check_address, is_channel, project_of, well_known
 from ..settings import Limits
+from ..terms import Terms
 from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.

@@ -36,7 +36,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta
 
-from ...agent import WAIT_S_MAX, Context, Reservation, turn_of
+from ...agent import Context, Reservation, turn_of
 from ...errors import (
     TEXT_CHARS_MAX,
     AgentFailed,
@@ -57,6 +57,7 @@ from ...runtime import codec
 from ...runtime.question import Question
 from ...runtime.turn import URI_CHARS_MAX
 from ...runtime.turn_keys import Scope
+from ...terms import WAIT_S_MAX
 from . import wire
 from .limits import (
     CODE_CHARS_MAX,

@@ -33,11 +33,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from ...agent import Approval, Context, turn_of
+from ...agent import Context, turn_of
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
 from ...ids import check_capability
 from ...runtime import codec
 from ...runtime.token_bucket import TokenBucket
+from ...terms import Approval
 from ...uri_template import UriTemplate
 from . import wire
 from .host_calls import HostCalls, trusted_error

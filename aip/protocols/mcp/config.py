@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from ...agent import Approval
 from ...errors import UsageError
 from ...secret import is_reference
 from ...settings import Home
 from ...spelling import identity, normal_name
+from ...terms import Approval
 from .untrusted import ALL, NAME_CHARS_MAX, RESULT_BYTES_MAX, TOOLS_MAX
 
 SECRET = re.compile(

@@ -80,11 +80,11 @@ class Output:
             return [self._aliased(item, _item(one, at), _item(other, at)) for at, item in enumerate(value)]
         one, other = max(fitting, key=lambda pair: len(value.keys() & _properties(pair[1]).keys()))
         # pydantic lists the fields of both schemas in one order.
-        aliases = dict(zip(_properties(other), _properties(one), strict=False))
+        aliases: dict[str, str] = dict(zip(_properties(other), _properties(one), strict=False))
         fields = {alias: field for field, alias in aliases.items()}
         if value.keys() <= fields.keys():  # Its model has `serialize_by_alias`.
             aliases = {}
-        renamed: dict[str, Any] = {aliases.get(name, name): item for name, item in value.items()}
+        renamed: dict[str, Any] = {aliases.get(name) or name: item for name, item in value.items()}
         return {
             name: self._aliased(item, _member(one, name), _member(other, fields.get(name, name)))
             for name, item in renamed.items()

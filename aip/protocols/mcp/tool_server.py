@@ -34,11 +34,12 @@ from typing import Any, ClassVar
 from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
-from ...agent import Agent, Context, Terms
+from ...agent import Agent, Context
 from ...backoff import Backoff
 from ...errors import AgentFailed, DeadlineExceeded, EffectInDoubt, InputNeeded, InvalidPayload
 from ...model_tools import digest
 from ...secret import resolve
+from ...terms import Terms
 from .config import ServerConfig
 from .connection import Connection, ToolServerLost, ToolServerUnasked
 from .open_call import OpenCall
