@@ -16,8 +16,10 @@ between, a repetition completes it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -26,6 +28,7 @@ from aip.errors import AIPError, Corrupt, ErrorRecord, NotFound, from_record, to
 from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
+from aip.runtime.conversations import conversation_owner
 from aip.runtime.disk import NO_ROOM, DiskStorage
 from aip.runtime.journal import DiskFull
 from aip.runtime.ports import Clock
@@ -44,7 +47,7 @@ from aip.runtime.step_log import (
 from aip.runtime.transcript import State, Work
 from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
 from aip.runtime.transcript_index import ALL, person_key
-from aip.settings import Home
+from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import last_view, last_view_changed
 
 from .peers import Peers
@@ -56,6 +59,7 @@ SILENT_S = 600.0
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
+PLANS_MAX = 1_000  # Whose `transcripts` is remembered.
 # After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
 SWEEP_AFTER_START_S = 60.0
 # Of entries in one answer; one more, the largest, still fits a packet.
@@ -184,6 +188,8 @@ class StepStore:
             return _DONE
         # Files are small and read on the loop: filing must not come between a look at one and the decision.
         id = request.work.id if isinstance(request, Open) else request.id
+        if isinstance(request, Open) and "message" in request.work.labels:
+            request = Open(await self._of_message(request.work))
         await self._unchanged(id)
         filed = self.files.read(id)
         if isinstance(request, Open):
@@ -202,6 +208,14 @@ class StepStore:
             )
             room_bytes -= len(page[-1])
         return Answer(log.attempt, log.count, page)
+
+    async def _of_message(self, work: Work) -> Work:
+        """Work that the broker has delivered. Its envelope has neither the labels of its run's plan nor its sender's chain."""
+        labels = work.labels
+        if lifetime.LABEL not in labels and RUN.match(work.run):
+            labels = {**labels, **await asyncio.to_thread(_kept_by_plan, self._home.root, work.run)}
+        is_private = work.is_private or bool(conversation_owner(labels.get("sender", "")))
+        return msgspec.structs.replace(work, labels=labels, is_private=is_private)
 
     async def _append(self, request: Append) -> None:
         id, entry = request.id, request.entry
@@ -445,6 +459,21 @@ class StepStore:
         files.remove(gone)  # First: it makes room.
         files.write(changed, self._clock())
         return [log.work.id for log in changed], gone
+
+
+@lru_cache(PLANS_MAX)
+def _kept_by_plan(home: Path, run: str) -> Mapping[str, str]:
+    """The label with the `transcripts` of a run's plan, if it has one."""
+    from aip.orchestration.parse import parse  # Most shards never read a plan.
+
+    from .runs.spec import read_spec
+
+    try:
+        spec = read_spec(Home(home), run)
+    except NotFound:
+        return {}
+    labels = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).labels
+    return {name: value for name, value in labels.items() if name == lifetime.LABEL}
 
 
 def erase_offline(home: Home, person: str, clock: Clock) -> int:

@@ -8,15 +8,18 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 from step_kit import OTHER_RUN, RUN, Shard, entry, work
 from test_step_store import LARGE, no_room, shard  # noqa: F401
 
 from aip.actors import step_store
+from aip.actors.runs.spec import RunSpec, write_spec
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import NotFound
 from aip.governance.audit.segments import log_path, read
 from aip.runtime import transcript_index
+from aip.runtime.conversations import conversation_key
 from aip.runtime.journal import DiskFull
 from aip.runtime.step_log import StepsErased, Superseded
 from aip.runtime.transcript_files import TranscriptFiles
@@ -110,6 +113,19 @@ async def test_the_end_of_the_platform_removes_what_ended_runs_left(shard: Shard
     shard.run_is("succeeded")
     await shard.store.close()
     assert not shard.on_disk("Elm Street")
+
+
+async def test_a_message_to_an_agent_of_a_run_has_the_time_of_its_plan_and_the_privacy_of_its_sender(
+    shard: Shard,
+) -> None:
+    plan = (
+        b"{apiVersion: aip/v1, kind: Plan, metadata: {name: a}, transcripts: 7d, agents: {a: {use: 'a:A'}}}"
+    )
+    write_spec(shard.home, RunSpec(RUN, plan, "plan.yaml", b"\x80", {}, [], "user:ada", 0.0))
+    labels = {"message": "m-1", "sender": f"talker@p/{conversation_key('user:ada', 'c1')}"}
+    await shard.attempt(one := replace(work("a", run=RUN), labels=labels))
+    found = shard.reader().transcript(one.id)
+    assert (found["kept_until_s"], found["is_private"]) == (shard.now + 7 * DAY_S, True)
 
 
 async def some_of_ada(shard: Shard) -> None:
