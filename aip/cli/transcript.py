@@ -1,9 +1,10 @@
-"""`aip transcript list | show`: what agents asked of their models and tools, and what came back (docs/transcripts.md)."""
+"""`aip transcript list | show | test`: what agents asked of their models and tools, and what came back (docs/transcripts.md)."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,6 +16,7 @@ from .framework.arguments import RunAddress, RunAddressType
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session, current_session
+from .transcript_test import save_test
 
 if TYPE_CHECKING:
     from ..client.interface import TranscriptSource
@@ -48,6 +50,14 @@ def find_transcript(source: TranscriptSource, typed: str) -> str:
     raise NotFound("there are no transcripts yet", hint="durable work has them, such as `ask` of an LLMAgent")
 
 
+def views_of_run(source: TranscriptSource, run: str) -> Iterator[Json]:
+    """All transcripts of a run that may be read."""
+    for row in _rows(source, sys.maxsize, run=run):
+        if row["readable"]:
+            with suppress(NotFound):  # It has expired, or ended with `transcripts: off`, since it was listed.
+                yield source.transcript(row["id"])
+
+
 def _rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]:
     from ..runtime.transcript_reader import LISTED_MAX
 
@@ -70,6 +80,9 @@ def _rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]
 )
 def transcript() -> None:
     """Read what agents asked of their models and tools: list, show."""
+
+
+transcript.add_command(save_test)
 
 
 def _usd(row: Row) -> str:

@@ -14,7 +14,7 @@ Spans follow the semantic conventions for generative AI (v1.41, status: developm
     refusal, note                                 an event of the span above
 
 Attributes that the conventions do not name begin with `aip.`. Spending is `gen_ai.usage.…_tokens` where its unit says which
-tokens, else `aip.spent.UNIT`. No span has prompts or answers: the journal does not hold them for others to read.
+tokens, else `aip.spent.UNIT`. Prompts and answers come from transcripts, and only on request (`step_spans.py`).
 
 Ids are hashes of the run and the node, so a run that is exported twice is the same trace twice. Only ended nodes become spans, as
 OpenTelemetry wants it: the rest of a running run comes with a later export, under the ids that the first one announced.
@@ -46,7 +46,7 @@ USAGE = {
     "input_tokens": "gen_ai.usage.input_tokens",
     "output_tokens": "gen_ai.usage.output_tokens",
 }
-FINE = frozenset({"succeeded", "skipped", "answered", "done", "approve"})
+FINE = frozenset({"succeeded", "skipped", "answered", "done", "approve", "waited"})
 Value = str | bool | int | float
 
 
@@ -109,16 +109,16 @@ def _span(trace: Trace, node: Node, own_id: int, parent_id: int | None, ended_at
     name, kind, attributes = _SHAPES[node.kind](trace, node)
     attributes["gen_ai.conversation.id"] = trace.run
     attributes["aip.outcome"] = node.outcome
-    attributes |= _spending(node.facts.get("spent") or {})
+    attributes |= spending(node.facts.get("spent") or {})
     error = None
     if node.error is not None or node.outcome not in FINE:
         code = str((node.error or {}).get("code") or f"aip.{node.outcome}")
         attributes["error.type"] = code
-        error = _cut((node.error or {}).get("message") or code)
+        error = cut((node.error or {}).get("message") or code)
     events = tuple(_event(child) for child in node.children if child.kind in ("refusal", "note"))
-    start_ns = _ns(node.started_at_s)
+    start_ns = nanoseconds(node.started_at_s)
     # A clock that was set back gives an end before the start; backends take a span of no length.
-    end_ns = max(_ns(ended_at_s), start_ns)
+    end_ns = max(nanoseconds(ended_at_s), start_ns)
     return Span(
         trace_id(trace.run), own_id, parent_id, name, kind, start_ns, end_ns, attributes, events, error
     )
@@ -149,7 +149,7 @@ def _gate(_: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
 def _attempt(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
     facts = node.facts
     agent = str(facts["agent"] or node.name)
-    name, kind, attributes = _asked(
+    name, kind, attributes = shape_of_call(
         agent, f"{trace.run}.{agent}.{facts['replica']}", facts["capability"], node.id
     )
     named = {key: facts.get(key) for key in ("task", "unit", "attempt", "lease", "replica", "generation")}
@@ -159,11 +159,13 @@ def _attempt(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]
 def _message(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
     recipient = str(node.facts["recipient"])
     agent = plan_agent(recipient, trace.run)[0]
-    name, kind, attributes = _asked(agent, recipient, node.name, node.id)
+    name, kind, attributes = shape_of_call(agent, recipient, node.name, node.id)
     return name, kind, {**attributes, "aip.sender": str(node.facts["sender"])}
 
 
-def _asked(agent: str, address: str, capability: object, call: str) -> tuple[str, SpanKind, dict[str, Value]]:
+def shape_of_call(
+    agent: str, address: str, capability: object, call: str
+) -> tuple[str, SpanKind, dict[str, Value]]:
     """The span of a call: of a model, a tool, or another agent."""
     attributes: dict[str, Value] = {"aip.capability": str(capability or "")}
     if agent.startswith(MODELS):
@@ -173,17 +175,19 @@ def _asked(agent: str, address: str, capability: object, call: str) -> tuple[str
         attributes["gen_ai.provider.name"] = "aip"
         return f"chat {model}", SpanKind.CLIENT, attributes
     if agent.startswith(TOOLS):
-        return _tool(str(capability), "extension", call, attributes | {"aip.tool_server": agent})
+        return shape_of_tool(str(capability), "extension", call, attributes | {"aip.tool_server": agent})
     attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.agent.name": agent}
     attributes["gen_ai.agent.id"] = address
     return f"invoke_agent {agent}", SpanKind.INTERNAL, attributes
 
 
 def _effect(_: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
-    return _tool(node.name, "function", str(node.facts["key"]), {"aip.agent": str(node.facts["agent"])})
+    return shape_of_tool(
+        node.name, "function", str(node.facts["key"]), {"aip.agent": str(node.facts["agent"])}
+    )
 
 
-def _tool(
+def shape_of_tool(
     name: str, kind: str, call: str, more: Mapping[str, Value]
 ) -> tuple[str, SpanKind, dict[str, Value]]:
     attributes: dict[str, Value] = {
@@ -209,10 +213,10 @@ _SHAPES: dict[str, Any] = {
 def _event(node: Node) -> SpanEvent:
     facts = {"outcome": node.outcome or None, "code": (node.error or {}).get("code"), **node.facts}
     name = f"aip.{node.kind}.{node.name}" if node.kind == "refusal" else f"aip.{node.name}"
-    return SpanEvent(name, _ns(node.started_at_s), _named(facts))
+    return SpanEvent(name, nanoseconds(node.started_at_s), _named(facts))
 
 
-def _spending(spent: Mapping[str, int]) -> dict[str, Value]:
+def spending(spent: Mapping[str, int]) -> dict[str, Value]:
     return {USAGE.get(unit, f"aip.spent.{unit}"): amount for unit, amount in spent.items()}
 
 
@@ -224,15 +228,15 @@ def _named(facts: Mapping[str, Any]) -> dict[str, Value]:
 def _value(value: Any) -> Value:
     if isinstance(value, bool | int | float):
         return value
-    return _cut(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str))
+    return cut(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str))
 
 
-def _cut(text: object) -> str:
+def cut(text: object) -> str:
     whole = str(text)
     return whole if len(whole) <= TEXT_CHARS_MAX else f"{whole[: TEXT_CHARS_MAX - 1]}…"
 
 
-def _ns(at_s: float) -> int:
+def nanoseconds(at_s: float) -> int:
     # A float holds a point in time to some 0.2 microseconds; more digits are noise.
     return round(at_s * 1e6) * 1_000
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import Corrupt
+from ...errors import Corrupt, UsageError
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command, chosen_output
@@ -17,6 +17,7 @@ from ..framework.output import show_value
 from ..framework.session import Json, Session, current_session
 
 if TYPE_CHECKING:
+    from ...telemetry.otel import Span
     from ...telemetry.trace import Node, Trace
 
 OTLP = "otlp-json"
@@ -31,28 +32,40 @@ NO_MESSAGES = "single messages are missing: the audit log has no `messages` entr
     aip run trace last
     aip run trace last -o otlp-json > run.json
     aip run trace last --export
+    aip run trace last --export --content
     """,
 )
 @click.argument("address", metavar="RUN", type=RUN)
 @click.option(
     "--export", "send", is_flag=True, help="Send the spans to the collector at OTEL_EXPORTER_OTLP_ENDPOINT."
 )
-def trace(address: RunAddress, send: bool) -> None:
+@click.option(
+    "--content", is_flag=True, help="Put prompts, answers, and tools' arguments and results into the spans."
+)
+def trace(address: RunAddress, send: bool, content: bool) -> None:
     """Show a run as a tree of causes: tasks, attempts, messages, effects, refusals and spending.
 
     The tree is made from the run's journal and the audit log. Spans follow OpenTelemetry's conventions for generative AI. Their
-    ids are derived from the run's id, so exporting them twice creates no duplicates.
+    ids are derived from the run's id, so exporting them twice creates no duplicates. Steps of durable work come from its
+    transcripts.
     """
     session = current_session()
+    is_otlp = chosen_output(click.get_current_context()) == OTLP
+    if content and not (send or is_otlp):
+        raise UsageError(
+            "--content is for spans", hint=f"add --export or -o {OTLP}; to read them: aip transcript list"
+        )
     with session.runs() as known:
         run_id = address.find(known)
         found = read_trace(session, run_id, known.run(run_id), known.events(run_id))
     if send:
-        _export(session, found)
-    elif chosen_output(click.get_current_context()) == OTLP:
-        from ...telemetry.otel import otlp_document, spans_of
+        _export(session, found, content)
+    elif is_otlp:
+        from ...telemetry.otel import otlp_document
 
-        session.write(text.pretty_json(otlp_document(spans_of(found), resource(), _version())))
+        session.write(
+            text.pretty_json(otlp_document(_spans(session, found, content), resource(), _version()))
+        )
     else:
         _show(session, found)
 
@@ -87,11 +100,19 @@ def _version() -> str:
     return __version__
 
 
-def _export(session: Session, found: Trace) -> None:
-    from ...telemetry.otel import collector_endpoint, export_spans, spans_of, trace_id
+def _spans(session: Session, found: Trace, content: bool) -> Iterator[Span]:
+    from ...telemetry.step_spans import spans_with_steps
+    from ..transcript import transcripts_of, views_of_run
+
+    with transcripts_of(session) as source:
+        yield from spans_with_steps(found, views_of_run(source, found.run), content=content)
+
+
+def _export(session: Session, found: Trace, content: bool) -> None:
+    from ...telemetry.otel import collector_endpoint, export_spans, trace_id
 
     url = collector_endpoint(os.environ)
-    sent = export_spans(spans_of(found), resource(), os.environ)
+    sent = export_spans(_spans(session, found, content), resource(), os.environ)
     trace = f"{trace_id(found.run):032x}"
     result = {"run": found.run, "trace_id": trace, "spans": sent, "endpoint": url}
     show_value(session, result, lambda: session.write(f"{trace}  {text.count(sent, 'span')}"))
