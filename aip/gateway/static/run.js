@@ -6,6 +6,7 @@ import {
   address, bar, command, count, duration, icon, moment, money, now, number, ORDER, person, question, shares, text, tone,
 } from './parts.js'
 import {LINES, taskView} from './task.js'
+import {callsView, callView, watchTranscripts} from './transcript.js'
 
 const PAGE = 100
 const LOG_EVERY_MS = 2_000
@@ -26,10 +27,12 @@ export function runPage(app, id) {
     const before = Object.entries(state.run?.tasks ?? {}).filter(([name]) => !gone.has(name))
     const tasks = {...Object.fromEntries(before), ...change.tasks}
     const isDrawn = state.run && Object.keys(state.run.tasks).length === Object.keys(tasks).length && !gone.size
+    const hasMoved = state.run?.state !== change.state
     state.run = {...change, tasks}
     state.first ??= Object.keys(tasks).find(name => tasks[name].state === 'failed')
     if (!isDrawn) draw()
     if (chosen() in change.tasks) detail.now()
+    if (hasMoved || chosen() in change.tasks) transcripts.now()
     app.later()
   }, error => {
     state.missing = error
@@ -55,6 +58,13 @@ export function runPage(app, id) {
     return tone(state.run.tasks[name].state) === 'busy' ? LOG_EVERY_MS : Infinity
   })
 
+  const isService = run => run.state === 'serving' || (run.state !== 'accepted' && !Object.keys(run.tasks).length)
+  const transcripts = watchTranscripts(app, () => {
+    const task = state.run?.tasks[chosen()]
+    if (task) return {filter: {run: id, task: chosen()}, isLive: tone(task.state) === 'busy', opensFirst: true}
+    return state.run && isService(state.run) ? {filter: {run: id}, isLive: !ENDED.has(state.run.state)} : null
+  })
+
   // The run
 
   const act = verb => () => app.perform(() => post(`${path}/${verb}`))
@@ -74,16 +84,17 @@ export function runPage(app, id) {
     return html`<header class="top">
       <div class="name"><h1>${text(run.plan)}</h1>
         <span class="state ${tone(run.state)}">${icon(run.state)}${run.state}</span><code>${id}</code></div>
-      <dl>${figure('Tasks', number(done), `of ${number(states.length)}`)}
+      <dl>${states.length || !isService(run) ? html`${figure('Tasks', number(done), `of ${number(states.length)}`)}
         ${figure('Running', number(counts.busy ?? 0))}
-        ${figure('Failed', number(counts.bad ?? 0), '', counts.bad > 0)}
+        ${figure('Failed', number(counts.bad ?? 0), '', counts.bad > 0)}` : nothing}
         ${figure('Time', duration(took_s))}
-        ${figure('Cost', money(run.spend?.spent.usd_micro), limit ? `of ${money(limit)}` : '')}</dl>
+        ${isService(run) && !Object.keys(run.spend?.limits ?? {}).length ? nothing // Only a budget adds up its calls.
+        : figure('Cost', money(run.spend?.spent.usd_micro), limit ? `of ${money(limit)}` : '')}</dl>
       ${app.may('operator') && !ENDED.has(run.state) ? html`<div class="acts">
         ${run.state === 'paused' ? html`<button @click=${act('resume')}>Resume</button>`
         : html`<button @click=${act('pause')}>Pause</button>`}
         <button @click=${cancel}>Cancel…</button></div>` : nothing}
-      ${bar(counts, states.length || 1, 5)}
+      ${states.length ? bar(counts, states.length, 5) : nothing}
     </header>`
   }
 
@@ -106,7 +117,7 @@ export function runPage(app, id) {
     return html`<aside class="card" aria-label="Result"><header><h2>${ENDED.has(run.state) ? 'Result' : 'This run'}</h2></header>
       ${run.reason || run.error ? html`<p>${text(run.error?.message ?? run.reason)}</p>` : nothing}
       <p class="dim">Accepted ${moment(run.accepted_at_s)} from ${person(run.submitted_by)}.
-        Choose a task to see its input, output and log.</p>
+        ${isService(run) ? 'Choose a call to see its steps.' : 'Choose a task to see its input, output and log.'}</p>
       ${outputs ? html`<h3>Outputs</h3>
         <pre tabindex="0" aria-label="Outputs">${text(outputs.slice(0, OUTPUT_CHARS))}</pre>` : nothing}
       ${command(`aip run show ${id}`)}</aside>`
@@ -173,13 +184,23 @@ export function runPage(app, id) {
       const states = Object.values(run.tasks).map(task => task.state)
       const name = chosen()
       const known = state.task?.task === name ? state.task : null
-      return html`<main id="main">${header(run, states)}${asks(run)}${state.drawing ? drawing(run, states.length) : nothing}
-        <div class="two">${list(run)}${name in run.tasks ? taskView(app, id, name, run.tasks[name], known) : result(run)}</div></main>`
+      const found = transcripts.found()
+      const calls = isService(run) && !(name in run.tasks) ? found : null
+      const beside = name in run.tasks ? taskView(app, id, name, run.tasks[name], known, found)
+        : calls?.open ? callView(app, calls.open) : result(run)
+      return html`<main id="main">${header(run, states)}${asks(run)}
+        ${state.drawing && states.length ? drawing(run, states.length) : nothing}
+        <div class="two"><div>${states.length || !isService(run) ? list(run) : nothing}${calls ? callsView(calls) : nothing}</div>
+          ${beside}</div></main>`
     },
-    moved: detail.now,
+    moved() {
+      detail.now()
+      transcripts.now()
+    },
     close() {
       following.stop()
       detail.stop()
+      transcripts.stop()
     },
   }
 }

@@ -2,12 +2,13 @@
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, post, save} from './api.js'
 import {address, clock, command, duration, icon, number, person, size, text} from './parts.js'
+import {taskTranscripts} from './transcript.js'
 
 export const LINES = 200 // Of a log.
 const AGAIN = new Set(['failed', 'succeeded', 'cancelled', 'skipped'])
 
 /** `detail`: the answer of `GET /runs/RUN/tasks/TASK` with the task's `log`; null until it has come. */
-export function taskView(app, run, name, task, detail) {
+export function taskView(app, run, name, task, detail, transcripts) {
   const path = `/runs/${encodeURIComponent(run)}`
   const hasFailed = task.state === 'failed'
   const retry = () => app.perform(() => post(`${path}/retry`, {task: name}))
@@ -21,7 +22,7 @@ export function taskView(app, run, name, task, detail) {
     ${task.gate ? decision(task.gate) : nothing}
     ${detail ? [
       attempts(detail), votes(task), value(app, path, 'Input', detail), value(app, path, 'Output', detail),
-      files(app, path, detail.files), log(detail.log),
+      taskTranscripts(app, transcripts), files(app, path, detail.files), log(detail.log),
     ] : nothing}
     ${command(`aip ${hasFailed ? 'retry' : 'run show'} ${run}/${name}`)}
   </aside>`
