@@ -106,7 +106,7 @@ SECTIONS = {
         "transcript": Listed(
             "transcript:transcript", "Read what agents asked of their models and tools: list, show."
         ),
-        "approve": Listed("run.control:approve", "Approve or deny what a held run asks."),
+        "approve": Listed("run.approve:approve", "List what waits for you, or approve or deny it."),
         "cancel": Listed("run.control:cancel", "Cancel a run and stop its agents."),
         "pause": Listed("run.control:pause", "Pause a run: running attempts finish, and no new ones start."),
         "resume": Listed(

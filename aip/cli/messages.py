@@ -18,7 +18,18 @@ from .framework.session import Json, Session, current_session
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
 
-STATES = ("accepted", "working", "asking", "done", "failed", "refused", "cancelled", "expired")
+STATES = (
+    "accepted",
+    "working",
+    "asking",
+    "held",
+    "scheduled",
+    "done",
+    "failed",
+    "refused",
+    "cancelled",
+    "expired",
+)
 
 
 def _agent(row: Row) -> str:
@@ -274,7 +285,7 @@ def _show(session: Session, shown: Json) -> None:
 
 
 def _lines(shown: Json) -> Iterator[str]:
-    error = shown["error"] or {}
+    error, held = shown["error"] or {}, shown.get("approval")
     fields: list[tuple[str, Any]] = [
         (shown["message"], shown["state"]),
         ("to", _agent(shown)),
@@ -282,10 +293,11 @@ def _lines(shown: Json) -> Iterator[str]:
         ("accepted", text.moment(shown["accepted_at"])),
         ("ended", text.moment(shown["ended_at"])),
         ("failures", shown["failures"]),
-        ("next", text.moment(shown["due_at"])),
+        ("expires" if held else "next", text.moment(shown["due_at"])),
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
-        ("error", error.get("message")),
+        ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
+        ("decide", held and f"aip approve {shown['message']}/{held['approval']}"),
     ]
     width = max(len(title) for title, _ in fields)
     yield from (

@@ -162,6 +162,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         """Decide a gate, or give the `answer` to a question of an agent."""
         ...
 
+    def approvals(self, *, all: bool = False) -> list[Json]:
+        """What waits for this person's decision or answer, and with `all` for others (docs/approvals.md)."""
+        ...
+
+    def decide_approval(
+        self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
+    ) -> Json:
+        """Approve or deny what waits under an id of `approvals`, or give the `answer` to its question."""
+        ...
+
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
     ) -> None:

@@ -563,6 +563,21 @@ class Platform(PlatformAPI):
         """
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
+    def approvals(self, *, all: bool = False) -> list[dict[str, Any]]:
+        """What waits for this person's decision or answer, in runs and messages; with `all` also for others'."""
+        from . import approvals
+
+        found = approvals.waiting(self.home, self.runs(), self.waiting_messages(), whoami())
+        return [row for row in found if all or row["mine"]]
+
+    def decide_approval(
+        self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
+    ) -> dict[str, Any]:
+        """Approve or deny what waits under an id of `approvals`, or give the `answer` to its question."""
+        from . import approvals
+
+        return approvals.decide(self, id, approve, comment=comment, answer=answer, by=whoami())
+
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
     ) -> None:
@@ -856,11 +871,15 @@ class Platform(PlatformAPI):
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> dict[str, Any]:
         return self._message("answer", id, answers=answers)
 
-    def waiting_messages(self, by: str = "", role: str = "") -> list[dict[str, Any]]:
+    def waiting_messages(
+        self, by: str = "", role: str = "", project: str | None = None
+    ) -> list[dict[str, Any]]:
         """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
         if not (self.home.state / "broker").exists():
             return []
-        found: list[dict[str, Any]] = self._ask_broker("waiting", by=by or whoami(), role=role)
+        found: list[dict[str, Any]] = self._ask_broker(
+            "waiting", by=by or whoami(), role=role, tenant=project
+        )
         return found
 
     def decide_message(

@@ -455,6 +455,19 @@ class RemotePlatform(PlatformAPI):
         given = {} if answer is None else {"answer": answer}
         self._act(run_id, "approve", task=task, approve=approve, comment=comment, **given)
 
+    def approvals(self, *, all: bool = False) -> list[Json]:
+        found: list[Json] = self._get("/approvals", all=all)
+        return found
+
+    def decide_approval(
+        self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
+    ) -> Json:
+        work, _, name = id.partition("/")
+        body = msgspec.json.encode({"approve": approve, "comment": comment, "answer": answer})
+        path = f"/approvals/{quote(work, safe='')}/{quote(name, safe='')}"
+        decided: Json = self._request("POST", path, content=body)
+        return decided
+
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
     ) -> None:

@@ -17,10 +17,12 @@ from aip.actors.client_cell import sender_of
 
 from ..errors import (
     AIPError,
+    ApprovalNeeded,
     InputNeeded,
     InvalidPayload,
     NotFound,
     Refused,
+    Sleeping,
     UsageError,
     UserError,
     to_record,
@@ -131,9 +133,12 @@ class CallersRuns:
                 ended["answer"] = joined(ended["answer"])  # As in the other modes.
         except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.
             return await self._send(target, message, wait=True, id=id)
-        except (Refused, UserError):
-            raise
         except AIPError as error:
+            if isinstance(error, ApprovalNeeded | Sleeping) and "message_id" in error.details:
+                waits = await self.show(error.details["message_id"])  # The broker has taken the call over.
+                return {**waits, "conversation": message["conversation"]}
+            if isinstance(error, Refused | UserError):
+                raise
             ended |= {"state": "failed", "error": msgspec.structs.asdict(to_record(error))}
         return {
             "message": id,

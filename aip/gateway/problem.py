@@ -6,13 +6,15 @@ The status is that of the error's code, or of the nearest code above it: `refuse
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
+from email.utils import formatdate
 from http import HTTPStatus
 
 import msgspec
 from starlette.responses import Response
 
-from ..errors import AIPError, InvalidPayload, Refused, UsageError, to_record
+from ..errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, Sleeping, UsageError, to_record
 
 STATUS = {
     "aip.error": 500,
@@ -47,10 +49,15 @@ STATUS = {
     "platform.unavailable": 503,
     "agent.failed": 502,
     "input": 409,
+    "work.sleeping": 409,
     "effect.in_doubt": 409,
     "state.corrupt": 500,
 }
 
+WAITS = (ApprovalNeeded.code, Sleeping.code)  # Work that goes on as a message, which has the outcome.
+DATE_S_MAX = 2**32  # An agent can raise any error, with any details.
+
+_MESSAGE_ID = re.compile(r"m-[0-9a-z]+")
 _encode = msgspec.json.Encoder().encode
 
 
@@ -105,6 +112,10 @@ def problem_response(error: BaseException) -> Response:
     record = to_record(error)
     status = status_of(record.code)
     headers = {}
+    if record.code in WAITS and _MESSAGE_ID.fullmatch(id := str(record.details.get("message_id"))):
+        status, headers = 409, {"Location": f"/v1/messages/{id}"}
+        if isinstance(until_s := record.details.get("until_s"), int | float) and math.isfinite(until_s):
+            headers["Retry-After"] = formatdate(math.ceil(min(max(until_s, 0), DATE_S_MAX)), usegmt=True)
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     if status == 415:

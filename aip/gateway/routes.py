@@ -27,6 +27,7 @@ from ..projects import Role
 from ..projects.project import check_member
 from ..settings import Home
 from . import paid_calls
+from .approval_routes import APPROVAL_ROUTES
 from .auth import DISCOVERY, KEY_SET, Refusal
 from .body import read_bytes
 from .council_routes import COUNCIL_ROUTES
@@ -392,6 +393,7 @@ ROUTES = [
     Operation("/credentials/status", revoked, "Credentials that this platform has revoked", needs_key=False),
     *RUN_ROUTES,
     *MESSAGE_ROUTES,
+    *APPROVAL_ROUTES,
     *TRANSCRIPT_ROUTES,
     *COUNCIL_ROUTES,
 ]

@@ -36,7 +36,7 @@ from aip.actors.project_quotas import runs_of
 from aip.actors.resource_updates import Updates
 from aip.actors.runs.spec import RunSpec, ownership
 
-from ..client import Platform, connect
+from ..client import Platform, approvals, connect
 from ..client.conversations import erase_conversations
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
@@ -486,6 +486,26 @@ class Service:
         """Perform an action on a run. Returns the run as it is afterwards."""
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
+
+    async def approvals(self, caller: Caller) -> list[Json]:
+        """What waits in the caller's project: all that the caller decides, and of the rest what the caller may read."""
+        tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
+        scopes = caller.scopes or ("runs", "agents")
+        runs = await self.runs(caller) if "runs" in scopes else []
+        held: list[Json] = []
+        if "agents" in scopes:
+            held = await self._in_thread(self.platform.waiting_messages, caller.person, role, tenant)
+        seen = [one for one in held if (may_decide and one["mine"]) or privacy.reads_message(caller, one)]
+        found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role)
+        return found if may_decide else [{**row, "mine": False} for row in found]
+
+    async def decide(self, caller: Caller, id: str, approve: bool, comment: str, answer: Any) -> Json:
+        if not approvals.is_of_message(id):
+            await self.owned(caller, id.partition("/")[0])
+        who = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
+        return await self._in_thread(
+            partial(approvals.decide, self.platform, id, approve, comment=comment, answer=answer, **who)
+        )
 
     async def ask_clerk(self, caller: Caller, method: str, **arguments: Any) -> Any:
         """Call a method of the clerk about a council of the caller's project."""

@@ -67,6 +67,7 @@ class Double:
         self.started: list[Json] = []
         self.acts: list[tuple[Any, ...]] = []
         self.sent: dict[str, Json] = {}  # Messages by their ids.
+        self.waiting: list[Json] = []  # Rows of `approvals`.
         self.views: dict[str, list[Json]] = {}
         self.next_views: list[Json] = [run_view("r-new", "succeeded")]
         self.log: list[Json] = []
@@ -204,6 +205,18 @@ class Double:
         self, run_id: str, task: str, approve: bool, by: str = "", comment: str = "", *, answer: Any = None
     ) -> None:
         self.acts.append(("decide", run_id, task, approve, comment, *([] if answer is None else [answer])))
+
+    def approvals(self, *, all: bool = False) -> list[Json]:
+        return [row for row in self.waiting if all or row["mine"]]
+
+    def decide_approval(
+        self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
+    ) -> Json:
+        self.acts.append(("decide_approval", id, approve, comment, answer))
+        return {
+            "id": id,
+            "decision": "denied" if not approve else "approved" if answer is None else "answered",
+        }
 
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False

@@ -85,7 +85,13 @@ def test_every_command_has_its_options_and_arguments(stored: dict[str, Any]) -> 
             lost += [
                 f"{path} {option} {one}" for one in set(choices) - set(now["choices"].get(option, choices))
             ]
-        if now["arguments"][: len(then["arguments"])] != then["arguments"]:
+        kept = [  # A required argument may become optional.
+            [name, is_required or was_required, count]
+            for (name, is_required, count), (_, was_required, _) in zip(
+                now["arguments"], then["arguments"], strict=False
+            )
+        ]
+        if kept != then["arguments"]:
             lost.append(f"{path}: {then['arguments']}")
     assert lost == []
 

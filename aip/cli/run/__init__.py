@@ -1,7 +1,8 @@
 """`aip run`, and the commands that act on runs.
 
 show       aip run list, show, events, files; aip logs
-control    aip cancel, pause, resume, approve, retry
+control    aip cancel, pause, resume, retry
+approve    aip approve
 diff       aip run diff
 trace      aip run trace
 replay     aip run replay

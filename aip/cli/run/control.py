@@ -1,18 +1,18 @@
-"""`aip cancel | pause | resume | approve | retry`: a person's actions on a run."""
+"""`aip cancel | pause | resume | retry`: a person's actions on a run."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ...errors import UsageError
 from ..framework import text
-from ..framework.arguments import AMOUNT, RUN, RUN_OR_TASK, TASK, RunAddress
+from ..framework.arguments import AMOUNT, RUN, TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Json, Session, current_session, person
+from ..framework.session import current_session, person
 from .view import check_task
 
 if TYPE_CHECKING:
@@ -93,76 +93,6 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
         return f"resumed. Next: aip logs -f {run_id}"
 
     _act(address, action)
-
-
-@click.command(
-    "approve",
-    cls=Command,
-    examples="""
-    aip approve last/publish
-    aip approve last --deny --comment "not before Monday"
-    aip approve last/order.question-1 --answer 12
-    """,
-)
-@click.argument("address", metavar="RUN[/TASK]", type=RUN_OR_TASK)
-@click.option("--deny", is_flag=True, help="Deny it instead, or decline to answer.")
-@click.option(
-    "--answer",
-    metavar="VALUE",
-    help="The answer to an agent's question: text, or JSON. Without it the terminal asks.",
-)
-@click.option("--comment", default="", metavar="TEXT", help="A comment, for the record.")
-def approve(address: RunAddress, deny: bool, answer: str | None, comment: str) -> None:
-    """Approve or deny what a held run asks.
-
-    The question of an agent takes an answer. TASK can be left out if the run asks one question only.
-    """
-    session = current_session()
-
-    def action(platform: PlatformAPI, run_id: str) -> str:
-        view = platform.run(run_id)
-        task = find_gate(view, address.task)
-        gate = next(one for one in view["gates"] if one["task"] == task)
-        schema = gate.get("schema")
-        if deny or schema is None:
-            if answer is not None:
-                raise UsageError(f"{task} asks for a decision", hint="leave out --answer")
-            platform.decide(run_id, task, not deny, person(), comment)
-            return f"{task} {'denied' if deny else 'approved'}"
-        platform.decide(run_id, task, True, person(), comment, answer=_answer(session, gate, answer))
-        return f"{task} answered"
-
-    _act(address, action)
-
-
-def _answer(session: Session, gate: Json, typed: str | None) -> Any:
-    from ..framework.question import can_ask, fill_in, typed_answer
-
-    if typed is not None:
-        return typed_answer(typed, gate["schema"])
-    if not can_ask(session):
-        raise UsageError(
-            f"{gate['task']} asks for an answer: {gate['question']}", hint="give it with --answer"
-        )
-    session.say(gate["question"])
-    return fill_in(gate["schema"])
-
-
-def find_gate(view: Json, task: str | None) -> str:
-    """The gate to answer: the one that was named, or the only open one. Raises `UsageError` with the names of open gates."""
-    run = view.get("run")
-    waiting = [str(gate["task"]) for gate in view.get("gates") or ()]
-    if task is not None:
-        check_task(view, task)
-        if task not in waiting:
-            hint = f"these do: {', '.join(waiting)}" if waiting else f"no task does; see aip run show {run}"
-            raise UsageError(f"{task} does not wait for an answer", hint=hint)
-        return task
-    if len(waiting) == 1:
-        return waiting[0]
-    if not waiting:
-        raise UsageError(f"run {run} does not wait for an answer", hint=f"see aip run show {run}")
-    raise UsageError(f"run {run} asks {len(waiting)} questions", hint=f"name the task: {run}/{waiting[0]}, …")
 
 
 @click.command(

@@ -49,6 +49,9 @@ export async function request(path, {method = 'GET', body, signal} = {}) {
 }
 
 export const get = async (path, options) => (await request(path, options)).json()
+/** JSON whose numbers keep their digits when they are written again, where the browser can do that. */
+export const exactly = source => JSON.parse(source, (_, value, read) =>
+  (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER && JSON.rawJSON ? JSON.rawJSON(read.source) : value))
 export const post = async (path, body = {}) => (await request(path, {method: 'POST', body})).json()
 
 /** Save a value that is too long to show. A link alone would send no key. */

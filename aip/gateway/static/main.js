@@ -56,15 +56,16 @@ const app = {
     dialog = {values: Object.fromEntries(wanted.fields.map(one => [one.name, one.options?.[0] ?? ''])), ...wanted}
     draw()
   },
-  /** What this person can do about a gate. */
+  /** What this person can do about a gate of a run, or a row of /approvals. */
   answering(run, gate, then = () => {}) {
     const answer = async body => {
-      await post(`/runs/${run}/approve`, {task: gate.task, ...body})
+      const [work, name] = (gate.id ?? `${run}/${gate.task}`).split(/\/(.*)/s)
+      await post(`/approvals/${work}/${encodeURIComponent(name)}`, {approve: true, ...body})
       then()
     }
     const isNamed = gate.approvers.some(one => one === me?.person || one.startsWith('role:'))
     return {
-      mine: app.may('operator') && (isNamed || !gate.approvers.length),
+      mine: gate.mine ?? (app.may('operator') && (isNamed || !gate.approvers.length)),
       decide: yes => yes ? app.perform(() => answer({}))
         : app.ask({title: gate.question, fields: [{name: 'comment', label: 'Comment'}], button: gate.schema ? 'Decline' : 'Deny',
           act: ({comment}) => answer({approve: false, comment})}),

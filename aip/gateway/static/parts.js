@@ -88,13 +88,20 @@ export function address(changes, from = location.search) {
   return `/console${query.size ? `?${query}` : ''}`
 }
 
-/** A question to a person: a gate, or what an agent asks. `mine`: whether this person may answer. */
+/** Arguments as JSON, never cut. Characters that show as nothing, or move others, are escaped. */
+const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{C}\p{Zl}\p{Zp}]/gu,
+  one => one.split('').map(half => `\\u${half.charCodeAt().toString(16).padStart(4, '0')}`).join(''))
+
+/** A question to a person: a gate, a call that needs an approval, or what an agent asks. `mine`: whether this person may answer. */
 export function question(gate, about, {mine, decide, answer}) {
-  const asks = gate.schema !== undefined
-  return html`<section class="ask" aria-label="Question of ${text(gate.task)}">
+  // The second half of a double click would approve the row that has moved up.
+  const asks = Boolean(gate.schema)
+  return html`<section class="ask" aria-label="Question of ${text(gate.task || gate.message)}">
     <div><b>${text(gate.question)}</b><span class="dim">${about}</span></div>
-    ${!mine ? html`<span class="dim">waits for ${gate.approvers.map(person).join(', ') || 'an operator'}</span>`
+    ${!mine ? html`<span class="dim">waits for ${gate.approvers.map(person).join(', ') || (gate.message ? person(gate.requested_by) || 'its sender' : 'an operator')}</span>`
     : asks ? html`<button class="main" @click=${answer}>Answer…</button><button @click=${() => decide(false)}>Decline…</button>`
-    : html`<button class="main" @click=${() => decide(true)}>Approve</button><button @click=${() => decide(false)}>Deny…</button>`}
+    : html`<button class="main" @click=${event => event.detail > 1 || decide(true)}>Approve</button><button @click=${() => decide(false)}>Deny…</button>`}
+    ${gate.agent ? html`<figure class="call"><figcaption><code>${text(gate.agent)}.${text(gate.capability)}</code></figcaption>
+      <pre tabindex="0" role="group" aria-label="Arguments">${exact(gate.arguments)}</pre></figure>` : nothing}
   </section>`
 }

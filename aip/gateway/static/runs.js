@@ -1,10 +1,10 @@
 // The page of all runs: first what waits for a person, then the newest ones.
 import {html, nothing} from './lit-html-3.3.3.js'
-import {get, keep, request} from './api.js'
+import {exactly, get, keep, request} from './api.js'
 import {address, bar, command, count, duration, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
 
 const PAGE = 50
-const WAITING = 5 // Of what waits for a person. The list below has the rest.
+const WAITING = 5 // Of what waits for a person, until more is asked for.
 const EVERY_MS = 2_000
 const MONEY_EVERY_MS = 60_000
 const STATES = {
@@ -18,7 +18,7 @@ const STATES = {
 }
 
 export function runsPage(app) {
-  const state = {runs: null, total: 0, waiting: [], allWaiting: 0, project: null}
+  const state = {runs: null, total: 0, waiting: [], allWaiting: 0, shown: WAITING, project: null}
   const query = () => new URLSearchParams(location.search)
 
   async function read(signal) {
@@ -31,10 +31,10 @@ export function runsPage(app) {
       wanted.set('until_s', day + 86_400)
     }
     const [answer, waiting] = await Promise.all([
-      request(`/runs?${wanted}`, {signal}), request(`/runs?waits=true&limit=${WAITING}`, {signal}),
+      request(`/runs?${wanted}`, {signal}), request(`/approvals?all=true&limit=${state.shown}`, {signal}),
     ])
     const total = ({headers}) => Number(headers.get('AIP-Total'))
-    Object.assign(state, {runs: await answer.json(), total: total(answer), waiting: await waiting.json(), allWaiting: total(waiting)})
+    Object.assign(state, {runs: await answer.json(), total: total(answer), waiting: exactly(await waiting.text()), allWaiting: total(waiting)})
     app.later()
   }
 
@@ -46,6 +46,11 @@ export function runsPage(app) {
 
   const change = name => event => app.go(address({[name]: event.target.value, before: ''}), {replace: true})
 
+  const more = () => {
+    state.shown += PAGE
+    reading.now()
+  }
+
   const today = () => {
     const {use, quota} = state.project ?? {}
     if (!use) return nothing
@@ -54,16 +59,15 @@ export function runsPage(app) {
       <dd>${money(use.usd_a_day)} ${limit === null ? nothing : html`<small>of ${money(limit)}</small>`}</dd></div></dl>`
   }
 
-  const waits = run => [
-    ...run.gates.map(gate => question(
-      gate,
-      html`<a href=${address({run: run.run, task: gate.task}, '')}>${text(run.plan)}</a> · ${text(gate.task)}
-        · since ${moment(run.accepted_at_s)}`,
-      app.answering(run.run, gate, reading.now),
-    )),
-    run.out_of_budget ? app.outOfBudget(run.run, run.usd_micro, run.usd_micro_max,
-      html`<a href=${address({run: run.run}, '')}>${text(run.plan)}</a> · ${text(run.reason)}`, reading.now) : nothing,
-  ]
+  const waits = one => {
+    const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
+    if (one.kind === 'budget') return app.outOfBudget(one.run, one.usd_micro, one.usd_micro_max, html`${link}${text(one.question)}`, reading.now)
+    const facts = [
+      text(one.task), one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
+      one.expires_at_s && `until ${moment(one.expires_at_s)}`,
+    ]
+    return question(one, html`${link}${facts.filter(Boolean).join(' · ')}`, app.answering(one.run, one, reading.now))
+  }
 
   const row = run => {
     const ended = run.finished_at_s ?? (tone(run.state) === 'busy' ? now() : null)
@@ -102,8 +106,8 @@ export function runsPage(app) {
       return html`<main id="main">
         <header class="top"><h1>Runs</h1>${today()}</header>
         ${state.waiting.length ? html`<section class="waiting" aria-label="Waiting for you">${state.waiting.map(waits)}
-          ${state.allWaiting > WAITING ? html`<a class="more" href=${address({state: 'held,paused'}, '')}>
-            ${number(state.allWaiting - WAITING)} more that wait</a>` : nothing}</section>` : nothing}
+          ${state.allWaiting > state.waiting.length ? html`<button class="more quiet" @click=${more}>
+            ${number(state.allWaiting - state.waiting.length)} more that wait</button>` : nothing}</section>` : nothing}
         <section class="card">
           <div class="tools"><input type="search" id="search" aria-label="Search runs" placeholder="Search  /"
               .value=${asked.get('search') ?? ''} @input=${change('search')}>

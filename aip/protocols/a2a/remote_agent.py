@@ -199,7 +199,7 @@ class RemoteAgent(Agent):
         if state == TaskState.TASK_STATE_FAILED:
             return RemoteAgentFailed(message, agent=self.config.name)
         hint = (
-            "it wants a login of its own, which AIP does not have"
+            "it wants a login of its own or an approval, which AIP cannot give"
             if state == TaskState.TASK_STATE_AUTH_REQUIRED
             else ""
         )

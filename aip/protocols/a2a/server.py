@@ -38,7 +38,6 @@ from a2a.types import (
     Task,
     TaskArtifactUpdateEvent,
     TaskPushNotificationConfig,
-    TaskState,
     TaskStatusUpdateEvent,
 )
 from a2a.utils.errors import (
@@ -53,6 +52,7 @@ from google.protobuf.json_format import ParseDict
 from ...errors import AIPError, InvalidPayload, UsageError
 from ...message import is_message
 from ..questions import answers_in, question_of, questions_in
+from ..waits import sleeps_long
 from .card import LEGACY, VERSION
 from .errors import internal, named
 from .legacy import with_files
@@ -156,7 +156,7 @@ class Tasks(RequestHandler):
         wait = not chosen.return_immediately
         with translated(call, about_task=bool(params.message.task_id)):
             message = await _accept(params, call, wait=wait)
-            while wait and message["state"] not in SETTLED and call.clock() < call.until:
+            while wait and not _is_answer(message) and call.clock() < call.until:
                 message = await call.recipient.settled(message["message"])
         if message["state"] == "done" and is_message(message["answer"]) and not params.message.task_id:
             reply = reply_of(message)
@@ -202,8 +202,6 @@ class Tasks(RequestHandler):
         if params.HasField("history_length") and params.history_length < 0:
             raise InvalidParamsError("history_length is negative")
         states = [name for name, state in STATES.items() if state == params.status]
-        if params.status == TaskState.TASK_STATE_AUTH_REQUIRED:
-            states = ["none"]  # AIP has no such state.
         with translated(call):
             found = await call.recipient.sent(
                 conversation=params.context_id,
@@ -281,6 +279,11 @@ class Tasks(RequestHandler):
         with translated(call, about_task=True):
             if any(one.id == params.id for one in await _configs(call, params.task_id)):
                 await call.recipient.remove_webhook(params.task_id, params.id)
+
+
+def _is_answer(message: Json) -> bool:
+    """Whether a blocking request returns this task. A stream stays open while an approval is decided elsewhere."""
+    return message["state"] in (*SETTLED, "held") or sleeps_long(message)
 
 
 async def _configs(call: Call, id: str) -> list[TaskPushNotificationConfig]:

@@ -4,6 +4,8 @@
     accepted                            SUBMITTED
     working                             WORKING
     asking                              INPUT_REQUIRED, with the questions in the status
+    held                                AUTH_REQUIRED (A2A 1.0, 7.6), with the approval in the status
+    scheduled                           WORKING, with the end of its sleep in the status
     done                                COMPLETED, with the answer as an artifact, or as the status's message if it is one
     failed, expired                     FAILED, with the error
     refused                             REJECTED, with the reason
@@ -25,12 +27,15 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from ...message import TYPE, is_message, text_message
 from ...runtime.codec import as_json
 from ..questions import question_of
+from ..waits import reason_of
 from .parts import ANSWER, UNCHUNKED, fitted, parts_of, read_part, value_of
 
 STATES = {
     "accepted": TaskState.TASK_STATE_SUBMITTED,
     "working": TaskState.TASK_STATE_WORKING,
     "asking": TaskState.TASK_STATE_INPUT_REQUIRED,
+    "held": TaskState.TASK_STATE_AUTH_REQUIRED,
+    "scheduled": TaskState.TASK_STATE_WORKING,
     "done": TaskState.TASK_STATE_COMPLETED,
     "failed": TaskState.TASK_STATE_FAILED,
     "expired": TaskState.TASK_STATE_FAILED,
@@ -68,6 +73,8 @@ def _status_message(message: Json) -> Message | None:
     error = message["error"]
     if message["state"] == "asking":
         return _said(message, question_of(message), len(message["said"]))
+    if reason := reason_of(message):
+        return _agents(message, reason)
     if message["state"] == "done" and is_message(message["answer"]):
         return reply_of(message)
     if message["state"] in ENDED and error:

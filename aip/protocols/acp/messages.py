@@ -30,6 +30,8 @@ RECEIPTS = {
     "accepted": "accepted",
     "working": "delivered",
     "asking": "delivered",
+    "held": "delivered",
+    "scheduled": "delivered",
     "done": "processed",
     "failed": "failed",
     "refused": "refused",

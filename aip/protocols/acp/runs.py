@@ -4,6 +4,8 @@
     accepted                            created; in-progress after a failed attempt or an answer
     working                             in-progress
     asking                              awaiting, with the questions in `await_request`
+    held                                awaiting, with the approval in `await_request`; an approver ends that, not the client
+    scheduled                           in-progress
     done                                completed, with the answer in `output`
     failed, expired, refused            failed, with the error
     cancelled                           cancelled
@@ -35,12 +37,15 @@ from ...ids import ID_RANDOM_BITS, base_type, id_of_number, number_of_id
 from ...message import TYPE, is_message
 from ...runtime.codec import as_json
 from ..questions import question_of
+from ..waits import reason_of
 
 TEXT, JSON, OCTETS = "text/plain", "application/json", "application/octet-stream"
 STATUS = {
     "accepted": "created",
     "working": "in-progress",
     "asking": "awaiting",
+    "held": "awaiting",
+    "scheduled": "in-progress",
     "done": "completed",
     "failed": "failed",
     "expired": "failed",
@@ -80,7 +85,8 @@ def message_id(run: str) -> str:
 def run_of(message: Json) -> dict[str, Any]:
     agent, status, error = base_type(message["recipient"]), status_of(message), message["error"]
     is_failed = status == "failed" and error is not None
-    asked = {"type": "message", "message": said_by(agent, question_of(message)["parts"])}
+    parts = [reason_of(message)] if message["state"] == "held" else question_of(message)["parts"]
+    asked = {"type": "message", "message": said_by(agent, parts)}
     return {
         "run_id": run_id(message["message"]),
         "agent_name": agent,

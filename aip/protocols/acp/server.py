@@ -24,6 +24,7 @@ from starlette.responses import Response, StreamingResponse
 
 from ...errors import AIPError, NotFound, UsageError
 from ..questions import answers_in, question_of, questions_in
+from ..waits import reason_of, sleeps_long
 from . import messages
 from .runs import (
     ENDED,
@@ -54,7 +55,7 @@ class Host(Protocol):
         ...
 
     async def call(self, agent: str, message: Json) -> Json:
-        """Have a message answered while the client waits: as a message that has ended, or one that asks."""
+        """Have a message answered while the client waits: as a message that has ended, or one that waits."""
         ...
 
     async def send(self, agent: str, message: Json) -> Json: ...
@@ -162,9 +163,9 @@ async def create(request: Request, body: RunCreate) -> Response:
         raise UsageError("session_id is not the id of the session")
     given = read_input([one.model_dump() for one in body.input], str(session or uuid.uuid4()))
     if body.mode == "sync":
-        run = run_of(await host.while_connected(request, host.call(body.agent_name, given)))
-        return respond(run, run=run)
-    message = await host.send(body.agent_name, given)
+        message = await host.while_connected(request, host.call(body.agent_name, given))
+    else:
+        message = await host.send(body.agent_name, given)
     return await _follow(request, message, body.mode)
 
 
@@ -175,9 +176,10 @@ async def _follow(request: Request, message: Json, mode: Mode) -> Response:
         lines = _lines(host, message["message"], request.app.state.problem)
         return StreamingResponse(lines, headers={"Run-ID": run["run_id"]}, media_type="text/event-stream")
     if mode == "sync":
-        while run["status"] not in SETTLED:
-            run = run_of(await host.while_connected(request, host.settled(message["message"])))
-    return respond(run, 202 if mode == "async" else 200, run)
+        while run["status"] not in SETTLED and not sleeps_long(message):
+            message = await host.while_connected(request, host.settled(message["message"]))
+            run = run_of(message)
+    return respond(run, 200 if mode == "sync" and run["status"] in SETTLED else 202, run)
 
 
 @router.get("/runs/{run}")
@@ -189,6 +191,8 @@ async def show(request: Request, run: str) -> Response:
 async def resume(request: Request, run: str, body: RunResume) -> Response:
     host, id = host_of(request), message_id(run)
     message = await host.show(id)
+    if message["state"] == "held":
+        raise UsageError("the run awaits an approval, which no message can give", hint=reason_of(message))
     if message["state"] != "asking":
         raise UsageError(f"the run is {run_of(message)['status']}, and awaits nothing")
     given = read_input([body.await_resume.message.model_dump()], message["conversation"])

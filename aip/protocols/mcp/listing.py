@@ -48,6 +48,7 @@ class Call:
     arguments: Mapping[str, Any]
     wraps: bool | None = None
     output: Output | None = field(default=None, compare=False)
+    key: str = ""  # Of an earlier call whose outcome is wanted (`waiting_calls`).
 
 
 def kind_of(said: Mapping[str, Any]) -> Kind:

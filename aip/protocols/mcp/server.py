@@ -10,6 +10,7 @@ caller may use.
     an agent's progress                     goes to a client that asked for it
     an agent's log lines                    go to a client that has set a level
     an agent's question                     goes to the client's person or model (`questions`)
+    work that waits or sleeps               is an error that says how to get the outcome (`waiting_calls`)
     a request that the client cancels       cancels the call at the agent
 
 While a client listens for changes, the server looks once a second whether the agents have changed, or resources that clients
@@ -372,13 +373,16 @@ async def _call_agent(
     """The agent's answer, after its reports have reached the client, or the agent's questions."""
     reports = Reports(request, call.agent.partition("/")[0], log_level)
 
+    given = Answers.of(params)
+    given.key = given.key or call.key
+
     async def once(answers: Answers) -> Any:
         return await agents.call(
             call.agent, call.capability, call.arguments, reports.progress, answers, reports.log
         )
 
     try:
-        result = await answered(request, Answers.of(params), once)
+        result = await answered(request, given, once)
         await reports.sent()
         return result
     finally:

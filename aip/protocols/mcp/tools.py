@@ -41,7 +41,7 @@ from ...model_tools import (
     result_text,
     text_and_pictures,
 )
-from . import long_runs
+from . import long_runs, waiting_calls
 from .listing import PAGE_BYTES_MAX, Call, Manifest, address, kind_of, named, offered, page, whole_names
 from .schemas import Output, as_json, published, read_texts
 from .untrusted import RESULT_PARTS_MAX, clean
@@ -106,17 +106,21 @@ class AgentTools:
                     agent, capability = _word(arguments, "agent"), _word(arguments, "capability")
                     manifest = self._manifest(agent)
                     output = _answers(manifest["capabilities"].get(capability, {}))
-                    given = self._arguments(manifest, capability, given)
-                    return Call(address(agent), capability, given, output=output)
+                    given, key = self._arguments(manifest, capability, given)
+                    return Call(address(agent), capability, given, output=output, key=key)
         elif (offer := self._offers.get(name)) is not None:
-            given = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
-            return Call(address(offer.agent), offer.capability, given, offer.wraps, offer.output)
+            given, key = self._arguments(self._manifests[offer.agent], offer.capability, arguments)
+            return Call(address(offer.agent), offer.capability, given, offer.wraps, offer.output, key)
         raise UnknownCapability(f"there is no tool {clean(name, 100)!r}", hint="list the tools again")
 
-    def _arguments(self, manifest: Manifest, capability: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    def _arguments(
+        self, manifest: Manifest, capability: str, given: Mapping[str, Any]
+    ) -> tuple[dict[str, Any], str]:
+        """The arguments for the agent, and the key of the call that they repeat."""
         takes = manifest["capabilities"].get(capability, {}).get("input") or _OPEN
+        given, key = waiting_calls.split(given, takes)
         read = read_texts(given, takes)
-        return long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read
+        return long_runs.with_wait(read, self._wait_s) if _waits(manifest, takes) else read, key
 
     def _manifest(self, agent: str) -> Manifest:
         found = self._manifests.get(agent.partition("/")[0])
@@ -166,7 +170,11 @@ def _takes(manifest: Manifest, said: Mapping[str, Any]) -> dict[str, Any]:
     takes: dict[str, Any] = said.get("input") or _OPEN
     if takes.get("type") != "object":
         return _OPEN
-    return long_runs.with_argument(takes) if _waits(manifest, takes) else takes
+    return (
+        long_runs.with_argument(takes)
+        if _waits(manifest, takes)
+        else waiting_calls.with_argument(takes, said)
+    )
 
 
 def _waits(manifest: Manifest, takes: Mapping[str, Any]) -> bool:
@@ -294,7 +302,9 @@ def answer(result: Any, wraps: bool | None = None, output: Output | None = None)
 def failure(error: AIPError) -> CallToolResult:
     """An error as a result that the client's model reads, and may correct itself by."""
     text = f"{error_text(error)}\nhint: {error.hint}" if error.hint else error_text(error)
-    return CallToolResult(content=[TextContent(text=text)], is_error=True)
+    return CallToolResult(
+        content=[TextContent(text=waiting_calls.still_waiting(error) or text)], is_error=True
+    )
 
 
 def content(result: Any) -> list[ContentBlock]:

@@ -1,0 +1,174 @@
+"""`aip approve`: the list of what waits for a person, and their decisions (docs/approvals.md)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ...client.approvals import is_of_message, not_waiting, of_gate
+from ...errors import UsageError
+from ..framework import text
+from ..framework.arguments import RUN_OR_TASK, RunAddress
+from ..framework.command import Command
+from ..framework.output import show_rows, show_value
+from ..framework.session import Format, Json, Session, current_session, person
+from .view import check_task
+
+if TYPE_CHECKING:
+    from ...client.interface import PlatformAPI
+
+
+@click.command(
+    "approve",
+    cls=Command,
+    examples="""
+    aip approve
+    aip approve last/publish
+    aip approve last --deny --comment "not before Monday"
+    aip approve last/order.question-1 --answer 12
+    """,
+)
+@click.argument("address", metavar="[ID]", type=RUN_OR_TASK, required=False)
+@click.option("--deny", is_flag=True, help="Deny it instead, or decline to answer.")
+@click.option(
+    "--answer",
+    metavar="VALUE",
+    help="The answer to an agent's question: text, or JSON. Without it the terminal asks.",
+)
+@click.option(
+    "--comment",
+    default="",
+    metavar="TEXT",
+    help="A comment, for the record. The agent reads that of a denial.",
+)
+@click.option("--all", "of_all", is_flag=True, help="List also what waits for other people.")
+def approve(address: RunAddress | None, deny: bool, answer: str | None, comment: str, of_all: bool) -> None:
+    """List what waits for you, or approve or deny it.
+
+    ID is one of the list. A run, a service or a message alone stands for the one approval that it waits for now. The question of
+    an agent takes an answer.
+    """
+    if address is None and (deny or comment or answer is not None):
+        raise UsageError("a decision needs an ID", hint="`aip approve` lists what waits for you")
+    if address is not None and of_all:
+        raise UsageError("--all is for the list", hint="decide each approval by its ID")
+    session = current_session()
+    with session.platform() as platform:
+        if address is None:
+            _list(session, platform.approvals(all=of_all))
+        else:
+            _decide(session, platform, address, deny, answer, comment)
+
+
+def _list(session: Session, rows: Sequence[Json]) -> None:
+    if session.format is not Format.TABLE or not rows:
+        show_rows(session, rows, (), nothing="nothing waits for you")
+        return
+    session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
+    if any(row["kind"] != "budget" for row in rows):
+        session.say("\nnext  aip approve ID   or   aip approve ID --deny --comment TEXT")
+
+
+def _lines(row: Json) -> Iterator[str]:
+    call = f"{row['agent']}.{row['capability']}" if row["agent"] else ""
+    yield text.line(row["id"])
+    fields = (
+        ("asks", text.line(row["question"], text.BLOCK_CHARS_MAX)),
+        ("call", text.line(call)),
+        ("arguments", _exact(row["arguments"]) if call else ""),
+        ("plan", text.line(row["plan"])),
+        ("from", text.line(row.get("requested_by", ""))),
+        ("project", text.line(row.get("project", ""))),
+        (
+            "approvers",
+            text.line(", ".join(row["approvers"])) + ("" if row.get("mine", True) else " (not you)"),
+        ),
+        ("expires", text.moment(row["expires_at_s"])),
+        ("next", f"aip resume {row['run']} --budget UNIT=AMOUNT" if row["kind"] == "budget" else ""),
+    )
+    yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)
+
+
+def _exact(arguments: Any) -> str:
+    """JSON on one line, never cut. Characters that show as nothing, or move others, are escaped."""
+    document = json.dumps(arguments, ensure_ascii=False)
+    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in document)
+
+
+def _decide(
+    session: Session, platform: PlatformAPI, address: RunAddress, deny: bool, typed: str | None, comment: str
+) -> None:
+    row = _find(session, platform, address)
+    name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny
+    if typed is not None and not takes_answer:
+        raise UsageError(f"{name} asks for a decision", hint="leave out --answer")
+    if address.task is None and row["kind"] == "approval" and (row["agent"] or row["message"]):
+        _confirm(session, row, deny)
+    answer = _answer(session, name, row, typed) if takes_answer else None
+    done = f"{name} {'denied' if deny else 'answered' if takes_answer else 'approved'}"
+    result = {"id": row["id"], "run": row["run"], "done": done}
+    if row["message"]:
+        platform.decide_approval(row["id"], not deny, comment=comment, answer=answer)
+        show_value(session, result, lambda: session.say(done))
+        return
+    platform.decide(row["run"], name, not deny, person(), comment, answer=answer)
+    result["state"] = platform.run(row["run"]).get("state")
+    show_value(session, result, lambda: session.say(f"{row['run']}: {done}"))
+
+
+def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
+    """The approval or question that was named, or the only one of the run or message. Several are listed, with a `UsageError`."""
+    if is_of_message(address.run):
+        id = f"{address.run}/{address.task}" if address.task else address.run
+        for row in platform.approvals(all=True):
+            if id in (row["id"], row["message"]):
+                return row
+        raise not_waiting(id)
+    run = address.find(platform)
+    view = platform.run(run)
+    rows = [of_gate(run, gate) for gate in view.get("gates") or ()]
+    if address.task is not None:
+        check_task(view, address.task)
+        for row in rows:
+            if row["task"] == address.task:
+                return row
+        names = ", ".join(row["task"] for row in rows)
+        hint = f"these do: {names}" if rows else f"no task does; see aip run show {run}"
+        raise UsageError(f"{address.task} does not wait for an answer", hint=hint)
+    if view.get("serves") or not rows:
+        rows += [row for row in platform.approvals(all=True) if row["message"] and row["run"] == run]
+    if not rows:
+        raise UsageError(f"run {run} does not wait for an answer", hint=f"see aip run show {run}")
+    if len(rows) > 1:
+        if session.format is Format.TABLE:
+            session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
+        raise UsageError(
+            f"run {run} asks {len(rows)} questions",
+            hint=f"name one: aip approve {rows[0]['id']}",
+            ids=[row["id"] for row in rows],
+        )
+    return rows[0]
+
+
+def _confirm(session: Session, row: Json, deny: bool) -> None:
+    """Show a call that was not named by its id, since it may be another than the person has seen."""
+    from ..framework.question import can_ask
+
+    if session.format is Format.TABLE:
+        click.echo("\n".join(_lines(row)), err=True)
+    if can_ask(session):
+        click.confirm("Deny this?" if deny else "Approve this?", abort=True, err=True)
+
+
+def _answer(session: Session, name: str, row: Json, typed: str | None) -> Any:
+    from ..framework.question import can_ask, fill_in, typed_answer
+
+    if typed is not None:
+        return typed_answer(typed, row["schema"])
+    if not can_ask(session):
+        raise UsageError(f"{name} asks for an answer: {row['question']}", hint="give it with --answer")
+    session.say(row["question"])
+    return fill_in(row["schema"])

@@ -1,0 +1,201 @@
+"""One list of what waits for people, and their decisions: gates of runs, and messages and calls that the broker holds.
+
+    kind       id                     decided by
+    approval   RUN/TASK               the run
+               MESSAGE/DIGEST         the broker
+    question   RUN/TASK               the run
+               MESSAGE/QUESTION       the broker
+    budget     RUN                    `resume`, with a larger budget
+
+An id names one approval, never the next of the same work, so a late or repeated decision changes nothing. The run and the broker
+check the person's role when they decide; `mine` in the list follows the same rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+from typing import TYPE_CHECKING, Any
+
+from ..errors import Denied, NotFound, UsageError
+from ..settings import Home
+
+if TYPE_CHECKING:
+    from .local import Platform
+
+Json = dict[str, Any]
+Members = Mapping[str, Sequence[str]]
+
+CLIENT = "client/"
+_EMPTY: Json = {
+    "question": "",
+    "approvers": [],
+    "agent": "",
+    "capability": "",
+    "arguments": None,
+    "schema": None,
+    "run": "",
+    "plan": "",
+    "task": "",
+    "message": "",
+    "expires_at_s": None,
+}
+
+
+def is_of_message(id: str) -> bool:
+    return id.startswith("m-")
+
+
+def waiting(
+    home: Home,
+    runs: Sequence[Json],
+    messages: Sequence[Json],
+    by: str,
+    role: str = "",
+) -> list[Json]:
+    """What these runs and messages wait for: the person's own first, and of those the oldest."""
+    is_approver = _approver_check(home, by, role)
+    found = [row for run in runs for row in _of_run(run, is_approver)]
+    found += map(_of_message, messages)
+    return sorted(found, key=lambda row: (not row["mine"], row["since_s"] or 0.0))
+
+
+def _of_run(run: Json, is_approver: Callable[[str, Sequence[str], bool], bool]) -> Iterator[Json]:
+    if not run["gates"] and not run["out_of_budget"]:
+        return
+    project = run["project"] or ""
+    about = {
+        "run": run["run"],
+        "plan": run["plan"],
+        "project": project,
+        "requested_by": run["submitted_by"],
+        "since_s": run["accepted_at_s"],
+    }
+    for gate in run["gates"]:
+        yield {
+            **of_gate(run["run"], gate),
+            **about,
+            "mine": is_approver(project, tuple(gate["approvers"]), bool(gate.get("agent"))),
+        }
+    if run["out_of_budget"]:
+        money = {"usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"]}
+        asked = {"id": run["run"], "kind": "budget", **_EMPTY, "question": run["reason"]}
+        yield {**asked, **about, **money, "mine": True}
+
+
+def of_gate(run: str, gate: Mapping[str, Any]) -> Json:
+    """The part of a row that a gate of a run's view has."""
+    return {
+        "id": f"{run}/{gate['task']}",
+        "kind": "question" if "schema" in gate else "approval",
+        **{name: gate.get(name, empty) for name, empty in _EMPTY.items()},
+        "question": _without_call(gate),
+        "run": run,
+    }
+
+
+def _of_message(held: Json) -> Json:
+    first = (held.get("questions") or [{}])[0]
+    is_question, sender = held["kind"] == "question", held["sender"]
+    return {
+        "id": f"{held['message']}/{first.get('id', '') if is_question else held['approval']}",
+        "kind": held["kind"],
+        **{name: held.get(name, empty) for name, empty in _EMPTY.items()},
+        "question": _without_call(held),
+        "schema": (first.get("schema") or {}) if is_question else None,
+        "expires_at_s": held["expires_at"],
+        "project": held["project"],
+        "requested_by": sender.removeprefix(CLIENT) if sender.startswith(CLIENT) else "",
+        "since_s": held["asked_at"],
+        "mine": held["mine"],
+    }
+
+
+def _without_call(asked: Mapping[str, Any]) -> str:
+    """The question without the beginning of the arguments, where the row has them all."""
+    question: str = asked["question"]
+    if not asked.get("agent"):
+        return question
+    return question.partition(f" {asked['agent'].partition('/')[0]}.{asked['capability']} with ")[0]
+
+
+def _approver_check(home: Home, by: str, role: str) -> Callable[[str, Sequence[str], bool], bool]:
+    """Whether the person is among the approvers of a gate in a project. Roles are read only if a gate names one."""
+
+    @cache
+    def is_approver(project: str, approvers: Sequence[str], is_of_call: bool) -> bool:
+        if not approvers or by in approvers:
+            return True
+        if not any(one.startswith("role:") for one in approvers):
+            return False
+        from aip.actors.platform_keys import credentials_of
+        from aip.actors.runs.people import roles_of
+
+        from ..governance.policy import rollout
+        from ..projects import ProjectStore
+
+        members = _members(home, rollout.load_versions(rollout.folder(home)).active)
+        owner, of_call = credentials_of(home).owner, approvers if is_of_call else ()
+        roles = roles_of(ProjectStore(home), project, owner, members, by, role, of_call)
+        return any(f"role:{one}" in approvers for one in roles)
+
+    return is_approver
+
+
+@lru_cache(maxsize=1)  # A console asks every two seconds, and a bundle has to be unpacked.
+def _members(home: Home, version: object) -> Members:
+    """Persons with their roles in the active policy, which has this version."""
+    from ..governance.policy import rollout
+
+    bundle = rollout.active_bundle(home)
+    found: Any = {} if bundle is None else bundle.data
+    for key in ("aip", "config", "members", "principals"):
+        found = found.get(key) if isinstance(found, Mapping) else None
+    return found if isinstance(found, Mapping) else {}
+
+
+def decide(
+    platform: Platform,
+    id: str,
+    approve: bool,
+    *,
+    comment: str,
+    answer: Any,
+    by: str,
+    role: str = "",
+    project: str | None = None,
+) -> Json:
+    """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
+    of, _, name = id.partition("/")
+    if not name:
+        raise UsageError(f"{id[:80]!r} names no approval", hint="take its whole id from `aip approve`")
+    if not is_of_message(of):
+        platform.decide(of, name, approve, by, comment, role, answer=answer)
+        return _decided(id, approve, answer)
+    held = (one for one in platform.waiting_messages(by, role, project) if one["message"] == of)
+    row = next((one for one in map(_of_message, held) if one["id"] == id), None)
+    if row is None:
+        raise not_waiting(id)
+    takes_answer = approve and row["kind"] == "question"
+    if takes_answer and answer is None:
+        raise UsageError(f"{id} asks for an answer", hint="give it with --answer, or decline with --deny")
+    if not takes_answer and answer is not None:
+        raise UsageError(f"{id} takes no answer with this decision", hint="leave out the answer")
+    if row["kind"] == "approval":
+        platform.decide_message(of, name, approve, comment=comment, by=by, role=role)
+    elif row["mine"] or project is None:  # The home's owner can answer every message.
+        platform.answer_message(of, {name: answer})
+    else:
+        raise Denied(f"{by} may not answer the question of message {of}", hint="its sender answers it")
+    return _decided(id, approve, answer)
+
+
+def not_waiting(id: str) -> NotFound:
+    return NotFound(
+        f"nothing waits as {id[:120]!r}: it was decided, has expired, or does not exist",
+        hint="`aip approve` lists what waits for you",
+    )
+
+
+def _decided(id: str, approve: bool, answer: Any) -> Json:
+    return {"id": id, "decision": "denied" if not approve else "approved" if answer is None else "answered"}

@@ -1,0 +1,69 @@
+"""Approvals and questions over HTTP: the list of what waits for the caller, and decisions (`aip/client/approvals.py`)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+
+from ..client.approvals import is_of_message
+from ..projects import Role
+from .openapi import Operation, Parameter
+from .requests import (
+    LIMIT,
+    LISTED_MAX,
+    RequestBody,
+    bool_parameter,
+    caller_of,
+    int_parameter,
+    json_response,
+    read_body,
+    service_of,
+)
+
+
+class Decision(RequestBody):
+    approve: bool  # Without a default, so that an empty body approves nothing.
+    comment: Annotated[str, Field(max_length=10_000)] = ""
+    answer: Any = None  # To a question of an agent.
+
+
+async def approvals(request: Request) -> Response:
+    """`AIP-Total` counts all that fit."""
+    scope = "agents" if "agents" in request.state.caller.scopes else "runs"
+    found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER))
+    if not bool_parameter(request, "all"):
+        found = [row for row in found if row["mine"]]
+    response = json_response(found[: int_parameter(request, "limit", LISTED_MAX)])
+    response.headers["AIP-Total"] = str(len(found))
+    return response
+
+
+async def decide(request: Request) -> Response:
+    service, id = service_of(request), "{work}/{approval}".format(**request.path_params)
+    caller = caller_of(request, "agents" if is_of_message(id) else "runs", Role.OPERATOR)
+    body = await read_body(request, Decision, service.limits.request_bytes)
+    return json_response(await service.decide(caller, id, body.approve, body.comment, body.answer))
+
+
+APPROVAL_ROUTES = [
+    Operation(
+        "/approvals",
+        approvals,
+        "Approvals and questions that wait for you, in runs and messages, the oldest first",
+        parameters=[
+            Parameter("all", "`true`: after them those of others that you may read", "boolean"),
+            LIMIT,
+        ],
+    ),
+    Operation(
+        "/approvals/{work}/{approval}",
+        decide,
+        "Approve or deny what waits under this id, or answer its question",
+        methods=["POST"],
+        body=Decision,
+        problems=["refused", "refused.turn"],
+    ),
+]

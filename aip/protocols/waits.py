@@ -1,0 +1,39 @@
+"""Messages that wait for an approval or a time, in words for the client of a protocol. Pure.
+
+`message` is a map, as `aip.messaging.views` shows a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+Json = Mapping[str, Any]
+
+SLEEP_WAITED_S_MAX = 30.0  # A request waits out a shorter sleep. Many clients give up after a minute.
+
+
+def reason_of(message: Json) -> str:
+    """Why a message waits, and what ends that; "" if it is neither held nor scheduled."""
+    if message["state"] == "scheduled":
+        return f"The work sleeps until {_moment(message['due_at'])}, and then continues by itself."
+    if message["state"] != "held":
+        return ""
+    asked = message["approval"]
+    return (
+        f"The work waits for the approval of {' or '.join(asked['approvers'])} until {_moment(asked['expires_at'])}, "
+        f"and then continues by itself. An approver decides with `aip approve {message['message']}/{asked['approval']}`.\n"
+        f"{asked['question']}"
+    )
+
+
+def sleeps_long(message: Json) -> bool:
+    """Whether a request that waits for the outcome should return the message as it is."""
+    return bool(
+        message["state"] == "scheduled" and message["due_at"] - message["changed_at"] > SLEEP_WAITED_S_MAX
+    )
+
+
+def _moment(at_s: float) -> str:
+    return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
