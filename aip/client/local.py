@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from ..orchestration.schedules import Schedule
     from ..run_index import RunIndex
     from ..runtime.credential import Claims
+    from ..runtime.transcript_reader import TranscriptReader
     from ..telemetry.metrics import Measure
 
 T = TypeVar("T")
@@ -528,6 +529,18 @@ class Platform(PlatformAPI):
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> dict[str, Any]:
         return StoredRuns(self.home).task(run_id, task, unit)
+
+    def transcripts(
+        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
+    ) -> dict[str, Any]:
+        """A page of the transcripts of durable work, the latest first (docs/transcripts.md)."""
+        return _transcripts(self.home).transcripts(
+            run=run, task=task, agent=agent, limit=limit, before=before
+        )
+
+    def transcript(self, id: str, *, whole: bool = False) -> dict[str, Any]:
+        """The attempts and steps of a piece of work."""
+        return _transcripts(self.home).transcript(id, whole=whole)
 
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None:
         self._act(run_id, "cancel", by, reason=reason)
@@ -1098,6 +1111,24 @@ class StoredRuns(TaskReader):
         from ..stored_task import stored_task
 
         return stored_task(self._home, run_id, task, unit)
+
+    def transcripts(
+        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
+    ) -> dict[str, Any]:
+        """A page of the transcripts of durable work, the latest first (docs/transcripts.md)."""
+        return _transcripts(self._home).transcripts(
+            run=run, task=task, agent=agent, limit=limit, before=before
+        )
+
+    def transcript(self, id: str, *, whole: bool = False) -> dict[str, Any]:
+        """The attempts and steps of a piece of work."""
+        return _transcripts(self._home).transcript(id, whole=whole)
+
+
+def _transcripts(home: Home) -> TranscriptReader:
+    from ..runtime.transcript_reader import TranscriptReader
+
+    return TranscriptReader(home.state)
 
 
 def _owner_in(tenant: str) -> Claims | None:
