@@ -128,7 +128,8 @@ class LangGraphAgent(AdaptedAgent):
         begun = self._begun(name, ctx.idempotency_key, before)
         if isinstance(given, Command) and not before.interrupts and not begun:
             raise UsageError(f"thread {name!r} does not wait for an answer", hint="was it given one before?")
-        over = begun and (not before.next or bool(before.interrupts))
+        # Not `next`: that is also empty between the results of a step's nodes and the checkpoint of the step.
+        over = begun and (not before.tasks or bool(before.interrupts))
         if begun:
             given = None  # The thread goes on from its last step.
         try:
