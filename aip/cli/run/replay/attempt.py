@@ -302,7 +302,8 @@ class Replayed:
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
     """The transcript of the attempt with this name, if its capability is durable and the transcript is still kept."""
-    reader, before = TranscriptReader(stored.home.state, now=time.time()), ""
+    reader = TranscriptReader(stored.home.state, now=time.time())
+    before: str | None = ""
     while before is not None:
         page = reader.transcripts(run=stored.run, task=attempt.task, limit=LISTED_MAX, before=before)
         for row in page["transcripts"]:
