@@ -7,9 +7,10 @@ kinds of account:
     a task with its own budget   a ledger of its own; all of it is earmarked in the plan's ledger, so that no other task spends it
     any other task               an account under the plan's limits
 
-After a restart of the run's process its ledger begins with the spending in the journal. Leases that survived report their whole
-spending with their next request or when they close, and what the ledger has not heard of is charged then. The name of a
-reservation includes the life of its ledger, so that a lease never settles another ledger's reservation.
+After a restart of the run's process its ledger begins with the spending in the journal, which includes the closed leases of
+attempts in flight. Leases that survived report their whole spending with their next request or when they close, and what the
+ledger has not heard of is charged then. The name of a reservation includes the life of its ledger, so that a lease never settles
+another ledger's reservation.
 """
 
 from __future__ import annotations
@@ -106,8 +107,8 @@ class RunLedger:
         amounts, spent = dict(given.amounts), dict(given.spent)
         return Grant(name, given.account, given.holder, amounts, spent, refusal, dict(drawn.left))
 
-    def settle(self, account: str, holder: str, reservation: str, spent: Amounts) -> None:
-        """Close a lease. One of an earlier ledger is charged with its whole spending."""
+    def settle(self, account: str, holder: str, reservation: str, spent: Amounts) -> bool:
+        """Close a lease, and return whether it was open. One of an earlier ledger is charged with its whole spending."""
         life, _, name = reservation.partition(":")
         ledger = self._of(account)
         if int(life) != self._life:
@@ -115,7 +116,8 @@ class RunLedger:
         try:
             ledger.settle(name, spent)
         except NotFound:
-            return  # Settled before; the answer was lost.
+            return False  # Settled before; the answer was lost.
+        return True
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
         """Charge the spending of another run, once that has ended."""
@@ -135,6 +137,17 @@ class RunLedger:
             for unit, amount in spent.items()
             if amount > reported.get(unit, 0)
         }
+
+    def unreported(self, account: str) -> dict[str, int]:
+        """Amounts that the next `newly_spent` would give."""
+        reported = self._reported.get(account)
+        if reported is None:
+            return {}
+        is_drawn_on = account in self._drawn_on
+        spent = self._of(account).statement(account).spent
+        if not is_drawn_on:
+            self._drawn_on.discard(account)
+        return dict(Counter(spent) - Counter(reported))
 
     def drawn_on(self) -> list[str]:
         """The accounts under the plan's limits that may have spent something since `newly_spent`."""

@@ -44,7 +44,7 @@ from aip.ids import record_name
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
-from aip.orchestration.budget import account_of
+from aip.orchestration.budget import MESSAGE_COST, account_of
 from aip.orchestration.decision import approval_record
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_file import added_source
@@ -646,7 +646,16 @@ class RunProcess(Process):
 
     async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
         _check_holder(holder)
-        self._ledger.settle(account, holder, reservation, spent)
+        if (
+            not self._ledger.settle(account, holder, reservation, spent)
+            or spent.keys() <= MESSAGE_COST.keys()
+        ):
+            return
+        # A repeated attempt gets its answers from records, and would not pay them again: a crash must not forget them (R4).
+        name = account.split("/")[1]
+        if (task := self.machine.run.tasks.get(name)) is not None and not task.state.terminal:
+            unreported = Counter(self._ledger.unreported(account_of(self.run, name)))
+            self._driver.submit(msg.Charge(dict(unreported & Counter(spent)), name))
 
     async def _approved(self, attempt: str, digest: str) -> list[str]:
         """The persons who approved the action with this digest for a running attempt. The effect gateway asks before it acts."""

@@ -279,7 +279,8 @@ class RunMachine:
         if run.state is RunState.ACCEPTED:
             self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, run.submitted_by))
         for lease in list(run.in_flight):
-            self._emit(ev.AttemptFenced(self._now_s, lease))
+            unreported = run.countable(run.in_flight[lease].task.unreported)
+            self._emit(ev.AttemptFenced(self._now_s, lease, unreported))
         for task in run.order:
             if task.state.terminal:
                 if self._expiry.is_used:
@@ -394,7 +395,7 @@ class RunMachine:
 
     def _on_charge(self, act: msg.Charge) -> None:
         if spent := self.run.countable(act.spent):
-            self._emit(ev.CallsCharged(self._now_s, spent))
+            self._emit(ev.CallsCharged(self._now_s, spent, task=act.task))
 
     def _inline(self, value: ev.Value) -> ev.Value:
         if isinstance(value, bytes) and len(value) > self._limits.inline_bytes_max:

@@ -118,11 +118,13 @@ class BudgetRaised(Event, frozen=True, array_like=True, tag="budget_raised"):
 class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
     """Calls from outside have spent this from the plan's budget since the last such event.
 
-    With `since_s` it is the sum of all such events from then on (`ServiceHistory`).
+    With `since_s` it is the sum of all such events from then on (`ServiceHistory`). With `task` the calls are those of its
+    attempts in flight, and count with the next end of one: in its report, or after a crash in `AttemptFenced`.
     """
 
     spent: dict[str, int]
     since_s: float | None = None
+    task: str = ""
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
@@ -240,6 +242,7 @@ class AttemptFenced(Event, frozen=True, array_like=True, tag="attempt_fenced"):
     """The attempt was in flight when the run's process crashed or was stopped. Its lease is void, and it does not count."""
 
     lease: int
+    spent: dict[str, int] = {}  # By its task's attempts, and in no report.
 
 
 AnyEvent = (
@@ -329,6 +332,7 @@ class ServiceHistory:
         if (
             isinstance(event, CallsCharged)
             and isinstance(before, CallsCharged)
+            and not (event.task or before.task)
             and before.at_s // DAY_S == event.at_s // DAY_S
         ):
             since_s = before.at_s if before.since_s is None else before.since_s

@@ -128,9 +128,10 @@ class AddTasks(msgspec.Struct, frozen=True):
 
 
 class Charge(msgspec.Struct, frozen=True):
-    """Calls from outside to the plan's agents have spent this from its budget."""
+    """Calls from outside to the plan's agents have spent this from its budget; with `task`, its attempts in flight."""
 
     spent: dict[str, int]
+    task: str = ""
 
 
 Input = (

@@ -380,6 +380,11 @@ class Run:
             self.ledger.limit(self.id, unit, amount)
 
     def _calls_charged(self, event: ev.CallsCharged) -> None:
+        if event.task:
+            unreported = self.tasks[event.task].unreported
+            for unit, amount in event.spent.items():
+                unreported[unit] = unreported.get(unit, 0) + amount
+            return
         for unit, amount in event.spent.items():
             self.spent[unit] = self.spent.get(unit, 0) + amount
             self.unreserved_spent[unit] = self.unreserved_spent.get(unit, 0) + amount
@@ -748,7 +753,7 @@ class Run:
         self._ready_again(attempt.task, event)
 
     def _attempt_fenced(self, event: ev.AttemptFenced) -> None:
-        attempt = self._attempt_ended(event, {})
+        attempt = self._attempt_ended(event, event.spent)
         units = attempt.task.units
         assert units is not None
         units.delay(attempt.unit, event.at_s, counted=False)
@@ -762,6 +767,7 @@ class Run:
         attempt = self.in_flight[event.lease]
         task = attempt.task
         task.worked_s += event.at_s - attempt.started_at_s
+        task.unreported = {}  # A report has all that the task's account has spent.
         spent = {unit: amount for unit, amount in spent.items() if amount}
         if spent:
             for unit, amount in spent.items():

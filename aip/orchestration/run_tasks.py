@@ -250,6 +250,7 @@ class TaskRun:
         "started_at_s",
         "state",
         "units",
+        "unreported",
         "votes",
         "worked_s",
     )
@@ -284,6 +285,7 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
+        self.unreported: dict[str, int] = {}  # Spent by its attempts in flight, as far as it is known.
         self.expired = False  # Its result was deleted after its `ttl`.
         self.reservation = ""  # In the run's ledger; empty if the task has no budget of its own.
         self.count_needs()

@@ -158,10 +158,11 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
                 name, unit = running.pop(event["lease"], ("", 0))
                 if name in found.tasks:
                     _add_result(found, found.tasks[name], unit, event)
-            case "calls_charged":
+            case "calls_charged" if not event.get("task"):
                 found.spent = dict(Counter(found.spent) + Counter(event["spent"]))
             case "attempt_fenced":
                 name, _ = running.pop(event["lease"], ("", 0))
+                found.spent = dict(Counter(found.spent) + Counter(event.get("spent", {})))
                 found.tasks[name].attempts -= 1  # A crash of the platform does not count as an attempt.
             case "gate_decided":
                 found.tasks[event["task"]].decision = event["decision"]
