@@ -104,7 +104,7 @@ SECTIONS = {
         "run": Listed("run:run", "Inspect runs: list, show, events, files, trace, diff, replay."),
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
         "transcript": Listed(
-            "transcript:transcript", "Read what agents asked of their models and tools: list, show."
+            "transcript:transcript", "Read what agents asked of their models and tools: list, show, test."
         ),
         "approve": Listed("run.approve:approve", "List what waits for you, or approve or deny it."),
         "cancel": Listed("run.control:cancel", "Cancel a run and stop its agents."),

@@ -79,7 +79,7 @@ def _rows(source: TranscriptSource, most: int, **filters: str) -> Iterator[Json]
     """,
 )
 def transcript() -> None:
-    """Read what agents asked of their models and tools: list, show."""
+    """Read what agents asked of their models and tools: list, show, test."""
 
 
 transcript.add_command(save_test)
