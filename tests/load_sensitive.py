@@ -31,6 +31,15 @@ LISTED = {
     "ray/test_kill_on_ray.py::test_a_cell_whose_agent_holds_on_after_its_kill_is_ended_and_its_neighbours_come_back": (
         "its cell has to be ended before the agent lets go after 29 s"
     ),
+    "ray/test_ray_bypass.py::test_through_ray_only_a_fresh_seal_of_a_running_process_is_accepted": (
+        "a driver has to start while a seal is fresh, which is 15 s"
+    ),
+    "ray/test_foreign_ray.py::test_a_platform_comes_works_and_goes_and_ray_stays": (
+        "Ray has to start the registry's process within 30 s"
+    ),
+    "ray/test_ray_messages.py::test_no_message_is_lost_or_overtaken_when_broker_cell_or_replica_is_killed": (
+        "Ray Serve has to start two replicas within 120 s"
+    ),
     "ray/test_ray_metrics.py::test_who_only_looks_does_not_keep_an_idle_platform_up": (
         "the client has to join a platform that ends after 5 s"
     ),
