@@ -51,6 +51,7 @@ OF_ERROR: dict[str, ExitCode] = {
     "policy.engine_died": _X.PLAN_INVALID,
     "refused": _X.DENIED_OR_HELD,
     "refused.denied": _X.DENIED_OR_HELD,
+    "refused.denied.approval": _X.DENIED_OR_HELD,
     "refused.approval": _X.DENIED_OR_HELD,
     "gate.denied": _X.DENIED_OR_HELD,
     "input.needed": _X.DENIED_OR_HELD,
