@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from aip.actors.process import log_as_json
+from aip.runtime.caller_log import send_to_callers
 from aip.runtime.turn import CURRENT
 
 
@@ -34,8 +35,9 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
 
 def test_a_line_has_the_run_the_task_and_the_agent_of_its_turn(stderr: io.StringIO) -> None:
     log_as_json(process("cell-a-0", "cell"))
+    send_to_callers()  # As in a cell.
     envelope = SimpleNamespace(log_level=0)
-    turn: Any = SimpleNamespace(run="r-1", agent="writer/1", labels={"task": "draft"}, envelope=envelope)
+    turn: Any = SimpleNamespace(run="r-1", agent="writer/1", labels={"task": "draft"}, reported=envelope)
     token = CURRENT.set(turn)
     try:
         logging.getLogger("aip.agent").warning("page %d\nis missing", 7)
