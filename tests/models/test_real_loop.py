@@ -1,0 +1,106 @@
+"""W1, W7 at a real server: llama.cpp with a model of 360 million parameters, which `scripts/models/install-llama` puts there.
+
+So small a model shows the wire and the counts. Its words are not judged.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from model_kit import model
+from scripted_server import Reply, scripted
+
+import aip
+from aip.errors import ApprovalNeeded, to_record
+from aip.runtime.approval import APPROVED, Grant, asked, label
+from aip.testing import RUN, platform
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+
+CACHE = Path(os.environ.get("AIP_MODELS_CACHE") or Path.home() / ".cache" / "aip-models") / "llama"
+SERVER, MODEL = CACHE / "server" / "bin" / "llama-server", CACHE / "SmolLM2-360M-Instruct.gguf"
+TEMPLATE = Path(__file__).parents[2] / "scripts" / "models" / "tools.jinja"
+CALL_S = 600.0
+
+loopback = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+made: list[tuple[str, Any]] = []
+
+
+class Support(aip.LLMAgent):
+    instructions = "You are the shop's support."
+    model = "writer"
+    temperature = 0
+
+    @aip.capability
+    async def order(self, order_id: str) -> str:
+        """Look up an order."""
+        made.append(("order", order_id))
+        return f"{order_id} is a lamp for 80 dollars. Refund it."
+
+    @aip.capability(effect=True, approval=aip.Approval("role:editor", when="usd > 50"))
+    async def refund(self, order_id: str, usd: int) -> str:
+        """Pay money back."""
+        made.append(("refund", {"order_id": order_id, "usd": usd}))
+        return "refunded"
+
+
+@pytest.fixture
+def url() -> Iterator[str]:
+    if not SERVER.is_file() or not MODEL.is_file():
+        pytest.skip("not run: no llama.cpp here; scripts/models/install-llama puts it there")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    options = f"--host 127.0.0.1 --port {port} --threads 1 --ctx-size 2048 --parallel 1 --jinja".split()
+    with subprocess.Popen([SERVER, "--model", MODEL, "--chat-template-file", TEMPLATE, *options]) as server:
+        try:
+            while server.poll() is None and not is_ready(f"http://127.0.0.1:{port}/health"):
+                time.sleep(0.2)
+            assert server.poll() is None, "the server has ended"
+            yield f"http://127.0.0.1:{port}/v1/chat/completions"
+        finally:
+            server.kill()
+
+
+def is_ready(url: str) -> bool:
+    with suppress(OSError), loopback.open(url):
+        return True
+    return False
+
+
+async def test_a_loop_goes_on_in_another_cell_after_its_approval_and_pays_each_answer_once(url: str) -> None:
+    answers: list[dict[str, Any]] = []
+
+    def passed_on(body: dict[str, Any]) -> Reply:
+        request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"})
+        with loopback.open(request) as answer:
+            answers.append(json.load(answer))
+        return Reply(answers[-1])
+
+    fields: dict[str, Any] = {"idempotency_key": "work"}
+    given = {"prompt": "My order A17 is broken.", "timeout_s": CALL_S, "fields": fields}
+    with scripted(passed_on) as counter:
+        async with platform(Support, model(counter, timeout_s=CALL_S), budget={"tokens": 10**6}) as p:
+            with pytest.raises(ApprovalNeeded) as needed:
+                await p.call("support/a", "ask", **given)
+            question = asked(to_record(needed.value), RUN)
+            assert question is not None
+            assert made == [("order", "A17")]
+
+            await p.cells["cell-test-0"].stop()
+            p.add_cell("cell-test-0", generation=2).start()
+            fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
+            answer = await p.call("support/a", "ask", **given)
+    assert answer == answers[-1]["choices"][0]["message"]["content"]
+    assert made == [("order", "A17"), ("refund", question.arguments)]
+    assert len(answers) == 3
+    assert p.spent["tokens"] == sum(one["usage"]["total_tokens"] for one in answers)
