@@ -34,6 +34,7 @@ from bench_rows import (
     kept,
     keys,
     kill,
+    loop,
     memory,
     messages,
     paid_calls,
@@ -89,6 +90,15 @@ def plans(options: Options) -> Iterator[Plain]:
     say("checking plans, driving the run's machine")
     yield from plan_check.rows()
     yield from run_machine.rows()
+
+
+def looping(options: Options) -> Iterator[Plain]:
+    def ours() -> list[Row]:
+        with stage() as platform:
+            say("asking an agent whose model calls a tool nine times")
+            return loop.rows(platform)
+
+    yield from plain(peers.in_turns(ours, peers.PEERS["loop"]) if options.peers else ours())
 
 
 def killing(options: Options) -> Iterator[Plain]:
@@ -192,6 +202,7 @@ def governance(options: Options) -> Iterator[Plain]:
 BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "runtime": runtime,
     "plans": plans,
+    "loop": looping,
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
     "policy": lambda _: plain(policy.rows()),

@@ -56,6 +56,7 @@ class PeerFailed(Exception):
 
 ASK = "ask in one cell, {} (no budget set)"
 STEPS = "{} of 1,000 steps, as the client sees it"
+LOOP = "step of a model's loop, as the client sees it"
 
 
 def _steps(prefix: str, factor: float | None) -> dict[str, Beside]:
@@ -98,6 +99,14 @@ PEERS: Mapping[str, tuple[Peer, ...]] = {
             ("restate-sdk==1.*", "hypercorn==0.17.*"),
             _steps("durable", 1.0),
             npm=("@restatedev/restate-server-linux-x64@1.7",),
+        ),
+    ),
+    "loop": (
+        Peer(
+            "pydantic-ai",
+            "peer_pydantic_ai.py",
+            ("pydantic-ai-slim[openai,dbos]==2.*",),
+            {"alone": Beside(LOOP, 0.5), "with DBOS": Beside(LOOP)},
         ),
     ),
     "memory": (

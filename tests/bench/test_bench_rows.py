@@ -173,13 +173,13 @@ def test_every_peers_measure_names_a_row_that_the_benchmarks_make() -> None:
     many = {"per_s": 1.0, "cpu_us": 1.0}
     asked = {"one": one, "one_floor": one, "many": many, "many_floor": many, "told": many}
     made |= {row.row for row in ask._within_rows([asked], "kill, audit; no budget set")}
-    made |= {"wake 10,000 agents and ask each", "memory of a live agent, of 10,000"}
+    made |= {"wake 10,000 agents and ask each", "memory of a live agent, of 10,000", peers.LOOP}
     made |= {name.format(memory.LARGE) for name in (memory_client.REMEMBER, memory_client.RECALL)}
     for peer in (one for part in peers.PEERS.values() for one in part):
         assert {beside.row for beside in peer.beside.values()} <= made
 
 
-@pytest.mark.parametrize("bench", ["plans", "memory"])
+@pytest.mark.parametrize("bench", ["plans", "loop", "memory"])
 def test_peers_stand_only_beside_what_a_client_of_ours_sees(bench: str) -> None:
     named = {beside.row for peer in peers.PEERS[bench] for beside in peer.beside.values()}
     assert named
