@@ -32,7 +32,7 @@ from .launch.ray_head import import_path
 APPLICATION = "aip-gateway"
 NAMESPACE = "serve"
 HEAD = "node:__internal_head__"
-DEPLOY_S = 120.0
+DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
 HEALTH_EVERY_S = 5.0
 DEPLOYMENT = "AIP_GATEWAY"  # This variable gives the deployment to the replicas.
 

@@ -38,7 +38,7 @@ LISTED = {
         "Ray has to start the registry's process within 30 s"
     ),
     "ray/test_ray_messages.py::test_no_message_is_lost_or_overtaken_when_broker_cell_or_replica_is_killed": (
-        "Ray Serve has to start two replicas within 120 s"
+        "Ray Serve has to start two replicas within 240 s"
     ),
     "ray/test_ray_metrics.py::test_who_only_looks_does_not_keep_an_idle_platform_up": (
         "the client has to join a platform that ends after 5 s"
