@@ -87,9 +87,13 @@ def test_a_policy_forbids_one_tool(platform: Platform, guard: Guard, tmp_path: P
     finally:
         rollout.roll_back(platform.home)
     until(lambda: "Asia/Tokyo" in client.text("convert_time", **NOON))
-    entries = CommandLine(platform.home)("audit", "query", "--refused", "-n", 1_000, "-o", "ndjson")
-    refused = [json.loads(line) for line in entries.splitlines()]
-    [one, *_] = [entry["detail"] for entry in refused if entry["subject"].startswith("tools.time/")]
+
+    def refusals() -> list[dict[str, Any]]:
+        lines = CommandLine(platform.home)("audit", "query", "--refused", "-n", 1_000, "-o", "ndjson")
+        refused = [json.loads(line) for line in lines.splitlines()]
+        return [entry["detail"] for entry in refused if entry["subject"].startswith("tools.time/")]
+
+    [one, *_] = until(refusals)  # A refusal reaches the log with the next flush.
     assert one["capability"] == "convert_time"
     assert one["person"].startswith("user:")
 
