@@ -33,6 +33,7 @@ APPLICATION = "aip-gateway"
 NAMESPACE = "serve"
 HEAD = "node:__internal_head__"
 DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
+PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
 HEALTH_EVERY_S = 5.0
 DEPLOYMENT = "AIP_GATEWAY"  # This variable gives the deployment to the replicas.
 
@@ -155,6 +156,7 @@ def _deploy(address: str, wanted: Deployment) -> None:
     environment = {DEPLOYMENT: json.dumps(asdict(wanted))}
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
+        environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
         os.environ |= environment  # Serve reads them at its import, in this process too.
     import ray
     from ray import serve
