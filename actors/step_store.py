@@ -59,7 +59,7 @@ SILENT_S = 600.0
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
-PLANS_MAX = 1_000  # Whose `transcripts` is remembered.
+PLANS_MAX = 1_000  # Plans with a cached `transcripts` setting.
 # After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
 SWEEP_AFTER_START_S = 60.0
 # Of entries in one answer; one more, the largest, still fits a packet.

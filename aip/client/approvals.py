@@ -53,7 +53,7 @@ def waiting(
     by: str,
     role: str = "",
 ) -> list[Json]:
-    """What these runs and messages wait for: the person's own first, and of those the oldest."""
+    """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
     is_approver = _approver_check(home, by, role)
     found = [row for run in runs for row in _of_run(run, is_approver)]
     found += map(_of_message, messages)

@@ -163,7 +163,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def approvals(self, *, all: bool = False) -> list[Json]:
-        """What waits for this person's decision or answer, and with `all` for others (docs/approvals.md)."""
+        """This person's open approvals and questions, and with `all` those of others (docs/approvals.md)."""
         ...
 
     def decide_approval(

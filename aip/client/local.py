@@ -577,7 +577,7 @@ class Platform(PlatformAPI):
         self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
 
     def approvals(self, *, all: bool = False) -> list[dict[str, Any]]:
-        """What waits for this person's decision or answer, in runs and messages; with `all` also for others'."""
+        """This person's open approvals and questions, in runs and messages; with `all` also those of others."""
         from . import approvals
 
         found = approvals.waiting(self.home, self.runs(), self.waiting_messages(), whoami())

@@ -488,7 +488,7 @@ class Service:
         return await self._in_thread(self.platform.run, run)
 
     async def approvals(self, caller: Caller) -> list[Json]:
-        """What waits in the caller's project: all that the caller decides, and of the rest what the caller may read."""
+        """The open approvals and questions in the caller's project that the caller may decide or read."""
         tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
         scopes = caller.scopes or ("runs", "agents")
         runs = await self.runs(caller) if "runs" in scopes else []

@@ -73,7 +73,7 @@ class ForgottenRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 
 
 class Erasure(NamedTuple):
-    """What the erasure of a person takes, and what it leaves although that may mean them."""
+    """The memories that the erasure of a person removes, and the possible matches that it leaves."""
 
     gone: list[Item | Relation]
     doubtful: list[Item | Relation]

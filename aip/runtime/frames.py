@@ -162,7 +162,7 @@ class FrameSender:
         self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
-        self.is_closing = False  # Nothing that is queued from now on is sure to leave.
+        self.is_closing = False  # Frames that are queued from now on may not be sent.
 
     def send(self, destination: str, item: Item) -> None:
         """Queue one item for another cell and see that it leaves."""

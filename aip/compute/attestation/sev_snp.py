@@ -72,7 +72,7 @@ def is_report(report: bytes) -> bool:
 
 
 def claims_of(report: bytes) -> Claims:
-    """What a report says, without any verification. Raises `NotAttested` for a version or processor that is not known here."""
+    """The fields of a report, without verification. Raises `NotAttested` for a version or processor that is not known here."""
     (version,) = struct.unpack_from("<I", report)
     if version not in VERSIONS:
         raise NotAttested(

@@ -221,7 +221,7 @@ def _word(arguments: Mapping[str, Any], name: str) -> str:
 
 
 def _described(manifest: Manifest) -> dict[str, Any]:
-    """What a client needs to call an agent. The rest of a manifest, such as its configuration, is for the platform."""
+    """The part of a manifest that a client needs to call an agent. The rest, such as its configuration, is for the platform."""
     capabilities = {
         name: {
             "doc": said.get("doc") or "",

@@ -344,7 +344,7 @@ async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger
     timeout_s = DEBUG_TIMEOUT_S if debugger is not None else attempt.timeout_s or CALL_TIMEOUT_S
     saved = _transcript(stored, attempt, name)
     player = None if saved is None else _player(saved, attempt, name)
-    # Nothing is performed, so an approval that the run had needs no person.
+    # A replay performs no effect, so an approval that the run had needs no person.
     async with testing.platform(*kinds, answers=attempt.answers, approver=lambda _: True) as platform:
         if saved is not None and player is not None:
             platform.play(player)
