@@ -13,7 +13,7 @@ text also appears in journals, audit entries and `aip run show`.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator
@@ -23,6 +23,8 @@ from .. import secret
 CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
 RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000  # No context window comes near it: a larger number is a typing error.
+SEED_MAX = 2**53 - 1  # The largest integer that every reader of JSON keeps.
+FALLBACKS_MAX = 8
 PRICE_MAX = 10_000_000_000  # 10,000 dollars for a million tokens, likewise.
 
 
@@ -44,6 +46,7 @@ class ModelConfig(BaseModel):
 
     base_url: str
     model: str = Field(min_length=1, max_length=200)
+    api: Literal["chat", "responses", "messages"] = "chat"
     api_key: str = ""  # `secret:NAME`; empty for a server that asks for none.
     prices: Prices | None = None  # None: not known, so the model is refused where money is limited.
     max_output_tokens: int = Field(default=4_096, ge=1, le=TOKENS_MAX)  # Unless a request has a lower limit.
@@ -59,6 +62,13 @@ class ModelConfig(BaseModel):
     idle_timeout_s: float = Field(default=30.0, gt=0, le=3_600)  # Between two parts of a streamed answer.
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
     concurrency: int = Field(default=16, ge=1, le=CONCURRENCY_MAX)  # Requests at the same time; others wait.
+    # How much the model thinks: an effort in the vendor's words (`none`, `low`, `high`), or a number of tokens.
+    reasoning: str | int | None = None
+    seed: int | None = Field(default=None, ge=0, le=SEED_MAX)
+    top_p: float | None = Field(default=None, ge=0, le=1)
+    headers: dict[str, str] = Field(default_factory=dict)  # Of each request. A value may be `secret:NAME`.
+    extra_body: dict[str, Any] = Field(default_factory=dict)  # Further fields of each request.
+    fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
 
     @field_validator("base_url")
     @classmethod

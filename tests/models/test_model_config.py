@@ -60,6 +60,13 @@ models:
     context_tokens: 8192
     structured_output: validate
     output_limit_field: max_completion_tokens
+    api: chat
+    reasoning: low
+    seed: 7
+    top_p: 0.9
+    headers: {X-Title: shop}
+    extra_body: {top_k: 40}
+    fallback: [free]
   free: {base_url: "http://127.0.0.1:8000/v1", model: tiny, prices: {input: 0, output: 0}}
 tasks: {t: {agent: a, capability: c}}
 """
@@ -71,5 +78,8 @@ def test_what_a_plan_says_of_a_model_is_what_its_agent_takes() -> None:
     assert spec.use == f"{ModelAgent.__module__}:{ModelAgent.__name__}"
     config = ModelConfig.model_validate(spec.config)
     assert (config.timeout_s, config.idle_timeout_s, config.retries) == (60.0, 5.0, 2)
+    assert (config.api, config.reasoning, config.seed, config.top_p) == ("chat", "low", 7, 0.9)
+    assert (config.headers, config.extra_body) == ({"X-Title": "shop"}, {"top_k": 40})
+    assert config.fallback == ("free",)
     assert config.prices == Prices(input=150_000, output=600_000)
     assert ModelConfig.model_validate(agents["models.free"].config).prices == Prices(input=0, output=0)

@@ -46,12 +46,15 @@ from .vocabulary import (
     CALLS_MAX,
     CONNECTOR_FORM,
     CONNECTORS_MAX,
+    EFFORT_FORM,
+    FALLBACKS_MAX,
     HEADER_FORM,
     IMAGE_FORM,
     ISOLATIONS,
     MCP,
     MCP_COMMAND_FORM,
     MCP_HOST_FORM,
+    MODEL_APIS,
     MODEL_FORM,
     MODEL_URL_FORM,
     NODE_FORM,
@@ -62,6 +65,7 @@ from .vocabulary import (
     PRICE_USD_MAX,
     PROTOCOLS,
     SANDBOX_MEMORY_BYTES_MIN,
+    SEED_MAX,
     STRATEGIES,
     STRUCTURED_OUTPUTS,
     TOKENS_MAX,
@@ -126,7 +130,7 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         runtime_env=_runtime_env(found),
         restart=_restart(found),
         position=reader.position(place),
-        config=_config(found),
+        config=_constants(found, "config"),
         effects=_connectors(found),
         image=_image(found, isolation),
         node=found.text("node", NODE_FORM, _NODE_HINT) or "",
@@ -182,13 +186,11 @@ def _runtime_env(found: Section) -> Mapping[str, Any]:
     return environment
 
 
-def _config(found: Section) -> Mapping[str, Any]:
-    if "config" not in found or not found.reader.is_kind(
-        found["config"], dict, found.path("config"), "a map"
-    ):
+def _constants(found: Section, key: str) -> Mapping[str, Any]:
+    if key not in found or not found.reader.is_kind(found[key], dict, found.path(key), "a map"):
         return {}
-    config: Mapping[str, Any] = found.reader.constant(found["config"], found.path("config"))
-    return config
+    values: Mapping[str, Any] = found.reader.constant(found[key], found.path(key))
+    return values
 
 
 def _connectors(found: Section) -> tuple[str, ...]:
@@ -257,11 +259,35 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = found.integer(key, 0, CALL_RETRIES_MAX)
             case "concurrency":
                 config[key] = found.integer(key, 1, CALLS_MAX)
+            case "api":
+                config[key] = found.choice(key, MODEL_APIS)
+            case "reasoning" if isinstance(found[key].value, str):
+                config[key] = found.text(
+                    key, EFFORT_FORM, "write an effort such as low, or a number of tokens"
+                )
+            case "seed":
+                config[key] = found.integer(key, 0, SEED_MAX)
+            case "top_p":
+                config[key] = found.number(key, 0, 1)
+            case "headers":
+                config[key] = _variables(found, key, HEADER_FORM)
+            case "extra_body":
+                config[key] = _constants(found, key)
+            case "fallback":
+                config[key] = _fallback(found)
             case _:
                 config[key] = found.integer(key, 1, TOKENS_MAX)
     config = {key: value for key, value in config.items() if value is not None}
     # Models run AIP's own code only, so they can share a process.
     return _own_agent(reader, found.what, MODEL_AGENT, Isolation.CELL, place, config)
+
+
+def _fallback(found: Section) -> list[str]:
+    names = found.texts("fallback", PART_FORM, "name a model of the plan's `models`, without `models.`")
+    if len(names) > FALLBACKS_MAX:
+        message = f"{found.path('fallback')} names {len(names)} models; the limit is {FALLBACKS_MAX}"
+        found.reader.problem("plan.value", found["fallback"], message)
+    return [name for name, _ in names]
 
 
 def _prices(found: Section) -> dict[str, int]:

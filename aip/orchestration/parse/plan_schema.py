@@ -137,6 +137,7 @@ def _model() -> Schema:
     return {
         "base_url": _text(v.MODEL_URL_FORM),
         "model": _text(v.MODEL_FORM),
+        "api": {"enum": list(v.MODEL_APIS)},
         "api_key": _text(v.REFERENCE_FORM),
         "prices": _section("prices", prices, ("input", "output")),
         "max_output_tokens": _integer(1, v.TOKENS_MAX),
@@ -147,6 +148,17 @@ def _model() -> Schema:
         "structured_output": {"enum": list(v.STRUCTURED_OUTPUTS)},
         "retries": _integer(0, v.CALL_RETRIES_MAX),
         "concurrency": _integer(1, v.CALLS_MAX),
+        "reasoning": {"anyOf": [_text(v.EFFORT_FORM), _integer(1, v.TOKENS_MAX)]},
+        "seed": _integer(0, v.SEED_MAX),
+        "top_p": _number(0, 1),
+        "headers": _named(v.HEADER_FORM, {"type": "string"}),
+        "extra_body": {"type": "object"},
+        "fallback": {
+            "type": "array",
+            "maxItems": v.FALLBACKS_MAX,
+            "uniqueItems": True,
+            "items": _text(v.PART_FORM),
+        },
     }
 
 

@@ -72,6 +72,7 @@ KNOWN: dict[str, dict[str, str]] = {
     "model": {
         "base_url": "The URL of an OpenAI-compatible endpoint, such as http://127.0.0.1:8000/v1.",
         "model": "The endpoint's name for the model.",
+        "api": "The API that the endpoint speaks: chat (completions), responses or messages.",
         "api_key": "A reference to the key, secret:NAME.",
         "prices": "USD per million tokens; required if the plan limits money.",
         "max_output_tokens": "The longest answer, in tokens.",
@@ -82,6 +83,12 @@ KNOWN: dict[str, dict[str, str]] = {
         "structured_output": "json_schema, or validate for endpoints without response_format.",
         "retries": "How often a call is repeated after a temporary failure.",
         "concurrency": "Calls at the same time.",
+        "reasoning": "How much the model thinks: an effort such as none, low or high, or a number of tokens.",
+        "seed": "The seed of sampling, where the API has one.",
+        "top_p": "The share of probability that tokens are sampled from, 0 to 1.",
+        "headers": "Further headers of each request; secrets as secret:NAME.",
+        "extra_body": "Further fields of each request's body.",
+        "fallback": "Other models of the plan that are called, in this order, when this one is unavailable.",
     },
     "prices": {
         "input": "USD per million tokens read.",
@@ -314,6 +321,10 @@ CALLS_MAX = 1_000  # Calls of one model at the same time.
 CALL_RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000
 CALL_S_MAX = 3_600.0
+MODEL_APIS = ("chat", "responses", "messages")
+EFFORT_FORM = r"^[a-z]{1,16}$"  # Vendors add efforts with their models.
+SEED_MAX = 2**53 - 1
+FALLBACKS_MAX = 8
 OUTPUT_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens")
 STRUCTURED_OUTPUTS = ("json_schema", "validate")
 WORDS_MAX = 256  # In a command, its environment, its headers, and the list of its tools.
