@@ -228,8 +228,8 @@ def _unit(name: str) -> str:
 def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
     """Make a person a member of a project, or allow its plans to use a resource of this platform.
 
-    WHAT is user:NAME with a ROLE (viewer, operator, admin), for people who log in with a token; or secret:NAME, connector:NAME,
-    origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
+    WHAT is user:NAME with a ROLE (viewer, operator, admin), for people who log in with a token; or secret:NAME, cloud:NAME,
+    connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
     """
     from ..projects import ProjectStore, Role
     from ..projects.project import check_member, check_use

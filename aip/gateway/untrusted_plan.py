@@ -16,6 +16,7 @@ from typing import Any
 
 from ..errors import UsageError
 from ..orchestration.parse import Problem
+from ..orchestration.parse.vocabulary import CLOUD_KEYS
 from ..orchestration.plan import AgentSpec, Isolation, Plan
 from ..projects import Project
 from ..projects.project import origin_of
@@ -74,6 +75,9 @@ def _refused(agent: AgentSpec, project: Project, has_code: bool) -> Iterator[tup
                 f"{name} names the secret {secret}, which is not this project's",
                 _grant(project, f"secret:{secret}"),
             )
+    key = str(agent.config.get("api_key"))
+    if key in CLOUD_KEYS and not project.allows(key):
+        yield f"{name} would use the platform's credentials for {key}", _grant(project, key)
     for connector in agent.effects:
         if not project.allows(f"connector:{connector}"):
             yield (

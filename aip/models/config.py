@@ -25,6 +25,8 @@ RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000  # No context window comes near it: a larger number is a typing error.
 SEED_MAX = 2**53 - 1  # The largest integer that every reader of JSON keeps.
 FALLBACKS_MAX = 8
+CLOUD_PREFIX = "cloud:"
+CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")  # From the machine's credentials (`cloud.py`).
 PRICE_MAX = 10_000_000_000  # 10,000 dollars for a million tokens, likewise.
 
 
@@ -47,7 +49,8 @@ class ModelConfig(BaseModel):
     base_url: str
     model: str = Field(min_length=1, max_length=200)
     api: Literal["chat", "responses", "messages"] = "chat"
-    api_key: str = ""  # `secret:NAME`; empty for a server that asks for none.
+    api_key: str = ""  # `secret:NAME` or one of `CLOUD_KEYS`; empty for a server that asks for none.
+    api_version: str = Field(default="", pattern=r"^[A-Za-z0-9.-]{0,40}$")  # Azure's `?api-version=`.
     prices: Prices | None = None  # None: not known, so the model is refused where money is limited.
     max_output_tokens: int = Field(default=4_096, ge=1, le=TOKENS_MAX)  # Unless a request has a lower limit.
     # The endpoint's own window, prompt and answer together. It makes reservations smaller, and the limit of an answer leaves the
@@ -78,14 +81,15 @@ class ModelConfig(BaseModel):
             raise ValueError("write it with its scheme, such as https://api.example.com/v1")
         if parts.username or parts.password or parts.query or parts.fragment:
             raise ValueError(
-                "no credentials, query or fragment in it: the key belongs in api_key: secret:NAME"
+                "no credentials, query or fragment in it: the key belongs in api_key: secret:NAME, "
+                "Azure's version in api_version"
             )
         return value.rstrip("/")
 
     @field_validator("api_key")
     @classmethod
     def _is_a_reference(cls, value: str) -> str:
-        if value and not secret.is_reference(value):
+        if value and value not in CLOUD_KEYS and not secret.is_reference(value):
             raise ValueError(
                 "write secret:NAME and keep the key with `aip secret set NAME`; never the key itself"
             )

@@ -12,6 +12,7 @@ Each role has the rights of those before it:
 the owner granted them:
 
     secret:NAME        the value of a secret
+    cloud:NAME         the machine's credentials for models at azure, vertex or bedrock
     connector:NAME     a connector of effects.yaml
     origin:URL         a scheme, host and port where models and tool servers are called
     agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
@@ -48,7 +49,7 @@ USES_MAX = 1_000
 OFFERS_MAX = 1_000
 PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
 MEMBER = re.compile(r"user:[^\s/]{1,128}\Z")
-USE = re.compile(r"(secret|connector|origin|agent|image):\S{1,300}\Z")
+USE = re.compile(r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock))\Z")
 
 
 class Role(IntEnum):
@@ -135,7 +136,8 @@ def check_use(use: str) -> str:
     if not USE.match(use):
         raise UsageError(
             f"not something that can be granted: {use!r}",
-            hint="write secret:NAME, connector:NAME, origin:https://HOST, agent:module:Name or image:NAME@sha256:DIGEST",
+            hint="write secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, origin:https://HOST, agent:module:Name "
+            "or image:NAME@sha256:DIGEST",
         )
     kind, _, what = use.partition(":")
     return f"origin:{origin_of(what)}" if kind == "origin" else use

@@ -14,6 +14,7 @@ from aip.gateway.untrusted_plan import violations
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.projects import Project
+from aip.projects.project import check_use
 from aip.settings import DEFAULT_LIMITS
 
 HEAD = """
@@ -81,6 +82,24 @@ def test_what_reaches_beyond_a_sandbox_is_the_owners_to_grant(
 @pytest.mark.parametrize("agents", [ONE, "agents: {one: {use: 'aip.records:Records'}}"])
 def test_a_plan_in_a_sandbox_needs_no_grant_nor_does_an_agent_of_ours(agents: str) -> None:
     assert violations(plan(agents), Project("acme"), has_code=True) == []
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        [ONE, "models: {m: {base_url: 'https://r.openai.azure.com', model: x, api_key: 'cloud:azure'}}"],
+        [
+            "agents: {one: {use: 'aip.models:ModelAgent',"
+            " config: {base_url: 'https://r.openai.azure.com', model: x, api_key: 'cloud:azure'}}}"
+        ],
+    ],
+)
+def test_the_machines_cloud_credentials_are_the_owners_to_grant(sections: list[str]) -> None:
+    uses = ("origin:https://r.openai.azure.com", "cloud:vertex")
+    (problem,) = violations(plan(*sections), Project("acme", uses=uses), has_code=False)
+    assert problem.suggestion.endswith("aip project grant acme cloud:azure")
+    granted = Project("acme", uses=(*uses, check_use("cloud:azure")))
+    assert violations(plan(*sections), granted, has_code=False) == []
 
 
 def test_code_beside_a_plan_cannot_take_the_name_of_what_is_installed() -> None:

@@ -40,10 +40,12 @@ from .reader import Reader, Section
 from .vocabulary import (
     A2A,
     A2A_FORM,
+    API_VERSION_FORM,
     APPROVERS_MAX,
     CALL_RETRIES_MAX,
     CALL_S_MAX,
     CALLS_MAX,
+    CLOUD_KEYS,
     CONNECTOR_FORM,
     CONNECTORS_MAX,
     EFFORT_FORM,
@@ -245,6 +247,10 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = _url(found, key, MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1")
             case "model":
                 config[key] = found.text(key, MODEL_FORM, "write its name at the endpoint")
+            case "api_key" if str(found[key].value).startswith("cloud:"):
+                config[key] = found.choice(key, CLOUD_KEYS)
+            case "api_version":
+                config[key] = found.text(key, API_VERSION_FORM, "write a version such as 2024-10-21")
             case "api_key":
                 config[key] = reader.secret(found[key], found.path(key))
             case "prices":

@@ -73,7 +73,8 @@ KNOWN: dict[str, dict[str, str]] = {
         "base_url": "The URL of an OpenAI-compatible endpoint, such as http://127.0.0.1:8000/v1.",
         "model": "The endpoint's name for the model.",
         "api": "The API that the endpoint speaks: chat (completions), responses or messages.",
-        "api_key": "A reference to the key, secret:NAME.",
+        "api_key": "A reference to the key: secret:NAME, or cloud:azure, cloud:vertex or cloud:bedrock.",
+        "api_version": "The api-version of an Azure endpoint that needs one, such as 2024-10-21.",
         "prices": "USD per million tokens; required if the plan limits money.",
         "max_output_tokens": "The longest answer, in tokens.",
         "context_tokens": "How many tokens the model can read and write in one call.",
@@ -321,6 +322,8 @@ CALLS_MAX = 1_000  # Calls of one model at the same time.
 CALL_RETRIES_MAX = 10
 TOKENS_MAX = 100_000_000
 CALL_S_MAX = 3_600.0
+CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")
+API_VERSION_FORM = r"^[A-Za-z0-9.-]{1,40}$"
 MODEL_APIS = ("chat", "responses", "messages")
 EFFORT_FORM = r"^[a-z]{1,16}$"  # Vendors add efforts with their models.
 SEED_MAX = 2**53 - 1
