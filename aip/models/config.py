@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from .. import secret
+from .prices import Prices as Prices
 
 CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
 RETRIES_MAX = 10
@@ -27,17 +28,6 @@ SEED_MAX = 2**53 - 1  # The largest integer that every reader of JSON keeps.
 FALLBACKS_MAX = 8
 CLOUD_PREFIX = "cloud:"
 CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")  # From the machine's credentials (`cloud.py`).
-PRICE_MAX = 10_000_000_000  # 10,000 dollars for a million tokens, likewise.
-
-
-class Prices(BaseModel):
-    """usd_micro per million tokens. A free model has zeros."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    input: int = Field(ge=0, le=PRICE_MAX)
-    output: int = Field(ge=0, le=PRICE_MAX)
-    cached_input: int | None = Field(default=None, ge=0, le=PRICE_MAX)  # None: as `input`.
 
 
 class ModelConfig(BaseModel):
@@ -56,6 +46,8 @@ class ModelConfig(BaseModel):
     # The endpoint's own window, prompt and answer together. It makes reservations smaller, and the limit of an answer leaves the
     # prompt its room in it; one that is smaller than the endpoint's would make reservations wrong.
     context_tokens: int | None = Field(default=None, ge=16, le=TOKENS_MAX)
+    # True for the catalogue's windows, which are rounded or count the prompt only: reservations do not rely on them.
+    is_context_approximate: bool = False
     # The field in which this endpoint takes the limit of its answer. One that refuses it is sent the other from then on.
     output_limit_field: Literal["max_tokens", "max_completion_tokens"] = "max_tokens"
     # `validate`: for endpoints that do not know `response_format`; the schema goes into the prompt. So does, by itself, each

@@ -4,6 +4,8 @@
 and merges only join them. So the bytes of the messages, of the tools and of the schema bound the tokens of the prompt from above,
 given room for what the endpoint's chat template adds around them (role marks, a default system text, words about tools). The
 answer is bounded by the limit that the request carries. Where the window of the model is known, both together fit into it.
+Money is bounded at the dearest rates that can apply: the whole prompt as written to a cache, in each tier that its bound reaches,
+in each period of the prices.
 
 **After.** The usage is the endpoint's, where it reports a plausible one; else the bound. Nothing in between is guessed.
 
@@ -16,16 +18,18 @@ are not text (sound, files). Their tokens have no bound that is known before the
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ..amounts import per_million
 from ..errors import InvalidPayload
 from .chat import Request
-from .config import TOKENS_MAX, ModelConfig, Prices
+from .config import TOKENS_MAX, ModelConfig
+from .prices import Prices, Rates
 
 # Tokens that an endpoint's chat template adds: once (begin marks, a default system text, dates, how to call a tool), for each
 # message (4 to 8 in those of Llama, Qwen, Mistral and ChatML), and for each tool.
@@ -49,6 +53,7 @@ class Usage:
     usd_micro: int = 0
     requests: int = 0
     reported: bool = True
+    cache_write_tokens: int = 0  # Another part of `input_tokens`.
 
     @property
     def tokens(self) -> int:
@@ -62,6 +67,7 @@ class Usage:
             self.usd_micro + other.usd_micro,
             self.requests + other.requests,
             self.reported and other.reported,
+            self.cache_write_tokens + other.cache_write_tokens,
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -69,6 +75,7 @@ class Usage:
             "input_tokens": self.input_tokens,
             "output_tokens": self.output_tokens,
             "cached_tokens": self.cached_tokens,
+            "cache_write_tokens": self.cache_write_tokens,
             "tokens": self.tokens,
             "usd_micro": self.usd_micro,
             "requests": self.requests,
@@ -149,18 +156,30 @@ def bound(request: Request, config: ModelConfig) -> Bound:
     """The most that `request` can use at this model."""
     prompt = prompt_tokens_max(request)
     output = output_limit(request, config)
-    window = config.context_tokens
-    if window is None:
-        return Bound(prompt, output, prompt + output, _price_of(config.prices, prompt, output))
-    prompt, output = min(prompt, window), min(output, window)
-    total = min(prompt + output, window)
-    prices = config.prices
+    total = prompt + output
+    if config.context_tokens is not None and not config.is_context_approximate:
+        prompt, output, total = (min(count, config.context_tokens) for count in (prompt, output, total))
+    return Bound(prompt, output, total, most_usd_micro(config.prices, prompt, output, total))
+
+
+def most_usd_micro(prices: Prices | None, prompt: int, output: int, total: int | None = None) -> int | None:
+    """The most that a request costs whose prompt, output and sum of both have at most so many tokens."""
+    if prices is None:
+        return None
+    return max(
+        _most_at(rates, longest, output, prompt + output if total is None else total)
+        for period in (prices, *prices.periods)
+        for rates, longest in period.up_to(prompt)
+    )
+
+
+def _most_at(rates: Rates, prompt: int, output: int, total: int) -> int:
     # Both are not full at once where the window is. The dearest way to fill it has as much as it can of what costs more.
-    if prices is None or prices.output >= prices.input:
-        dearest = (total - output, output)
+    if rates.dearest_output >= rates.dearest_input:
+        prompt = min(prompt, total - output)
     else:
-        dearest = (prompt, total - prompt)
-    return Bound(prompt, output, total, _price_of(prices, *dearest))
+        output = min(output, total - prompt)
+    return per_million(prompt * rates.dearest_input + output * rates.dearest_output) + (rates.request or 0)
 
 
 def output_limit(request: Request, config: ModelConfig) -> int:
@@ -189,43 +208,73 @@ def _asked_limit(request: Request, config: ModelConfig) -> int:
     return config.max_output_tokens if asked is None else min(asked, config.max_output_tokens)
 
 
-def _price_of(prices: Prices | None, input_tokens: int, output_tokens: int, cached: int = 0) -> int | None:
-    if prices is None:
-        return None
-    cached_price = prices.input if prices.cached_input is None else prices.cached_input
-    millionths = (
-        (input_tokens - cached) * prices.input + cached * cached_price + output_tokens * prices.output
-    )
-    return per_million(millionths)
+class _Counts(NamedTuple):
+    """The tokens of an answered request."""
+
+    prompt: int
+    output: int
+    cached: int  # A part of `prompt`.
+    written: int  # Another part of `prompt`.
+    written_1h: int  # A part of `written`.
+    reasoning: int  # A part of `output`.
+
+    def usd_micro(self, rates: Rates) -> int:
+        write = _either(rates.cache_write, rates.input)
+        millionths = (
+            (self.prompt - self.cached - self.written) * rates.input
+            + self.cached * _either(rates.cached_input, rates.input)
+            + (self.written - self.written_1h) * write
+            + self.written_1h * _either(rates.cache_write_1h, write)
+            + (self.output - self.reasoning) * rates.output
+            + self.reasoning * _either(rates.reasoning, rates.output)
+        )
+        return per_million(millionths) + (rates.request or 0)
 
 
-def measured(reported: Mapping[str, Any] | None, held: Bound, config: ModelConfig) -> Usage:
+def _either(given: int | None, otherwise: int) -> int:
+    return otherwise if given is None else given
+
+
+def measured(
+    reported: Mapping[str, Any] | None,
+    held: Bound,
+    config: ModelConfig,
+    clock: Callable[[], float] = time.time,
+) -> Usage:
     """The usage of an answered request: the endpoint's figures, or the bound where those are missing or implausible."""
-    counts = _counts(reported)
+    counts, prices = _counts(reported), config.prices
     if counts is None:
         return held.as_usage()
-    prompt, output, cached = counts
-    return Usage(prompt, output, cached, _price_of(config.prices, prompt, output, cached) or 0, 1)
+    cost = 0 if prices is None else counts.usd_micro(prices.at(clock()).for_prompt(counts.prompt))
+    return Usage(counts.prompt, counts.output, counts.cached, cost, 1, cache_write_tokens=counts.written)
 
 
-def _counts(reported: Mapping[str, Any] | None) -> tuple[int, int, int] | None:
-    """Tokens of the prompt, of the output, and of the prompt from a cache.
+def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:
+    """Read a usage in the form of chat completions. A part that is reported as larger than its whole is the whole.
 
     Thinking is part of the output. Where an endpoint leaves it out of `completion_tokens` (Gemini, xAI), it is in `total_tokens`.
     """
     if not isinstance(reported, Mapping):
         return None
     prompt, total = _count(reported.get("prompt_tokens")), _count(reported.get("total_tokens"))
-    written = _count(reported.get("completion_tokens"))
-    if not prompt or (written is None and total is None):
+    completion = _count(reported.get("completion_tokens"))
+    if not prompt or (completion is None and total is None):
         # No request has an empty prompt: the template alone makes tokens. Zero means "not counted".
         return None
-    output = max(written or 0, (total or 0) - prompt)
-    details = reported.get("prompt_tokens_details")
-    cached = _count(details.get("cached_tokens")) if isinstance(details, Mapping) else None
-    if cached is None:
-        cached = _count(reported.get("prompt_cache_hit_tokens"))  # DeepSeek.
-    return prompt, output, min(cached or 0, prompt)
+    output = max(completion or 0, (total or 0) - prompt)
+    cached = _detail(reported, "prompt", "cached_tokens", "prompt_cache_hit_tokens")  # The latter: DeepSeek.
+    written = _detail(reported, "prompt", "cache_write_tokens", "cache_creation_input_tokens")  # LiteLLM.
+    written_1h = min(_detail(reported, "prompt", "cache_write_1h_tokens"), prompt)
+    written = min(max(written, written_1h), prompt)
+    reasoning = _detail(reported, "completion", "reasoning_tokens") or output - _either(completion, output)
+    return _Counts(prompt, output, min(cached, prompt - written), written, written_1h, min(reasoning, output))
+
+
+def _detail(reported: Mapping[str, Any], of: str, name: str, at_top: str = "") -> int:
+    """A count among the details of the prompt or the completion; else the one that is named `at_top` beside them."""
+    details = reported.get(f"{of}_tokens_details")
+    found = _count(details.get(name)) if isinstance(details, Mapping) else None
+    return _either(found, _count(reported.get(at_top)) or 0)
 
 
 def _count(value: Any) -> int | None:
