@@ -15,6 +15,7 @@ from ..runtime.activation import AgentType
 from . import structured_output
 from .chat import Answer, ToolCall, ToolChoice, checked_request
 from .errors import Unstructured
+from .meter import Usage
 
 _WORDS = re.compile(r"\s*\S+\s*|\s+")
 
@@ -75,13 +76,12 @@ class ScriptedModel(AgentType):
                 raise Unstructured(
                     f"answer {number} of {self.name} does not fit the schema: {'; '.join(problems)}"
                 )
-        usage = dict.fromkeys(("input_tokens", "output_tokens", "cached_tokens", "tokens", "usd_micro"), 0)
         return {
             "text": answer.text,
             "tool_calls": [call.as_json() for call in answer.tool_calls],
             "parsed": parsed,
             "finish": answer.finish,
-            "usage": {**usage, "requests": 1, "reported": True},
+            "usage": Usage(requests=1).as_json(),
             "message": answer.as_message(),
         }
 

@@ -20,7 +20,7 @@ from .transcript_index import agent_name
 Json = dict[str, Any]
 
 VERSION = 1
-UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro")
+UNITS = ("input_tokens", "output_tokens", "cached_tokens", "cache_write_tokens", "tokens", "usd_micro")
 # Of the whole requests to models in one view: they grow with the square of a loop's length.
 WHOLE_BYTES_MAX = 256 * 2**20
 _WAITS = (ApprovalNeeded.code, InputNeeded.code, Sleeping.code)

@@ -45,6 +45,8 @@ MODELS, TOOLS = "models.", "tools."  # Prefixes of the agents that a plan's mode
 USAGE = {
     "input_tokens": "gen_ai.usage.input_tokens",
     "output_tokens": "gen_ai.usage.output_tokens",
+    "cached_tokens": "gen_ai.usage.cache_read.input_tokens",
+    "cache_write_tokens": "gen_ai.usage.cache_creation.input_tokens",
 }
 FINE = frozenset({"succeeded", "skipped", "answered", "done", "approve", "waited"})
 Value = str | bool | int | float
