@@ -191,6 +191,9 @@ class _Page:
             by = ", ".join(approval["by"]) or f"asked of {', '.join(approval['approvers'] or ())}"
             yield from self._said("approval", _joined(approval["decision"], by, approval["comment"]))
         if step["kind"] == "model" and isinstance(result, dict) and "tool_calls" in result:
+            if result.get("instead_of"):
+                failed = ", ".join(f"{one['model']} ({one['code']})" for one in result["instead_of"])
+                yield from self._said("fallback", f"{result['model']} answered instead of {failed}")
             if result.get("text"):
                 yield from self._said("answer", result["text"])
             for call in result["tool_calls"]:

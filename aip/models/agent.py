@@ -14,13 +14,14 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NotRequired
 
 from typing_extensions import TypedDict
 
 from .. import secret
 from ..agent import Agent, Context, capability
 from ..errors import BulkheadFull, InvalidPayload
+from . import fallback
 from .chat import ToolChoice, checked_request
 from .config import ModelConfig
 from .endpoint import Endpoint
@@ -42,6 +43,9 @@ class ChatAnswer(TypedDict):
     finish: str
     usage: dict[str, Any]
     message: dict[str, Any]
+    model: NotRequired[str]  # The name in the plan of the model that has answered.
+    window: NotRequired[dict[str, int]]  # Its `tokens` and `output_tokens_max`, if it is known.
+    instead_of: NotRequired[list[dict[str, str]]]  # The `model` and `code` of each that failed before it.
 
 
 class ModelAgent(Agent):
@@ -63,6 +67,9 @@ class ModelAgent(Agent):
     async def on_stop(self, ctx: Context) -> None:
         await self._endpoint.close()
 
+    def describe(self) -> dict[str, Any]:
+        return {**super().describe(), "fallback": list(self.config.fallback)}
+
     @capability
     async def chat(
         self,
@@ -79,7 +86,7 @@ class ModelAgent(Agent):
         """Answer a conversation. `schema` is the JSON Schema of the answer, `limit` the most that this call may use."""
         request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
         with self._exchange(ctx, limit) as exchange:
-            answer: ChatAnswer = await exchange.chat(request)  # type: ignore[assignment]
+            answer: ChatAnswer = await fallback.answered(ctx, self.config, exchange.chat(request))
             return answer
 
     @capability
@@ -98,7 +105,7 @@ class ModelAgent(Agent):
         """Answer a conversation as it is written: `{"delta": text}` again and again, and the answer of `chat` last."""
         request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
         with self._exchange(ctx, limit) as exchange:
-            async with aclosing(exchange.stream(request)) as parts:
+            async with aclosing(fallback.streamed(ctx, self.config, exchange.stream(request))) as parts:
                 async for part in parts:
                     yield part
 

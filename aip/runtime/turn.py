@@ -55,6 +55,7 @@ from .turn_keys import TurnKeys
 from .turn_services import TurnServices
 
 if TYPE_CHECKING:
+    from .fallback import Fallback
     from .playback import Player
     from .recorder import Recorder
 
@@ -389,11 +390,26 @@ class CellTurn:
         arguments: Mapping[str, Any],
         timeout_s: float | None,
         key: str,
+        *,
+        falls_back: bool = True,
     ) -> Any:
         if not _is_placed(target):
             target = await self._find(target, capability)
         envelope = self._envelope(Kind.CALL, target, capability, arguments, timeout_s, key)
-        return codec.decode(await self.cell.follow(envelope) or b"\xc0")
+        try:
+            return codec.decode(await self.cell.follow(envelope) or b"\xc0")
+        except AIPError as error:
+            if capability != "chat" or not falls_back:
+                raise
+            return await self._fallback(envelope, timeout_s).call(error)
+
+    def _fallback(self, failed: Envelope, timeout_s: float | None) -> Fallback:
+        from .fallback import Fallback  # Cells whose models answer do without it.
+
+        arguments = codec.decode(failed.payload)
+        return Fallback(
+            self, failed.recipient, failed.capability, arguments, timeout_s, failed.idempotency_key
+        )
 
     async def call_own(
         self,
@@ -460,6 +476,8 @@ class CellTurn:
         arguments: Mapping[str, Any],
         timeout_s: float | None,
         key: str = "",
+        *,
+        falls_back: bool = True,
     ) -> AsyncGenerator[Any, None]:
         if not _is_placed(target):
             target = await self._find(target, capability)
@@ -468,12 +486,20 @@ class CellTurn:
             try:
                 async with aclosing(self.cell.dispatch_stream(envelope)) as parts:
                     async for part in parts:
+                        falls_back = False
                         yield codec.decode(part)
                 return
             except Upgraded as moved:  # Before its first part.
                 if move == MOVES_MAX:
                     raise
                 target = moved.details["address"]
+            except AIPError as error:
+                if capability != "chat_stream" or not falls_back:
+                    raise
+                async with aclosing(self._fallback(envelope, timeout_s).stream(error)) as others:
+                    async for other in others:
+                        yield other
+                return
 
     async def step(self, name: str, action: Callable[[], Any]) -> Any:
         raise self._not_durable("ctx.step")

@@ -39,7 +39,7 @@ from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template
 from ..plan import BID, USD_MICRO, AgentSpec, Compensation, Isolation, Market, Plan, Position, TaskSpec, When
-from .agents import ANY_TOOL, TOOL_SERVER
+from .agents import ANY_TOOL, MODEL_AGENTS, TOOL_SERVER
 from .problem import PROBLEMS_MAX, Problem, quoted
 
 MODELS = "models."  # Before the names of a plan's models.
@@ -126,6 +126,7 @@ class _Check:
     def problems(self) -> Iterator[Problem]:
         for agent in self._plan.agents.values():
             yield from self._config(agent)
+            yield from self._fallback(agent)
             for message, hint in unclear_conditions(self._manifests.get(agent.name, {})):
                 yield _problem("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
         for task in (*self._plan.tasks.values(), *self._plan.closing.values()):
@@ -149,6 +150,37 @@ class _Check:
             known = [name.removeprefix(MODELS) for name in self._plan.agents if name.startswith(MODELS)]
             message = f"{agent.name}.sampling: the plan has no model {quoted(model)}"
             yield _problem("check.config", agent.position, message, nearest(model, known) or _listed(known))
+
+    def _fallback(self, agent: AgentSpec) -> Iterator[Problem]:
+        """The fallbacks of a model are models of the plan, and none of them leads back to it."""
+        own, where = agent.name.removeprefix(MODELS), f"{agent.name}.fallback"
+        if agent.use not in MODEL_AGENTS or not agent.config.get("fallback"):
+            return
+        after = {
+            name.removeprefix(MODELS): one.config.get("fallback", ())
+            for name, one in self._plan.agents.items()
+            if name.startswith(MODELS)
+        }
+        if not agent.name.startswith(MODELS):
+            message = f"agents.{agent.name}.config.fallback is for the plan's `models`"
+            yield _problem("check.config", agent.position, message, "move this model there")
+            return
+        for name in after[own]:
+            if name not in after:
+                known = [other for other in after if other != own]
+                message = f"{where}: the plan has no model {quoted(name)}"
+                hint = nearest(name, known) or (_listed(known) if known else "add it to `models`")
+                yield _problem("check.config", agent.position, message, hint)
+        paths, seen = [[own]], set()
+        for path in paths:
+            for name in after.get(path[-1], ()):
+                if name == own:
+                    message = f"{where} leads back to it: {' → '.join((*path, own))}"
+                    yield _problem("check.config", agent.position, message, "remove one of these fallbacks")
+                    return
+                if name not in seen:
+                    seen.add(name)
+                    paths.append([*path, name])
 
     def _task(self, task: TaskSpec) -> Iterator[Problem]:
         for agent in dict.fromkeys(task.vote.voters if task.vote else (task.agent,) if task.agent else ()):
