@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator
+from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from .. import secret
 from .prices import Prices as Prices
@@ -64,6 +64,12 @@ class ModelConfig(BaseModel):
     headers: dict[str, str] = Field(default_factory=dict)  # Of each request. A value may be `secret:NAME`.
     extra_body: dict[str, Any] = Field(default_factory=dict)  # Further fields of each request.
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
+
+    @model_validator(mode="before")
+    @classmethod
+    def _falls_back_at_once(cls, given: Any) -> Any:
+        """Without `retries` of its own, a model with a fallback leaves the caller's time to that."""
+        return {"retries": 0, **given} if isinstance(given, dict) and given.get("fallback") else given
 
     @field_validator("base_url")
     @classmethod

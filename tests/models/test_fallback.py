@@ -55,10 +55,8 @@ class Border:
         return Denied("this data stays here") if envelope.recipient.startswith(self.closed) else None
 
 
-def two(first: Any, second: Any, **config: Any) -> tuple[Any, ...]:
-    return model(first, fallback=["second"], **{"retries": 0, **config}), model(
-        second, "models.second", retries=0
-    )
+def two(first: Any, second: Any) -> tuple[Any, ...]:
+    return model(first, fallback=["second"]), model(second, "models.second", retries=0)
 
 
 @pytest.mark.parametrize(
@@ -90,6 +88,12 @@ async def test_the_first_model_is_asked_again_with_the_next_call() -> None:
             answer = await p.call("asker/a", "chat_with")
     assert answer["model"] == "writer"
     assert "instead_of" not in answer
+
+
+async def test_retries_that_the_plan_asks_for_come_before_the_fallback() -> None:
+    with scripted(DOWN, Say("back")) as first:
+        async with platform(Asker, model(first, fallback=["second"], retries=1)) as p:
+            assert (await p.call("asker/a", "chat_with"))["model"] == "writer"
 
 
 async def test_a_task_or_a_client_that_calls_the_model_gets_the_fallback_too() -> None:
