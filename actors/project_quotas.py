@@ -57,7 +57,7 @@ from aip.stored_runs import VIEW_FILE
 
 from .peers import Peers
 from .pool import Pool
-from .runs.budget import Grant, RunLedger
+from .runs.budget import Grant, RunLedger, cell_of
 from .runs.spec import RunSpec, folder, ownership, read_spec, write_spec
 
 # Agents of an ended run stop within moments, so that the next submission need not be refused.
@@ -77,6 +77,8 @@ class ProjectQuotas:
         self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
             "draw": self._draw,
             "settle": self._settle,
+            "hold": self._hold,
+            "unhold": self._unhold,
             "split": self._split,
             "lodge": self._report_agents,
             "project_use": self._use,
@@ -257,16 +259,39 @@ class ProjectQuotas:
     async def _draw(self, account: str, holder: str, **draw: dict[str, int]) -> dict[str, Any]:
         project, tenant = self._payer(account, holder)
         usage, now = await self._usage(tenant), time.time()
-        quota = self._project(tenant).quota.usd_a_day
-        left = None if quota is None else quota - usage.usd_micro(now)
-        granted = self._call_ledgers.draw(project, now, left, account, holder, **draw)
-        why = granted.refusal
-        if why is not None and quota is not None and why.details.get("account") == project_account(tenant):
-            used = usage.usd_micro(now) + self._call_ledgers.taken(project, now)
-            refusal = exceeded(project, "usd_a_day", quota, used, draw["at_least"].get(USD, 0))
-            granted = msgspec.structs.replace(granted, refusal=to_record(refusal))
-        result: dict[str, Any] = msgspec.to_builtins(granted)
+        granted = self._call_ledgers.draw(
+            project, now, self._left(tenant, usage, now), account, holder, **draw
+        )
+        refusal = self._as_quota(granted.refusal, project, tenant, usage, draw["at_least"])
+        result: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(granted, refusal=refusal))
         return result
+
+    async def _hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
+        project, tenant = self._payer(account, cell_of(name))
+        usage, now = await self._usage(tenant), time.time()
+        refusal = self._call_ledgers.hold(
+            project, now, self._left(tenant, usage, now), name, account, amounts
+        )
+        return self._as_quota(refusal, project, tenant, usage, amounts)
+
+    async def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
+        project, _ = self._payer(account, cell_of(name))
+        self._call_ledgers.unhold(project, time.time(), name, account, spent)
+
+    def _left(self, tenant: str, usage: ProjectUsage, now: float) -> int | None:
+        """The money that the project's runs leave for calls today; None without a quota."""
+        quota = self._project(tenant).quota.usd_a_day
+        return None if quota is None else quota - usage.usd_micro(now)
+
+    def _as_quota(
+        self, why: ErrorRecord | None, project: str, tenant: str, usage: ProjectUsage, wanted: Amounts
+    ) -> ErrorRecord | None:
+        """The refusal of a ledger, in the words of the quota if that is its cause."""
+        quota, now = self._project(tenant).quota.usd_a_day, time.time()
+        if why is None or quota is None or why.details.get("account") != project_account(tenant):
+            return why
+        used = usage.usd_micro(now) + self._call_ledgers.taken(project, now)
+        return to_record(exceeded(project, "usd_a_day", quota, used, wanted.get(USD, 0)))
 
     async def _settle(self, account: str, holder: str, **settled: Any) -> None:
         project, _ = self._payer(account, holder)
@@ -380,9 +405,9 @@ class CallLedgers:
     budget leases for it here, as they do from the ledger of a run. The limit is what the project's runs leave of its quota at
     that moment, so that calls and runs together never exceed it.
 
-    Returned leases are journaled before they are answered, and survive kill -9. After a restart each open lease reports its
-    whole spending again. A cell that ends without returning a lease has spent all of it; `is_there` tells whether a cell is
-    still running.
+    Holds and returned leases are journaled before they are answered, and survive kill -9. After a restart each open lease reports
+    its whole spending again, and each open hold counts in full. A cell that ends without returning a lease or a hold has spent
+    all of it; `is_there` tells whether a cell is still running.
     """
 
     def __init__(self, home: Home, term: int, is_there: Callable[[str], bool]) -> None:
@@ -428,12 +453,26 @@ class CallLedgers:
         at_least: Amounts,
     ) -> Grant:
         """Grant a budget lease. `limit` is what the project's runs leave for calls; None without a quota."""
+        granted = self._limited(project, now, limit).draw(account, holder, spent, wanted, at_least)
+        self._enter(project, now)
+        return granted
+
+    def hold(
+        self, project: str, now: float, limit: int | None, name: str, account: str, amounts: Amounts
+    ) -> ErrorRecord | None:
+        refusal = self._limited(project, now, limit).hold(name, account, amounts)
+        self._enter(project, now)
+        return refusal
+
+    def unhold(self, project: str, now: float, name: str, account: str, spent: Amounts) -> None:
+        self._today(project, now).unhold(name, account, spent)
+        self._enter(project, now)
+
+    def _limited(self, project: str, now: float, limit: int | None) -> RunLedger:
         ledger = self._today(project, now)
         ledger.lost(self._is_there)
         ledger.set_limits({USD: AMOUNT_MAX if limit is None else max(0, limit)})
-        granted = ledger.draw(account, holder, spent, wanted, at_least)
-        self._enter(project, now)
-        return granted
+        return ledger
 
     def settle(
         self, project: str, now: float, account: str, holder: str, reservation: str, spent: Amounts
@@ -445,9 +484,11 @@ class CallLedgers:
         self._today(project, now).split(account, part, limits)
 
     def _enter(self, project: str, now: float) -> None:
-        """Journal the settled spending since the last record."""
-        day, settled = int(now // DAY_S), self._today(project, now).taken(USD)[1]
-        if self._known.get(project, (0, 0)) != (day, settled) and settled:
+        """Journal the settled spending together with the open holds, if that has changed."""
+        day, ledger = int(now // DAY_S), self._today(project, now)
+        settled = ledger.taken(USD)[1] + sum(hold.amounts.get(USD, 0) for hold in ledger.holds.values())
+        before_day, before = self._known.get(project, (0, 0))
+        if settled != (before if before_day == day else 0):
             self._known[project] = day, settled
             self._journal.append((CALLS_SPENT, _encode((project, day, settled))))
 

@@ -7,10 +7,12 @@ kinds of account:
     a task with its own budget   a ledger of its own; all of it is earmarked in the plan's ledger, so that no other task spends it
     any other task               an account under the plan's limits
 
-After a restart of the run's process its ledger begins with the spending in the journal, which includes the closed leases of
-attempts in flight. Leases that survived report their whole spending with their next request or when they close, and what the
-ledger has not heard of is charged then. The name of a reservation includes the life of its ledger, so that a lease never settles
-another ledger's reservation.
+A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It has a *hold*, a reservation of its own at the
+ledger, which is in the journal before the call begins. A hold whose cell is lost is charged in full.
+
+After a restart of the run's process its ledger begins with the spending and the holds in the journal. Leases that survived report
+their whole spending with their next request or when they close, and what the ledger has not heard of is charged then. The name of
+a lease's reservation includes the life of its ledger, so that a lease never settles another ledger's reservation.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Mapping
-from itertools import islice
-from typing import Any
+from itertools import count, islice
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -36,6 +38,7 @@ from aip.orchestration.budget import (
     LeaseReturn,
     Ledger,
     Reservation,
+    check_amounts,
     parent_of,
 )
 
@@ -54,6 +57,18 @@ class Grant(msgspec.Struct, frozen=True):
     left: dict[str, int] = {}
 
 
+class Hold(NamedTuple):
+    account: str
+    amounts: Amounts
+    ledger: Ledger
+    reservation: str
+
+
+def cell_of(holder: str) -> str:
+    """The cell and its generation, from the name of a hold or of a lease's holder."""
+    return holder.partition("+")[0]
+
+
 class RunLedger:
     def __init__(self, run: str, life: int, limits: Amounts, spent: Amounts) -> None:
         self._run = run
@@ -67,6 +82,7 @@ class RunLedger:
         self._reported: dict[str, dict[str, int]] = {}
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
         self._parts: dict[str, dict[str, None]] = {}  # By account, the oldest first.
+        self.holds: dict[str, Hold] = {}  # By name: `cell#generation+number`.
 
     def begin(self, account: str, generation: int, budget: Amounts) -> None:
         """Open the account of an attempt. `budget` is what the task's own budget still allows, if it has one."""
@@ -95,6 +111,9 @@ class RunLedger:
                 self._plan.settle(earmark, ledger.statement(account).spent)
             self._reported.pop(account, None)
             self._drawn_on.discard(account)
+            for name, hold in list(self.holds.items()):
+                if hold.ledger is ledger:
+                    self.adopt(name, self._run, hold.amounts)
 
     def owned(self) -> list[str]:
         return list(self._own)
@@ -119,6 +138,30 @@ class RunLedger:
             return False  # Settled before; the answer was lost.
         return True
 
+    def hold(self, name: str, account: str, amounts: Amounts) -> ErrorRecord | None:
+        """Reserve the most that one call can cost, or return the refusal. A repetition changes nothing."""
+        if name not in self.holds:
+            ledger = self._of(account)
+            reserved = ledger.reserve(account, amounts, holder=name)
+            if isinstance(reserved, BudgetExceeded):
+                return to_record(reserved)
+            self.holds[name] = Hold(account, amounts, ledger, reserved.id)
+        return None
+
+    def adopt(self, name: str, account: str, amounts: Amounts) -> None:
+        """Take over the hold of a call that has begun, whatever room there is. The plan pays for an account that is not open."""
+        ledger, account = (
+            (self._of(account), account) if account in self._reported else (self._plan, self._run)
+        )
+        opened = ledger.grant(LeaseRequest(account, name, {}, amounts, amounts))
+        self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
+
+    def unhold(self, name: str, account: str, spent: Amounts) -> None:
+        """Charge what the call has cost, and free the rest. A repetition changes nothing."""
+        check_amounts(spent)
+        if (hold := self.holds.pop(name, None)) is not None:
+            hold.ledger.settle(hold.reservation, spent)
+
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
         """Charge the spending of another run, once that has ended."""
         ledger = self._of(account)
@@ -138,16 +181,19 @@ class RunLedger:
             if amount > reported.get(unit, 0)
         }
 
-    def unreported(self, account: str) -> dict[str, int]:
-        """Amounts that the next `newly_spent` would give."""
+    def mark_reported(self, account: str, spent: Amounts) -> None:
+        """Leave these amounts out of the next `newly_spent`, as far as that would have them."""
+        if part := self.unreported(account, spent):
+            self._reported[account] = dict(Counter(self._reported[account]) + Counter(part))
+
+    def unreported(self, account: str, spent: Amounts) -> dict[str, int]:
+        """The part of these amounts that the next `newly_spent` would give."""
         reported = self._reported.get(account)
         if reported is None:
             return {}
-        is_drawn_on = account in self._drawn_on
-        spent = self._of(account).statement(account).spent
-        if not is_drawn_on:
-            self._drawn_on.discard(account)
-        return dict(Counter(spent) - Counter(reported))
+        known = self._own.get(account)
+        total = (self._plan if known is None else known[0]).statement(account).spent
+        return dict((Counter(total) - Counter(reported)) & Counter(spent))
 
     def drawn_on(self) -> list[str]:
         """The accounts under the plan's limits that may have spent something since `newly_spent`."""
@@ -161,7 +207,7 @@ class RunLedger:
         return dict(total)
 
     def taken(self, unit: str) -> tuple[int, int]:
-        """Spending and leases together, and the part of it that closed leases have settled."""
+        """Spending and reservations together, and the part of it that is settled."""
         whole = self._plan.statement(self._run)
         spent = self._spent_before.get(unit, 0) + whole.spent.get(unit, 0)
         open_ = sum(one.spent.get(unit, 0) for one in self._plan.reservations())
@@ -175,10 +221,11 @@ class RunLedger:
         return ""
 
     def lost(self, is_there: Callable[[str], bool]) -> None:
-        """Charge leases whose holders have ended with all that they were granted."""
+        """Charge leases and holds whose cells have ended with all that they were granted."""
         for holder in {one.holder for one in self._plan.reservations()}:
-            if not is_there(holder):
+            if not is_there(cell_of(holder)):
                 self._plan.lost(holder)
+                self.holds.pop(holder, None)
 
     def set_limits(self, limits: Mapping[str, int]) -> None:
         """Change the limits, but not below what is spent and leased."""
@@ -234,6 +281,9 @@ class LedgerClient:
         # Kept while they are in use.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
+        self._numbers = count(1)
+        self._holds: dict[str, dict[str, Amounts]] = {}  # By account and name.
+        self._unholding: dict[str, set[asyncio.Task[AIPError | None]]] = {}  # By account.
 
     async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
         """Spend from an account. Raises `BudgetExceeded`."""
@@ -241,14 +291,59 @@ class LedgerClient:
             await self.fill(account, amounts)
 
     async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
-        """Reserve without spending. Raises `BudgetExceeded`."""
-        while self.leases.of(account).hold(amounts) is not None:
-            await self.fill(account, amounts)
+        """Reserve at the ledger, which has journaled it when this returns. Raises `BudgetExceeded`."""
+        await self._unheld(account)  # The rest of an earlier hold may be the room for this one.
+        name = f"{self._holder}+{next(self._numbers)}"
+        asked = {"name": name, "account": account, "amounts": dict(amounts)}
+        try:
+            refusal = await self._ask(account, "hold", asked)
+            if refusal is not None and self.leases.find(account) is not None:
+                await self._close_lease(account)  # So may the unused part of this cell's lease.
+                refusal = await self._ask(account, "hold", asked)
+        except BaseException:
+            self._unhold_soon(account, name, {})  # The ledger may have granted it.
+            raise
+        if refusal is not None:
+            raise from_record(msgspec.convert(refusal, ErrorRecord))
+        self._holds.setdefault(account, {})[name] = dict(amounts)
 
     def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        lease = self.leases.of(account)
-        lease.unhold(held)
-        lease.charge(spent)
+        holds = self._holds[account]
+        name = next(
+            name for name, amounts in holds.items() if amounts == held
+        )  # Equal holds stand for each other.
+        del holds[name]
+        if not holds:
+            del self._holds[account]
+        if (lease := self.leases.find(account)) is not None:
+            lease.spent_beside(spent)
+        self._unhold_soon(account, name, spent)
+
+    def _unhold_soon(self, account: str, name: str, spent: Mapping[str, int]) -> None:
+        """Report in a task of its own, so that the cancellation of a turn cannot prevent it."""
+
+        async def report() -> AIPError | None:
+            try:
+                await self._ask(account, "unhold", {"name": name, "account": account, "spent": dict(spent)})
+            except AIPError as error:
+                return (
+                    None if isinstance(error, NotFound) else error
+                )  # A run that has ended has charged it in full.
+            finally:
+                tasks.discard(task)
+                if not tasks:
+                    del self._unholding[account]
+            return None
+
+        tasks = self._unholding.setdefault(account, set())
+        tasks.add(task := asyncio.get_running_loop().create_task(report()))
+
+    async def _unheld(self, account: str) -> AIPError | None:
+        """Wait for the reports of the account's holds that have ended, and return the error of one that failed."""
+        if not (tasks := self._unholding.get(account)):
+            return None
+        done, _ = await asyncio.wait(tasks)
+        return next((task.result() for task in done if not task.cancelled() and task.result()), None)
 
     def left(self, account: str) -> Mapping[str, int]:
         """The rest of an account as far as this cell knows, for policies. Empty for an account without a lease."""
@@ -295,6 +390,12 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
+        failed = await self._unheld(account)
+        await self._close_lease(account)
+        if failed is not None:
+            raise failed
+
+    async def _close_lease(self, account: str) -> None:
         lease = self.leases.find(account)
         if lease is None:
             return

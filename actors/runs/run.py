@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import json
 import time
-from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -32,7 +31,6 @@ from aip.errors import (
     Cancelled,
     ErrorRecord,
     InputNeeded,
-    NotFound,
     Unavailable,
     from_record,
     plain,
@@ -44,7 +42,7 @@ from aip.ids import record_name
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
-from aip.orchestration.budget import MESSAGE_COST, account_of
+from aip.orchestration.budget import account_of
 from aip.orchestration.decision import approval_record
 from aip.orchestration.parse import check, parse
 from aip.orchestration.parse.plan_file import added_source
@@ -61,9 +59,7 @@ from aip.runtime.cell import Cell
 from aip.runtime.disk import DiskStorage
 from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.guard import Check, Guard
-from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
 from aip.settings import DEFAULT_LIMITS
@@ -78,7 +74,7 @@ from ..peers import PeerTransport
 from ..principal import PrincipalCheck
 from ..process import Process, rpc
 from ..reputation_records import CHANGE_EVERY_S
-from .budget import RunLedger
+from .accounts import RunAccounts
 from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .history import measured_weights
@@ -122,8 +118,6 @@ class RunProcess(Process):
         self._agents = Addresses(self._spec, self._plan)
         self._lent = LentBudgets()
         self._children: set[str] = set()  # Runs that were started for running tasks.
-        tasks = (*self._plan.tasks.values(), *self._plan.closing.values())
-        self._has_budget = bool(self._plan.limits.budget) or any(task.budget for task in tasks)
         self._store = ArtifactStore(home.artifacts)
         self._loaded: dict[ArtifactRef, Any] = {}
         self._driver = RunDriver(
@@ -136,6 +130,7 @@ class RunProcess(Process):
             perform=self._perform,
             on_step=self._after_step,
         )
+        self._accounts = RunAccounts(self.run, self._plan, self._driver)
         self._council_gates = CouncilGates(self, self._driver, self._spec.project)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = self.generation << 32
@@ -153,9 +148,11 @@ class RunProcess(Process):
             short=rpc(self._short_view),
             act=rpc(self._act),
             addresses=rpc(self._addresses),
-            draw=rpc(self._draw),
-            settle=rpc(self._settle),
-            split=rpc(self._split),
+            draw=rpc(self._accounts.draw),
+            settle=rpc(self._accounts.settle),
+            hold=rpc(self._accounts.hold),
+            unhold=rpc(self._accounts.unhold),
+            split=rpc(self._accounts.split),
             approved=rpc(self._approved),
             add_tasks=rpc(self._add_tasks),
             drain=rpc(self._drain),
@@ -240,7 +237,7 @@ class RunProcess(Process):
             inputs = self._store_if_large(self._spec.inputs)
             step = self.machine.accept(self.run, source, inputs, self._spec.submitted_by, time.time())
         remove_file(self._view_path())  # A run that ended before continues now.
-        self._open_ledger()
+        self._ledger = self._accounts.open(self.generation)
         self._driver.apply(step)
         self.task(self._start_replicas())
 
@@ -379,7 +376,9 @@ class RunProcess(Process):
         while not self._driver.over:
             await asyncio.sleep(FENCE_EVERY_S)
             soon = self._driver.due_s - time.time() < self.site.limits.idle_run_s
-            at_work = self._driver.attempts or self._driver.inbox or self.cell.host.turns
+            at_work = (
+                self._driver.attempts or self._driver.inbox or self.cell.host.turns or self._ledger.holds
+            )
             waits = self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None
             if not waits or at_work or soon or self._council_gates.asking:
                 self._busy_at_s = time.monotonic()
@@ -420,15 +419,17 @@ class RunProcess(Process):
             value = self._store_if_large(await self._send(dispatch))
         except asyncio.CancelledError:
             error = to_record(Cancelled(f"attempt {name} was cancelled"))
-            self._driver.submit(msg.Failed(name, lease, error, self._spent(dispatch)))
+            self._driver.submit(msg.Failed(name, lease, error, self._accounts.spent_by(dispatch)))
         except AIPError as failed:
             self._check_kill_order()
             failed = refuse_unanswerable(
                 failed, self.run, self.people.has_anybody, self.people.owner_stands_in
             )
-            self._driver.submit(msg.Failed(name, lease, _with_input(failed, dispatch), self._spent(dispatch)))
+            self._driver.submit(
+                msg.Failed(name, lease, _with_input(failed, dispatch), self._accounts.spent_by(dispatch))
+            )
         else:
-            self._driver.submit(msg.Succeeded(name, lease, value, self._spent(dispatch)))
+            self._driver.submit(msg.Succeeded(name, lease, value, self._accounts.spent_by(dispatch)))
 
     async def _sub_run(self, start: msg.StartRun) -> None:
         """Start a run of another plan, or find it again, and wait for its end."""
@@ -439,7 +440,7 @@ class RunProcess(Process):
         spent: dict[str, int] = {}
         try:
             lent: dict[str, int] = {}
-            if self._has_budget:
+            if self._accounts.has_budget:
                 self._ledger.begin(account, self.machine.run.tasks[start.task].generation, start.budget)
             if start.budget:
                 made = self._spec.plans[start.plan]
@@ -460,7 +461,7 @@ class RunProcess(Process):
 
             view = await outcome(self.peers, self.site.home, child, on_waiting)
             spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
-            if self._has_budget:
+            if self._accounts.has_budget:
                 self._ledger.charge(account, child, spent)
                 spent = self._ledger.newly_spent(account)
             value = self._store_if_large(answer(view, child))
@@ -493,7 +494,7 @@ class RunProcess(Process):
             if dispatch.deadline_s is None
             else dispatch.deadline_s - time.time()
         )
-        account = dispatch.budget_account if self._has_budget else ""
+        account = dispatch.budget_account if self._accounts.has_budget else ""
         if account:
             generation = self.machine.run.tasks[dispatch.task].generation
             self._ledger.begin(account, generation, dispatch.budget)
@@ -570,7 +571,7 @@ class RunProcess(Process):
             deadline=deadline,
             origin=self.cell.name,
             run=run,
-            budget=account_of(run, agent) if self._has_budget else "",
+            budget=account_of(run, agent) if self._accounts.has_budget else "",
             idempotency_key=envelope.idempotency_key or envelope.id,  # Also of its repetition with answers.
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, deadline),
@@ -584,7 +585,7 @@ class RunProcess(Process):
         """Journal what the calls to an agent have spent."""
         account = account_of(self.run, agent)
         self._ledger.close_parts(account, PARTS_KEPT_MAX)
-        if self._has_budget and (spent := self._ledger.newly_spent(account)):
+        if self._accounts.has_budget and (spent := self._ledger.newly_spent(account)):
             self._driver.submit(msg.Charge(spent))
 
     def _listener(self, dispatch: msg.Dispatch) -> Listener:
@@ -611,51 +612,12 @@ class RunProcess(Process):
 
     # Budget
 
-    def _open_ledger(self) -> None:
-        run = self.machine.run
-        self._ledger = RunLedger(self.run, self.generation, run.ledger.statement(self.run).limits, run.spent)
-        for agent in self._plan.serves:
-            self._ledger.begin(account_of(self.run, agent), 0, {})
-
-    def _spent(self, dispatch: msg.Dispatch) -> dict[str, int]:
-        """Amounts that the task's account has spent since the last report. Parallel attempts of the task share the account.
-
-        Messages go on when the tasks that sent them have ended. The next attempt that is paid by the plan reports what they cost.
-        """
-        spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
-        for account in () if dispatch.budget else self._ledger.drawn_on():
-            task = self.machine.run.tasks.get(account.partition("/")[2])
-            if task is not None and task.state.terminal:
-                spent.update(self._ledger.newly_spent(account))
-        return dict(spent)
-
     async def _report_spending(self) -> None:
         async def send(event: bytes) -> bytes:
             return await self.peers.request(KILL_SWITCH, "observe", event)
 
-        if self._has_budget:
+        if self._accounts.has_budget:
             await SpendReporter(self.run, WatchedUnits(self.site.home), self._ledger.spent, send).keep()
-
-    async def _draw(self, **draw: Any) -> dict[str, Any]:
-        _check_holder(draw["holder"])
-        task = self.machine.run.tasks.get(draw["account"].split("/")[1])
-        if task is not None and not task.spec.budget:  # It may have ended; its messages are still paid.
-            self._ledger.begin(account_of(self.run, task.name), task.generation, {})
-        granted: dict[str, Any] = msgspec.to_builtins(self._ledger.draw(**draw))
-        return granted
-
-    async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
-        _check_holder(holder)
-        if (
-            not self._ledger.settle(account, holder, reservation, spent)
-            or spent.keys() <= MESSAGE_COST.keys()
-        ):
-            return
-        # A repeated attempt gets its answers from records, and would not pay them again: a crash must not forget them (R4).
-        name = account.split("/")[1]
-        if (task := self.machine.run.tasks.get(name)) is not None and not task.state.terminal:
-            unreported = Counter(self._ledger.unreported(account_of(self.run, name)))
-            self._driver.submit(msg.Charge(dict(unreported & Counter(spent)), name))
 
     async def _approved(self, attempt: str, digest: str) -> list[str]:
         """The persons who approved the action with this digest for a running attempt. The effect gateway asks before it acts."""
@@ -666,15 +628,6 @@ class RunProcess(Process):
             if one is None
             else [grant.by for grant in run.grants(one.task, one.unit) if grant.digest == digest]
         )
-
-    async def _split(self, account: str, part: str, limits: dict[str, int]) -> None:
-        name = account.split("/")[1]
-        task = self.machine.run.tasks.get(name)
-        if name not in self._plan.serves and (task is None or task.state.terminal):
-            raise NotFound(f"no task of {self.run} works on the account {account}")
-        if task is not None and not self._has_budget:
-            self._ledger.begin(account_of(self.run, task.name), task.generation, {})
-        self._ledger.split(account, part, limits)
 
     async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
         """Add tasks for an agent, durably. A refusal names all reasons."""
@@ -756,9 +709,14 @@ class RunProcess(Process):
         """Request memberships that this process missed. The orchestrator pushes each only once."""
         while True:
             with contextlib.suppress(AIPError):
+                held = list(
+                    self._ledger.holds
+                )  # Their cells are in every membership that is asked for after this.
                 newest = msgspec.msgpack.decode(await self.peers.request_with_retry(ROOT, "epoch"))
                 if newest > self.placement.epoch:
                     await self._membership(await self.peers.request_with_retry(ROOT, "membership"))
+                if held and newest == self.placement.epoch:
+                    self._accounts.charge_lost(held, self.placement.membership.cells())
             begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
             await asyncio.sleep(REFRESH_EVERY_S)
 
@@ -790,13 +748,6 @@ def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> Error
     text = json.dumps(given, ensure_ascii=False)
     error.details["input"] = given if len(text) <= INPUT_CHARS_MAX else f"{text[:INPUT_CHARS_MAX]}…"
     return to_record(error)
-
-
-def _check_holder(holder: str) -> None:
-    """Raise `SenderNotAllowed` if a process spends under another name than its own."""
-    peer = PEER.get()
-    if peer is not None and holder != str(peer):
-        raise SenderNotAllowed(f"{peer} may not spend as {holder}")
 
 
 def weighs_reputation(plan: Plan) -> bool:

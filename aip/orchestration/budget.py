@@ -77,6 +77,11 @@ def account_of(*names: str) -> str:
     return "/".join(name.replace("/", ":") for name in names)
 
 
+def task_of(account: str) -> str:
+    """The task, or agent of a service, that an account of a run belongs to."""
+    return account.split("/")[1]
+
+
 def parent_of(account: str) -> str:
     return account.rpartition("/")[0]
 
@@ -626,6 +631,10 @@ class BudgetLease:
             unit: beside + granted.get(unit, 0) - spent.get(unit, 0) - held.get(unit, 0)
             for unit, beside in self._beside.items()
         }
+
+    def spent_beside(self, amounts: Amounts) -> None:
+        """Note spending of the account that went past this lease, so that `left_in_all` knows of it."""
+        self._beside = {unit: max(0, left - amounts.get(unit, 0)) for unit, left in self._beside.items()}
 
     def covers(self, amounts: Amounts) -> bool:
         if self._closing:

@@ -39,7 +39,8 @@ Not guaranteed
     Cancel                attempts in flight are cancelled and after `CANCEL_GRACE_S` fenced; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
     AddTasks              an attempt in flight adds tasks; tasks that wait for its task wait for them too
-    Charge                calls from outside have spent from the plan's budget
+    Reserve               a call that costs is in flight; if the run ends before its Charge, it costs all that it could
+    Charge                calls of a task, or from outside, have spent from the plan's budget
     RetryFrom             a new generation of the task, of all that was undone, and of all tasks that depend on those; with
                           `only_failed` finished items of the task keep their results
 
@@ -98,7 +99,7 @@ from . import run_messages as msg
 from . import vote
 from .alarms import NO_UNIT, Alarms, wakes_at_s
 from .artifact import ArtifactRef
-from .budget import AMOUNT_MAX, account_of
+from .budget import AMOUNT_MAX, account_of, task_of
 from .decision import GateDenied, TooManyGates, check_decision, decided_units, needed_of_people
 from .plan import CREDITS, OnExceeded, Plan, Role
 from .ready_queue import Release, release
@@ -178,6 +179,12 @@ class RunMachine:
             except AIPError as error:
                 self._step.refusals.append(msg.Refusal(input, to_record(error)))
         return self._end_step()
+
+    def record(self, input: msg.Reserve | msg.Charge, now_s: float) -> msg.Step:
+        """A step that has the events of spending and no commands. Its consequences follow in the next step."""
+        self._begin_step(now_s)
+        _HANDLERS[type(input)](self, input)
+        return self._step
 
     @classmethod
     def recover(
@@ -279,8 +286,7 @@ class RunMachine:
         if run.state is RunState.ACCEPTED:
             self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, run.submitted_by))
         for lease in list(run.in_flight):
-            unreported = run.countable(run.in_flight[lease].task.unreported)
-            self._emit(ev.AttemptFenced(self._now_s, lease, unreported))
+            self._emit(ev.AttemptFenced(self._now_s, lease))
         for task in run.order:
             if task.state.terminal:
                 if self._expiry.is_used:
@@ -393,9 +399,17 @@ class RunMachine:
             self._emit(ev.TasksAdded(self._now_s, attempt.task.name, source))
             self._take_in_new_tasks()
 
+    def _on_reserve(self, act: msg.Reserve) -> None:
+        if not self._is_over and act.reservation not in self.run.calls_in_flight:
+            self._emit(ev.BudgetReserved(self._now_s, act.reservation, act.account, act.amounts))
+
     def _on_charge(self, act: msg.Charge) -> None:
-        if spent := self.run.countable(act.spent):
-            self._emit(ev.CallsCharged(self._now_s, spent, task=act.task))
+        if act.reservation and act.reservation not in self.run.calls_in_flight:
+            return  # A repetition.
+        task, spent = self.run.tasks.get(act.task), self.run.countable(act.spent)
+        if spent or act.reservation:
+            name, in_report = ("", False) if task is None else (task.name, task.is_in_flight)
+            self._emit(ev.CallsCharged(self._now_s, spent, None, name, act.reservation, in_report))
 
     def _inline(self, value: ev.Value) -> ev.Value:
         if isinstance(value, bytes) and len(value) > self._limits.inline_bytes_max:
@@ -1047,6 +1061,8 @@ class RunMachine:
                 outputs, value, data = self._outputs()
             except AIPError as failed:
                 state, error = RunState.FAILED, to_record(failed)
+        for call in list(self.run.calls_in_flight.values()):
+            self._on_charge(msg.Charge(call.amounts, task_of(call.account), call.reservation))
         self._emit(ev.RunFinished(self._now_s, state, value, error))
         self._command(msg.Finish(state, outputs, value, data, error))
 
@@ -1072,6 +1088,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Kill: RunMachine._on_kill,
     msg.RetryFrom: RunMachine._on_retry_from,
     msg.AddTasks: RunMachine._on_add_tasks,
+    msg.Reserve: RunMachine._on_reserve,
     msg.Charge: RunMachine._on_charge,
 }
 

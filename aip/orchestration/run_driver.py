@@ -102,9 +102,16 @@ class RunDriver:
         """Hand an input to the machine. Those of one turn of the loop are one step: one write, one look at what is ready."""
         self.inbox.append(input)
         if len(self.inbox) == 1:
-            asyncio.get_running_loop().call_soon(self._drain)
+            asyncio.get_running_loop().call_soon(self.flush)
 
-    def _drain(self) -> None:
+    def record(self, input: msg.Reserve | msg.Charge) -> None:
+        """Write spending to the journal at once, also while the process rests or ends."""
+        if events := self.machine.record(input, self._clock()).events:
+            self._write(events)
+            self._on_step()
+
+    def flush(self) -> None:
+        """Handle the submitted inputs now."""
         inbox, self.inbox = self.inbox, []
         if inbox and not self.over and not self.closed:
             self.apply(self.machine.handle_all(inbox, self._clock()))
@@ -146,7 +153,7 @@ class RunDriver:
         """Leave the attempts in progress without an outcome: the next process sends them again."""
         if not self.closed:
             self.hold()
-            self._drain()
+            self.flush()
             self.closed = True
             self.cancel_attempts()
 

@@ -6,7 +6,7 @@ gate, the number of items) is part of the event that it led to.
 
     first       RunAccepted        has the plan's text, so that the journal can be read without any other file
     run         RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried BudgetRaised
-                CallsCharged
+                BudgetReserved CallsCharged
     task        TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     unit        UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
                 ApprovalAsked      an attempt needs a person's approval, or its agent an answer: a gate asks for it
@@ -115,16 +115,27 @@ class BudgetRaised(Event, frozen=True, array_like=True, tag="budget_raised"):
     by: str
 
 
-class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
-    """Calls from outside have spent this from the plan's budget since the last such event.
+class BudgetReserved(Event, frozen=True, array_like=True, tag="budget_reserved"):
+    """An agent begins a call that can cost this much. A `CallsCharged` that names the reservation ends it."""
 
-    With `since_s` it is the sum of all such events from then on (`ServiceHistory`). With `task` the calls are those of its
-    attempts in flight, and count with the next end of one: in its report, or after a crash in `AttemptFenced`.
+    reservation: str
+    account: str
+    amounts: dict[str, int]
+
+
+class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
+    """Calls have spent this: those of a task, or without `task` those from outside to a service.
+
+    With `since_s` it is the sum of all such events from then on (`ServiceHistory`).
     """
 
     spent: dict[str, int]
     since_s: float | None = None
     task: str = ""
+    reservation: str = ""
+    in_report: bool = (
+        False  # An attempt of the task is in flight, and the report at its end has these amounts too.
+    )
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):
@@ -242,7 +253,6 @@ class AttemptFenced(Event, frozen=True, array_like=True, tag="attempt_fenced"):
     """The attempt was in flight when the run's process crashed or was stopped. Its lease is void, and it does not count."""
 
     lease: int
-    spent: dict[str, int] = {}  # By its task's attempts, and in no report.
 
 
 AnyEvent = (
@@ -254,6 +264,7 @@ AnyEvent = (
     | RunFinished
     | RunRetried
     | BudgetRaised
+    | BudgetReserved
     | CallsCharged
     | TaskReady
     | MapExpanded
@@ -272,8 +283,8 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The format of the journal, by version. Version 2 has `CallsCharged`, which an earlier AIP does not know.
-FORM = Form((Lift(),))
+# The format of the journal, by version. Version 2 has `CallsCharged` and version 3 `BudgetReserved`, unknown to an earlier AIP.
+FORM = Form((Lift(), Lift()))
 RECORD = 1  # The kind of those journal records that are events.
 DAY_S = 86_400.0  # In UTC.
 
@@ -321,25 +332,35 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
 class ServiceHistory:
     """The events of a service, shortened: what its calls spent on one day is one event. The journal's snapshots hold this.
 
-    A service answers calls for months, and each one that spends adds an event. All other events are acts of people.
+    A service answers calls for months, and each one that spends adds events. Of its reservations only the open ones stay.
+    All other events are acts of people.
     """
 
     def __init__(self) -> None:
         self.events: list[tuple[int, AnyEvent]] = []  # Each with the index of its last record.
 
     def add(self, index: int, event: AnyEvent) -> None:
-        before = self.events[-1][1] if self.events else None
-        if (
-            isinstance(event, CallsCharged)
-            and isinstance(before, CallsCharged)
-            and not (event.task or before.task)
-            and before.at_s // DAY_S == event.at_s // DAY_S
-        ):
-            since_s = before.at_s if before.since_s is None else before.since_s
-            spent = dict(Counter(before.spent) + Counter(event.spent))
-            event = CallsCharged(event.at_s, spent, since_s)
-            self.events.pop()
+        if isinstance(event, CallsCharged) and not event.task:
+            event = self._summed(event)
         self.events.append((index, event))
+
+    def _summed(self, event: CallsCharged) -> CallsCharged:
+        """Take out the reservation that the charge ends and the last charge of its day, and return the sum of the two charges."""
+        events = self.events
+        for place in reversed(range(len(events)) if event.reservation else ()):
+            found = events[place][1]
+            if isinstance(found, BudgetReserved) and found.reservation == event.reservation:
+                del events[place]
+                break
+        place = len(events) - 1
+        while place > 0 and isinstance(events[place][1], BudgetReserved):
+            place -= 1
+        before = events[place][1] if events else None
+        if not isinstance(before, CallsCharged) or before.task or before.at_s // DAY_S != event.at_s // DAY_S:
+            return CallsCharged(event.at_s, event.spent, event.since_s)
+        del events[place]
+        since_s = before.at_s if before.since_s is None else before.since_s
+        return CallsCharged(event.at_s, dict(Counter(before.spent) + Counter(event.spent)), since_s)
 
     def restore(self, snapshot: bytes) -> None:
         self.events = [(index, decode(event)) for index, event in _decode_history(snapshot)]

@@ -127,11 +127,20 @@ class AddTasks(msgspec.Struct, frozen=True):
     source: bytes
 
 
+class Reserve(msgspec.Struct, frozen=True):
+    """An agent begins a call that can cost this much. Without a `Charge` before the run ends, it costs all of it."""
+
+    reservation: str
+    account: str
+    amounts: dict[str, int]
+
+
 class Charge(msgspec.Struct, frozen=True):
-    """Calls from outside to the plan's agents have spent this from its budget; with `task`, its attempts in flight."""
+    """Calls of a task, or from outside to the plan's agents, have spent this. It ends `reservation`, if it names one."""
 
     spent: dict[str, int]
     task: str = ""
+    reservation: str = ""
 
 
 Input = (
@@ -149,6 +158,7 @@ Input = (
     | Resume
     | RetryFrom
     | AddTasks
+    | Reserve
     | Charge
 )
 

@@ -34,6 +34,7 @@ the withdrawn task stays in the order as skipped, under a name that frees its ow
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import inf
@@ -46,7 +47,7 @@ from ..runtime import codec
 from ..runtime.approval import Asked, Grant, denial
 from . import run_events as ev
 from .artifact import ArtifactRef
-from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of
+from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from .parse.plan_file import added_entries, parse_added
 from .plan import Plan, Role, TaskSpec
 from .run_lifecycle import RUN_TRANSITIONS, RunState, TaskState, can_become
@@ -117,6 +118,7 @@ class Run:
         self.unreserved = ""  # An empty reservation that is charged for tasks without a budget of their own.
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
+        self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # By reservation.
         self.refs: dict[
             ArtifactRef, int
         ] = {}  # Artifacts that the run needs, and how many values refer to each.
@@ -379,16 +381,25 @@ class Run:
         for unit, amount in event.amounts.items():
             self.ledger.limit(self.id, unit, amount)
 
+    def _budget_reserved(self, event: ev.BudgetReserved) -> None:
+        self.calls_in_flight[event.reservation] = event
+
     def _calls_charged(self, event: ev.CallsCharged) -> None:
-        if event.task:
-            unreported = self.tasks[event.task].unreported
-            for unit, amount in event.spent.items():
-                unreported[unit] = unreported.get(unit, 0) + amount
-            return
-        for unit, amount in event.spent.items():
-            self.spent[unit] = self.spent.get(unit, 0) + amount
-            self.unreserved_spent[unit] = self.unreserved_spent.get(unit, 0) + amount
-        self.ledger.report(self.unreserved, self.unreserved_spent)
+        self.calls_in_flight.pop(event.reservation, None)
+        task = self.tasks[event.task] if event.task else None
+        self._count(task, event.spent)
+        if task is not None and event.in_report:
+            add(task.charged_ahead, event.spent)
+
+    def _count(self, task: TaskRun | None, spent: Mapping[str, int]) -> None:
+        add(self.spent, spent)
+        if task is not None:
+            add(task.spent, spent)
+        if task is not None and task.reservation:
+            self.ledger.report(task.reservation, task.spent)
+        else:
+            add(self.unreserved_spent, spent)
+            self.ledger.report(self.unreserved, self.unreserved_spent)
 
     def _move(self, state: RunState, event: ev.AnyEvent) -> None:
         if self.state is None or state not in RUN_TRANSITIONS[self.state]:
@@ -753,7 +764,7 @@ class Run:
         self._ready_again(attempt.task, event)
 
     def _attempt_fenced(self, event: ev.AttemptFenced) -> None:
-        attempt = self._attempt_ended(event, event.spent)
+        attempt = self._attempt_ended(event, {})
         units = attempt.task.units
         assert units is not None
         units.delay(attempt.unit, event.at_s, counted=False)
@@ -767,18 +778,12 @@ class Run:
         attempt = self.in_flight[event.lease]
         task = attempt.task
         task.worked_s += event.at_s - attempt.started_at_s
-        task.unreported = {}  # A report has all that the task's account has spent.
-        spent = {unit: amount for unit, amount in spent.items() if amount}
-        if spent:
-            for unit, amount in spent.items():
-                task.spent[unit] = task.spent.get(unit, 0) + amount
-                self.spent[unit] = self.spent.get(unit, 0) + amount
-                if not task.reservation:
-                    self.unreserved_spent[unit] = self.unreserved_spent.get(unit, 0) + amount
-            if task.reservation:
-                self.ledger.report(task.reservation, task.spent)
-            else:
-                self.ledger.report(self.unreserved, self.unreserved_spent)
+        if task.charged_ahead:
+            ahead, reported = Counter(task.charged_ahead), Counter(spent)
+            is_last = task.units is None or task.units.running <= 1
+            spent, task.charged_ahead = reported - ahead, {} if is_last else dict(ahead - reported)
+        if spent := positive(spent):
+            self._count(task, spent)
         self._remove_attempt(attempt)
         return attempt
 
@@ -853,6 +858,7 @@ _APPLY: dict[type, Any] = {
     ev.RunFinished: Run._run_finished,
     ev.RunRetried: Run._run_retried,
     ev.BudgetRaised: Run._budget_raised,
+    ev.BudgetReserved: Run._budget_reserved,
     ev.CallsCharged: Run._calls_charged,
     ev.TaskReady: Run._task_ready,
     ev.MapExpanded: Run._map_expanded,

@@ -227,6 +227,7 @@ class TaskRun:
         "added",
         "adder",
         "bids",
+        "charged_ahead",
         "deadline_at_s",
         "dependants",
         "error",
@@ -250,7 +251,6 @@ class TaskRun:
         "started_at_s",
         "state",
         "units",
-        "unreported",
         "votes",
         "worked_s",
     )
@@ -285,7 +285,9 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
-        self.unreported: dict[str, int] = {}  # Spent by its attempts in flight, as far as it is known.
+        self.charged_ahead: dict[
+            str, int
+        ] = {}  # In `spent` already, and in the next reports of its attempts too.
         self.expired = False  # Its result was deleted after its `ttl`.
         self.reservation = ""  # In the run's ledger; empty if the task has no budget of its own.
         self.count_needs()
@@ -362,6 +364,10 @@ class TaskRun:
         if rule is None or rule.deadline_s is None or self.started_at_s is None:
             return None
         return self.started_at_s + rule.deadline_s
+
+    @property
+    def is_in_flight(self) -> bool:
+        return self.units is not None and bool(self.units.running)
 
     def budget_left(self) -> dict[str, int]:
         """The rest of the task's own budget."""

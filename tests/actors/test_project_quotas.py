@@ -96,6 +96,21 @@ async def test_calls_and_runs_spend_one_money_and_neither_takes_what_the_other_h
     assert spent_by_calls(home, "acme", time.time() + 86_400) == 0
 
 
+async def test_a_call_in_flight_counts_in_full_after_a_restart_and_a_free_one_not_at_all(home: Home) -> None:
+    root = Root(home, Quota(usd_a_day=10 * USD))
+    paying = root.ledger_client()
+    await paying.hold(ACCOUNT, {"usd_micro": 7 * USD})
+    with pytest.raises(QuotaExceeded):
+        await paying.hold(ACCOUNT, {"usd_micro": 4 * USD})
+    paying.unhold(ACCOUNT, {"usd_micro": 7 * USD}, {})
+    await paying.close(ACCOUNT)
+    assert spent_by_calls(home, "acme", time.time()) == 0
+    await paying.hold(ACCOUNT, {"usd_micro": 4 * USD})
+    await root.tenancy.close()
+    after = Root(home, Quota(usd_a_day=10 * USD), term=2)
+    assert (await after.use())["usd_a_day"] == 4 * USD
+
+
 async def test_what_a_dead_cell_had_drawn_is_spent_and_a_new_root_knows_what_was_settled(home: Home) -> None:
     root = Root(home, Quota(usd_a_day=10 * USD))
     paying = root.ledger_client()

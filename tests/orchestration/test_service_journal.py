@@ -105,9 +105,26 @@ async def test_after_many_calls_its_journal_is_small_and_has_what_each_day_has_c
     await woken.driver.journal.close()
 
 
+async def test_of_its_reservations_a_service_keeps_the_open_ones(tmp_path: Path) -> None:
+    service = Service(tmp_path)
+    service.driver.record(msg.Reserve("slow", "r-1/helper", {"tokens": 50}))
+    service.driver.record(msg.Reserve("0", "r-1/helper", {"tokens": 50}))
+    for call in range(100):
+        service.driver.record(msg.Reserve(f"{call + 1}", "r-1/helper", {"tokens": 50}))
+        service.driver.record(msg.Charge({"tokens": 2}, "helper", f"{call}"))
+    await service.driver.journal.close()
+    history = ev.ServiceHistory()
+    for index, event in ev.recorded(open_copy(tmp_path / "journal", ev.FORM)):
+        history.add(index, event)
+    slow, last, charged = (event for _, event in history.events[3:])
+    assert (slow.reservation, last.reservation, charged.spent) == ("slow", "100", {"tokens": 200})
+
+
 ACTS = st.one_of(
     st.builds(lambda tokens: msg.Charge({"tokens": tokens}), st.integers(0, 40)),
     st.just(msg.Charge({"calls": 2, "tokens": 1})),
+    st.builds(lambda n: msg.Reserve(f"cell#1+{n}", "r/helper", {"tokens": 30}), st.integers(1, 3)),
+    st.builds(lambda n: msg.Charge({"tokens": n}, "helper", f"cell#1+{n}"), st.integers(1, 3)),
     st.just(msg.Pause("ada")),
     st.just(msg.Resume("ada")),
     st.just(msg.Resume("ada", {"tokens": 200})),

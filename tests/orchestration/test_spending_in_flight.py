@@ -37,8 +37,28 @@ def test_it_counts_once_after_any_number_of_crashes(own_budget: bool) -> None:
     assert (run.spent, run.tasks["ask"].spent) == ({"tokens": 25}, {"tokens": 25})
 
 
-def test_without_a_crash_the_report_of_the_attempt_has_it() -> None:
+def test_the_report_of_the_attempt_has_it_too_and_it_counts_once() -> None:
     world = began()
     world.succeed("ask", tokens=25)
     world.crash()
     assert world.machine.run.spent == {"tokens": 25}
+
+
+def test_a_call_in_flight_outlives_a_crash_and_is_charged_once() -> None:
+    world = began()
+    world.tell(msg.Reserve("cell#1+1", "r/ask", {"tokens": 40}))
+    world.crash()
+    for _ in range(2):
+        world.tell(msg.Charge({"tokens": 7}, "ask", "cell#1+1"))
+    world.succeed("ask", tokens=7)
+    assert world.machine.run.spent == {"tokens": 27}
+
+
+@pytest.mark.parametrize("end", [msg.Kill("user:ada", "enough"), None])
+def test_a_call_that_is_in_flight_when_the_run_ends_is_charged_in_full(end) -> None:
+    world = began(own_budget=True)
+    world.tell(msg.Reserve("cell#1+1", "r/ask/part", {"tokens": 25}))
+    world.tell(end) if end else world.succeed("ask", tokens=20)
+    run = world.machine.run
+    assert run.state.terminal
+    assert (run.spent, run.tasks["ask"].spent, run.calls_in_flight) == ({"tokens": 45}, {"tokens": 45}, {})

@@ -55,9 +55,8 @@ def test_a_flood_fills_one_mailbox_to_its_limit_and_what_is_too_much_is_turned_a
     """O3: 1,000 wait in the mailbox and 10,000 with their senders; who comes then is told at once, until the circuit opens."""
     neighbour = deploy("agents:Counter/beside-a-flood")
     target = f"{bad.rpartition('/')[0]}/full"
-    platform.call(
-        target, "hold"
-    )  # The sender's cell can turn calls away before the first one has activated the agent.
+    # The sender's cell can turn calls away before the first one has activated the agent.
+    platform.call(target, "hold")
     refused = tmp_path / "refused"
     flood = {"target": target, "messages": ROOM + TOO_MANY, "room": ROOM, "refused": str(refused)}
     with concurrent.futures.ThreadPoolExecutor(1) as pool:

@@ -163,12 +163,11 @@ def prove(target: Target, folder: Path, agent: str, kills: dict[str, str]) -> No
     cut_off = {step: reservation(request) for step, request in asked if counts[step] > 1}
     assert len(asked) - len(cut_off) == MODEL_CALLS - (view["state"] == "failed")
     counted, spent = USAGE["total_tokens"] * len(asked), view["spend"]["spent"].get("tokens", 0)
-    assert spent <= counted + sum(cut_off.values())
-    if spent == counted - USAGE["total_tokens"] and cut_off and {"model", "ray"} & {*kills.values()}:
-        pytest.xfail(
-            f"{spent} of {counted} tokens: the call in flight in a killed cell stays reserved, not spent"
-        )
-    assert spent >= counted
+    in_full = counted + sum(most - USAGE["total_tokens"] for most in cut_off.values())
+    if {"model", "ray"} & {kills.get(step) for step in cut_off}:
+        assert spent == in_full
+    assert counted <= spent <= in_full
+    assert not view["spend"]["reserved"]
 
 
 def reservation(request: dict[str, Any]) -> int:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -134,6 +134,7 @@ class RunRecord:
 def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     """The state of a run after all events of its journal."""
     found = RunRecord(run_id)
+    charged_ahead: dict[str, Counter[str]] = defaultdict(Counter)  # By task; its next reports have it too.
     running: dict[int, tuple[str, int]] = {}  # By lease: the task and its unit.
     for event in events:
         match event["event"]:
@@ -157,12 +158,19 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "attempt_succeeded" | "attempt_failed":
                 name, unit = running.pop(event["lease"], ("", 0))
                 if name in found.tasks:
-                    _add_result(found, found.tasks[name], unit, event)
-            case "calls_charged" if not event.get("task"):
-                found.spent = dict(Counter(found.spent) + Counter(event["spent"]))
+                    if "value" in event:
+                        found.tasks[name].values[unit] = event["value"]
+                    reported = Counter(event.get("spent") or {})
+                    _add_spending(found, found.tasks[name], reported - charged_ahead[name])
+                    charged_ahead[name] -= reported
+            case "calls_charged":
+                task = found.tasks.get(event.get("task", ""), TaskRecord())
+                _add_spending(found, task, event["spent"])
+                if event.get("in_report"):
+                    charged_ahead[event["task"]].update(event["spent"])
             case "attempt_fenced":
                 name, _ = running.pop(event["lease"], ("", 0))
-                found.spent = dict(Counter(found.spent) + Counter(event.get("spent", {})))
+                charged_ahead.pop(name, None)
                 found.tasks[name].attempts -= 1  # A crash of the platform does not count as an attempt.
             case "gate_decided":
                 found.tasks[event["task"]].decision = event["decision"]
@@ -180,10 +188,8 @@ def _next_generation(task: TaskRecord) -> TaskRecord:
     return TaskRecord("ready", arguments=task.arguments, values=task.values, tallies=task.tallies)
 
 
-def _add_result(found: RunRecord, task: TaskRecord, unit: int, event: Json) -> None:
-    if "value" in event:
-        task.values[unit] = event["value"]
-    for name, amount in (event.get("spent") or {}).items():
+def _add_spending(found: RunRecord, task: TaskRecord, spent: dict[str, int]) -> None:
+    for name, amount in spent.items():
         task.spent[name] = task.spent.get(name, 0) + amount
         found.spent[name] = found.spent.get(name, 0) + amount
 

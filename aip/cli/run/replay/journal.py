@@ -164,6 +164,13 @@ def _asked(run: Run, event: Any, task: TaskRun) -> str:
     return f"calls {task.spec.capability} of {agent}"
 
 
+def _amounts(amounts: Mapping[str, int]) -> str:
+    return (
+        ", ".join(f"{text.unit_name(unit)} {text.amount(unit, n)}" for unit, n in amounts.items())
+        or "nothing"
+    )
+
+
 def _reported(run: Run, event: Any, task: TaskRun) -> str:
     units = task.units
     parts = [f"{units.done} of {units.count} done"] if units is not None and units.count > 1 else []
@@ -193,9 +200,8 @@ _CONSEQUENCES: dict[str, Callable[[Run, Any, Any], str]] = {
     "budget_raised": lambda run, event, task: (
         f"{event.by} raises {', '.join(map(text.unit_name, event.amounts))}"
     ),
-    "calls_charged": lambda run, event, task: (
-        f"calls have spent {', '.join(f'{text.unit_name(u)} {text.amount(u, n)}' for u, n in event.spent.items())}"
-    ),
+    "budget_reserved": lambda run, event, task: f"a call begins that can cost {_amounts(event.amounts)}",
+    "calls_charged": lambda run, event, task: f"calls have spent {_amounts(event.spent)}",
     "map_expanded": lambda run, event, task: f"{text.count(event.count, 'item')}",
     "task_ended": _released,
     "task_skipped": _released,

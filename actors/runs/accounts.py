@@ -1,0 +1,142 @@
+"""The requests of cells to a run's ledger (`budget.py`), and what of them goes into the run's journal (semantics R4).
+
+A repeated attempt gets the answers of finished calls from records and does not pay them again. So spending is journaled when
+it is settled, and does not wait for the end of its attempt. Only the count of bare messages waits.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from aip.errors import ErrorRecord, NotFound
+from aip.orchestration import run_messages as msg
+from aip.orchestration.budget import MESSAGE_COST, account_of, task_of
+from aip.orchestration.plan import Plan
+from aip.orchestration.run_driver import RunDriver
+from aip.orchestration.run_state import Run
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER
+from aip.runtime.placement import CellRecord
+
+from .budget import RunLedger, cell_of
+
+
+class RunAccounts:
+    def __init__(self, run: str, plan: Plan, driver: RunDriver) -> None:
+        self._id = run
+        self._plan = plan
+        self._driver = driver
+        tasks = (*plan.tasks.values(), *plan.closing.values())
+        self.has_budget = bool(plan.limits.budget) or any(task.budget for task in tasks)
+
+    @property
+    def _run(self) -> Run:
+        return self._driver.machine.run
+
+    def open(self, life: int) -> RunLedger:
+        """Open the ledger from the journal, with the holds of calls that were in flight when the last process ended."""
+        run = self._run
+        self._ledger = RunLedger(self._id, life, run.ledger.statement(self._id).limits, run.spent)
+        for agent in self._plan.serves:
+            self._ledger.begin(account_of(self._id, agent), 0, {})
+        for call in run.calls_in_flight.values():
+            account, task = self._account(call.account), run.tasks.get(task_of(call.account))
+            if task is not None and not task.state.terminal:
+                self._ledger.begin(account, task.generation, task.budget_left())
+            self._ledger.adopt(call.reservation, account, call.amounts)
+        return self._ledger
+
+    def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
+        """Amounts that the task's account has spent since the last report. Parallel attempts of the task share the account.
+
+        Messages go on when the tasks that sent them have ended. The next attempt that is paid by the plan reports what they cost.
+        """
+        spent = Counter(self._ledger.newly_spent(dispatch.budget_account))
+        for account in () if dispatch.budget else self._ledger.drawn_on():
+            task = self._run.tasks.get(task_of(account))
+            if task is not None and task.state.terminal:
+                spent.update(self._ledger.newly_spent(account))
+        return dict(spent)
+
+    async def draw(self, **draw: Any) -> dict[str, Any]:
+        self._admit(draw["account"], draw["holder"])
+        granted: dict[str, Any] = msgspec.to_builtins(self._ledger.draw(**draw))
+        return granted
+
+    async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
+        _check_holder(holder)
+        if (
+            self._ledger.settle(account, holder, reservation, spent)
+            and not spent.keys() <= MESSAGE_COST.keys()
+        ):
+            self._driver.flush()
+            # A long lease has reported a part of its spending with its draws, and attempts may have ended since.
+            self._journal(account, self._ledger.unreported(self._account(account), spent))
+
+    async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
+        self._driver.flush()
+        if self._has_ended:
+            raise NotFound(f"the run {self._id} has ended, and pays for no more calls")
+        self._admit(account, cell_of(name))
+        refusal = self._ledger.hold(name, account, amounts)
+        if refusal is None:
+            self._driver.record(msg.Reserve(name, account, amounts))
+        return refusal
+
+    async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
+        _check_holder(cell_of(name))
+        self._unhold(name, account, spent)
+
+    def charge_lost(self, holds: Iterable[str], cells: Iterable[CellRecord]) -> None:
+        """Charge those of `holds` in full whose cells are not among the living `cells`: their calls can have cost that much."""
+        living = {f"{cell.cell_id}#{cell.generation}" for cell in cells}
+        for name in holds:
+            if cell_of(name) not in living and (hold := self._ledger.holds.get(name)) is not None:
+                self._unhold(name, hold.account, dict(hold.amounts))
+
+    async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
+        name = task_of(account)
+        task = self._run.tasks.get(name)
+        if name not in self._plan.serves and (task is None or task.state.terminal):
+            raise NotFound(f"no task of {self._id} works on the account {account}")
+        if task is not None and not self.has_budget:
+            self._ledger.begin(account_of(self._id, task.name), task.generation, {})
+        self._ledger.split(account, part, limits)
+
+    @property
+    def _has_ended(self) -> bool:
+        return self._run.state is not None and self._run.state.terminal
+
+    def _account(self, account: str) -> str:
+        """The account of a task, from that or a part of it."""
+        return account_of(self._id, task_of(account))
+
+    def _admit(self, account: str, holder: str) -> None:
+        _check_holder(holder)
+        task = self._run.tasks.get(task_of(account))
+        if task is not None and not task.spec.budget:  # It may have ended; its messages are still paid.
+            self._ledger.begin(self._account(account), task.generation, {})
+
+    def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
+        self._driver.flush()
+        self._ledger.unhold(name, account, spent)
+        if (call := self._run.calls_in_flight.get(name)) is not None:
+            self._journal(call.account, spent, name)
+
+    def _journal(self, account: str, spent: dict[str, int], hold: str = "") -> None:
+        task = self._run.tasks.get(task_of(account))
+        if task is None or not task.is_in_flight:
+            self._ledger.mark_reported(self._account(account), spent)
+        if not self._has_ended:
+            self._driver.record(msg.Charge(spent, task_of(account), hold))
+
+
+def _check_holder(holder: str) -> None:
+    """Raise `SenderNotAllowed` if a process spends under another name than its own."""
+    peer = PEER.get()
+    if peer is not None and holder != str(peer):
+        raise SenderNotAllowed(f"{peer} may not spend as {holder}")
