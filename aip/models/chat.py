@@ -2,7 +2,8 @@
 
 The format is that of OpenAI's API reference, "Chat Completions", as its many imitators speak it. Their answers are not trusted:
 bytes that do not have the shape of an answer raise `Garbage` here, never a `KeyError` somewhere else. docs/models.md ("Endpoints
-that were tried") and `tests/models/vendors.py` list the differences between vendors.
+that were tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this form with every API:
+`responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
 
 **Streams.** A streamed answer is a sequence of server-sent events (WHATWG HTML, 9.2) whose data are JSON chunks, ended by
 `[DONE]`. `StreamedAnswer` takes the bytes as they come, gives the deltas, and at the end the whole. A stream that ends before a
@@ -20,16 +21,17 @@ request (400) when they are missing beside the tool calls:
     LiteLLM      the signature behind `__thought__` in a tool call's id (litellm_core_utils/prompt_templates/factory.py)
 
 So this module knows none of their names: every field beyond the format is kept, up to `EXTRA_BYTES_MAX` an answer, and sent back
-as it came. In a stream such a field comes in pieces: texts are joined, and so are the texts in neighbouring parts of one type; of
-anything else the last piece counts.
+as it came, to that endpoint alone (`history.py`). In a stream such a field comes in pieces: texts are joined, and so are the
+texts in neighbouring parts of one type; of anything else the last piece counts.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -45,10 +47,15 @@ from .errors import (
     endpoint_error,
     error_in,
 )
+from .structured_output import response_format
+
+if TYPE_CHECKING:
+    from .config import ModelConfig
 
 ANSWER_BYTES_MAX = 16 * 2**20  # An answer of any model is far below it; more is a server that does not stop.
 LINE_BYTES_MAX = 4 * 2**20  # One event of a stream.
 TOOL_CALLS_MAX = 128  # In one answer.
+PARTS_MAX = 4_096  # Blocks or items in one answer. A text with citations has one for each.
 # The most checks for complete arguments in a stream: each reads all arguments of a call.
 CHECKS_MAX = 4 * TOOL_CALLS_MAX
 NAME_CHARS_MAX = 200  # The longest name of a tool; endpoints take 64.
@@ -56,6 +63,7 @@ MESSAGES_MAX = 10_000
 TOOLS_MAX = 512  # Endpoints take 128 or fewer; this only bounds what is measured.
 # The most extra fields of one answer: 500,000 tokens of thinking, which each later step sends again.
 EXTRA_BYTES_MAX = 2 * 2**20
+PARTS = "aip_parts"  # The extra field for the parts of an answer of another API (`history.py`).
 ROLES = ("system", "developer", "user", "assistant", "tool")
 TOOL_CHOICES = ("auto", "none", "required")
 ToolChoice = str | dict[str, Any]  # One of TOOL_CHOICES, or {"type": "function", "function": {"name": …}}.
@@ -85,7 +93,7 @@ class ToolCall:
     @property
     def is_whole(self) -> bool:
         """Whether the arguments are a complete JSON object."""
-        return _object_in(self.arguments) is not None
+        return object_in(self.arguments) is not None
 
     def as_json(self) -> dict[str, Any]:
         return {"id": self.id, "name": self.name, "arguments": self.arguments}
@@ -110,7 +118,7 @@ class Answer:
 
     @property
     def thought(self) -> bool:
-        return has_thinking(self.extra, self.extra.get("content"))
+        return has_thinking(self.extra, self.extra.get(PARTS) or self.extra.get("content"))
 
     def as_message(self) -> dict[str, Any]:
         """The answer as the next request repeats it, with its extra fields."""
@@ -178,12 +186,33 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
         raise InvalidPayload(f"tool_choice: there is no tool {name[:80]!r} among tools")
 
 
+def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
+    """The fields of a request whose answer has at most `limit` tokens."""
+    body: dict[str, Any] = {"model": config.model, "messages": list(request.messages), "max_tokens": limit}
+    if request.tools:
+        body |= present(tools=list(request.tools), tool_choice=request.tool_choice)
+    if request.schema is not None:
+        body["response_format"] = response_format(request.schema)
+    return body | present(
+        temperature=request.temperature,
+        stop=list(request.stop) or None,
+        reasoning_effort=config.reasoning,
+        seed=config.seed,
+        top_p=config.top_p,
+    )
+
+
+def present(**fields: Any) -> dict[str, Any]:
+    """The fields that have a value."""
+    return {name: value for name, value in fields.items() if value is not None}
+
+
 # Answers ----------------------------------------------------------------------------------------------------------------
 
 
 def read_answer(body: bytes) -> Answer:
     """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
-    document = _decoded(body)
+    document = decoded(body)
     if "choices" not in document or document.get("error"):
         _raise_error_in(document)
     choice = _first_choice(document)
@@ -196,13 +225,15 @@ def read_answer(body: bytes) -> Answer:
     extra = extra_fields(message)
     if isinstance(content, list):
         extra["content"] = content
-    calls = tuple(_tool_call(call, index) for index, call in enumerate(_bounded(message.get("tool_calls"))))
-    return _answer(
+    calls = tuple(
+        _tool_call(call, index) for index, call in enumerate(bounded_calls(message.get("tool_calls")))
+    )
+    return checked_answer(
         text_of(content), calls, choice.get("finish_reason"), document, message.get("refusal"), extra
     )
 
 
-def _answer(
+def checked_answer(
     text: str,
     calls: tuple[ToolCall, ...],
     finish: Any,
@@ -211,7 +242,7 @@ def _answer(
     extra: dict[str, Any],
 ) -> Answer:
     check_extra_size(extra, *(call.extra for call in calls), *(call.id for call in calls))
-    word, usage = finish_of(finish), _mapping(document.get("usage"))
+    word, usage = finish_of(finish), as_mapping(document.get("usage"))
     if word in BROKEN and usage is None:
         # Endpoints charge for what was written, and say how much that was.
         raise broken_off(word, cost_unknown=bool(text or calls))
@@ -225,7 +256,7 @@ def _answer(
     )
 
 
-def _decoded(data: bytes) -> Mapping[str, Any]:
+def decoded(data: bytes) -> Mapping[str, Any]:
     try:
         document = msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -250,24 +281,24 @@ def _first_choice(document: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _tool_call(call: Any, index: int) -> ToolCall:
-    given = _mapping(call) or {}
-    function = _mapping(given.get("function")) or {}
+    given = as_mapping(call) or {}
+    function = as_mapping(given.get("function")) or {}
     return ToolCall(
         str(given.get("id") or f"call_{index}"),
         str(function.get("name") or "")[:NAME_CHARS_MAX],
-        _arguments_text(function.get("arguments")),
+        arguments_text(function.get("arguments")),
         extra_call_fields(given),
     )
 
 
-def _arguments_text(arguments: Any) -> str:
+def arguments_text(arguments: Any) -> str:
     """The arguments as text. Some servers send the object itself."""
     if isinstance(arguments, str):
         return arguments
     return msgspec.json.encode(arguments if arguments is not None else {}).decode()
 
 
-def _object_in(text: str) -> dict[str, Any] | None:
+def object_in(text: str) -> dict[str, Any] | None:
     try:
         value = msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
@@ -275,7 +306,7 @@ def _object_in(text: str) -> dict[str, Any] | None:
     return value if isinstance(value, dict) else None
 
 
-def _bounded(calls: Any) -> list[Any]:
+def bounded_calls(calls: Any) -> list[Any]:
     found = calls if isinstance(calls, list) else []
     if len(found) > TOOL_CALLS_MAX:
         raise Garbage(
@@ -284,8 +315,28 @@ def _bounded(calls: Any) -> list[Any]:
     return found
 
 
-def _mapping(value: Any) -> Mapping[str, Any] | None:
+def as_mapping(value: Any) -> Mapping[str, Any] | None:
     return value if isinstance(value, Mapping) else None
+
+
+def as_text(value: Any) -> str:
+    return value if isinstance(value, str) else ""
+
+
+def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
+    """The blocks or items of an answer. Raises `Garbage` unless each is an object with a type."""
+    if not isinstance(parts, list) or not all(
+        isinstance(part, Mapping) and isinstance(part.get("type"), str) for part in parts
+    ):
+        raise Garbage("the endpoint's answer has no list of typed parts")
+    if len(parts) > PARTS_MAX:
+        raise Garbage(f"the endpoint's answer has {len(parts)} parts; at most {PARTS_MAX} are taken")
+    return parts
+
+
+def are_counts(*values: Any) -> bool:
+    """Whether all values can be numbers of tokens."""
+    return all(type(value) is int and value >= 0 for value in values)
 
 
 # Streams ----------------------------------------------------------------------------------------------------------------
@@ -301,27 +352,19 @@ class _PartialCall:
 
     @property
     def is_whole(self) -> bool:
-        return _object_in("".join(self.arguments)) is not None
+        return object_in("".join(self.arguments)) is not None
 
 
-class StreamedAnswer:
-    """A streamed answer: `feed` its bytes, read the deltas, and take the `whole` at the end."""
+class EventStream(ABC):
+    """A streamed answer of any API: `feed` its bytes, read the deltas, and take the `whole` at the end."""
 
     def __init__(self) -> None:
         self._rest = bytearray()
         self._bytes = 0
-        self._text: list[str] = []
-        self._refusal: list[str] = []
-        self._extra = StreamedFields()
-        self._parts: list[Any] = []  # The parts of `content`, if it is a list.
-        self._calls: list[_PartialCall] = []  # In order of their beginning.
-        self._finish = ""
-        self._usage: Mapping[str, Any] | None = None
         # The body of an endpoint that does not stream: one JSON document.
         self._plain: bytearray | None = None
         self._begun = False
-        self._checks = 0
-        self.done = False  # After `[DONE]` nothing is read.
+        self.done = False  # After the last event nothing is read.
 
     def feed(self, data: bytes) -> Iterator[str]:
         """The texts that these bytes complete. Raises `Garbage`, or the endpoint's own error."""
@@ -345,14 +388,49 @@ class StreamedAnswer:
             if line.startswith(b"data:"):
                 yield from self._event(bytes(line[5:]).strip())
 
+    def _read_last_line(self) -> None:
+        """Read an event that lacks only the end of its line."""
+        if not self.done and self._rest.startswith(b"data:"):
+            data = bytes(self._rest[5:])
+            if object_in(data.decode(errors="replace")) is not None:
+                list(self._event(data))
+
+    @property
+    def streamed(self) -> bool:
+        """Whether the endpoint streams. One that does not sends the whole answer at once."""
+        return self._plain is None
+
+    @abstractmethod
+    def _event(self, data: bytes) -> Iterator[str]:
+        """The texts in the data of one event."""
+
+    @abstractmethod
+    def whole(self) -> Answer:
+        """The answer, now that the bytes have ended. Raises `CutOff` where they ended too early."""
+
+
+class StreamedAnswer(EventStream):
+    """A streamed chat completion."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._text: list[str] = []
+        self._refusal: list[str] = []
+        self._extra = StreamedFields()
+        self._parts: list[Any] = []  # The parts of `content`, if it is a list.
+        self._calls: list[_PartialCall] = []  # In order of their beginning.
+        self._finish = ""
+        self._usage: Mapping[str, Any] | None = None
+        self._checks = 0
+
     def _event(self, data: bytes) -> Iterator[str]:
         if data == b"[DONE]":
             self.done = True
             return
         if not data:  # A server that keeps the connection alive.
             return
-        document = _decoded(data)
-        self._usage = _mapping(document.get("usage")) or self._usage
+        document = decoded(data)
+        self._usage = as_mapping(document.get("usage")) or self._usage
         if document.get("error"):
             raise self._broken(document["error"])
         if not document.get("choices"):
@@ -361,10 +439,10 @@ class StreamedAnswer:
         if choice.get("error"):
             raise self._broken(choice["error"])
         self._finish = str(choice.get("finish_reason") or self._finish)[:FINISH_CHARS_MAX]
-        delta = _mapping(choice.get("delta")) or {}
+        delta = as_mapping(choice.get("delta")) or {}
         self._extra.add(extra_fields(delta))
-        for part in _bounded(delta.get("tool_calls")):
-            self._add_call(_mapping(part) or {})
+        for part in bounded_calls(delta.get("tool_calls")):
+            self._add_call(as_mapping(part) or {})
         if isinstance(delta.get("refusal"), str):
             self._refusal.append(delta["refusal"])
         content = delta.get("content")
@@ -386,7 +464,7 @@ class StreamedAnswer:
         index = index if isinstance(index, int) and not isinstance(index, bool) else None
         if index is not None and not 0 <= index < TOOL_CALLS_MAX:
             raise Garbage(f"the endpoint's stream has a tool call at index {str(index)[:40]!r}")
-        function = _mapping(given.get("function")) or {}
+        function = as_mapping(given.get("function")) or {}
         identity, name = str(given.get("id") or ""), str(function.get("name") or "")[:NAME_CHARS_MAX]
         call = self._call_of(index, identity, name)
         if call is None:
@@ -398,7 +476,7 @@ class StreamedAnswer:
         call.name = call.name or name
         call.extra |= extra_call_fields(given)
         if function.get("arguments") is not None:
-            call.arguments.append(_arguments_text(function["arguments"]))
+            call.arguments.append(arguments_text(function["arguments"]))
 
     def _call_of(self, index: int | None, identity: str, name: str) -> _PartialCall | None:
         """The call that a piece goes on with; None where it begins one."""
@@ -416,13 +494,7 @@ class StreamedAnswer:
         self._checks += 1
         return name != call.name or (self._checks <= CHECKS_MAX and call.is_whole)
 
-    @property
-    def streamed(self) -> bool:
-        """Whether the endpoint streams. One that does not sends the whole answer at once."""
-        return self._plain is None
-
     def whole(self) -> Answer:
-        """The answer, now that the bytes have ended. Raises `CutOff` where they ended too early."""
         if self._plain is not None:
             return read_answer(bytes(self._plain))
         if not self._finish and not self.done:
@@ -435,7 +507,9 @@ class StreamedAnswer:
             for number, call in enumerate(sorted(self._calls, key=lambda call: call.index))
         )
         refusal = "".join(self._refusal)
-        return _answer("".join(self._text), calls, self._finish, {"usage": self._usage}, refusal, extra)
+        return checked_answer(
+            "".join(self._text), calls, self._finish, {"usage": self._usage}, refusal, extra
+        )
 
 
 # Why an answer ended ----------------------------------------------------------------------------------------------------
@@ -483,7 +557,8 @@ def answer_error(answer: Answer, request: Request, limit: int) -> ModelFailed | 
     if answer.finish in BROKEN:
         return broken_off(answer.finish)
     if answer.finish == "content_filter":
-        return Filtered("a content filter took the answer away", text=answer.text)
+        why = f": {answer.refusal[:300]}" if answer.refusal else ""
+        return Filtered(f"a content filter took the answer away{why}", text=answer.text)
     if answer.refusal and not answer.tool_calls:
         return Declined(f"the model declined to answer: {answer.refusal[:300]}", refusal=answer.refusal)
     if answer.finish == "length" and answer.tool_calls and not answer.tool_calls[-1].is_whole:
@@ -515,7 +590,14 @@ MESSAGE_FIELDS = frozenset(
 )
 CALL_FIELDS = frozenset({"id", "type", "index", "function"})
 FUNCTION_FIELDS = frozenset({"name", "arguments"})
-THINKING = ("reasoning_content", "reasoning", "reasoning_details", "thinking", "thinking_blocks")
+THINKING = (
+    "reasoning_content",
+    "reasoning",
+    "reasoning_details",
+    "thinking",
+    "thinking_blocks",
+    "redacted_thinking",
+)
 _LABELS = frozenset({"type", "index", "id", "format"})  # Fields that are the same in each piece of a part.
 
 

@@ -27,6 +27,8 @@ fault has the same class however it came. Sources, where a form is not OpenAI's 
   `finish_reason: content_filter` for an answer.
 - Gemini: errors are google.rpc.Status, in a list at its OpenAI-compatible endpoint; the pause is in a google.rpc.RetryInfo. Its
   rate limits say "You exceeded your current quota", so that prose never decides between a rate limit and an empty account.
+- Anthropic, "Errors": an error within a stream has only its `type`; an empty account is a 400, known by its words.
+- OpenAI's Responses: the codes of a failed response (the `openai` package, `types/responses/response_error.py`).
 - LiteLLM, `litellm_core_utils/exception_mapping_utils.py` and `core_helpers.py`: vendors' texts for a prompt that is too long,
   and their words for `finish_reason`.
 """
@@ -89,7 +91,7 @@ class CutOff(ModelFailed):
 class Garbage(ModelFailed):
     code = "model.garbage"
     retried = True
-    default_hint = "does base_url speak OpenAI's chat completions?"
+    default_hint = "does base_url speak the model's `api`? By default that is OpenAI's chat completions"
 
     def __init__(self, message: str, *, hint: str = "", **details: Any) -> None:
         super().__init__(message, hint=hint, **{"cost_unknown": True, **details})
@@ -177,18 +179,43 @@ def without_key(text: str, key: str) -> str:
 
 
 QUOTA_CODES = frozenset({"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded"})
-FILTER_CODES = frozenset({"content_filter", "content_policy_violation"})
-FILTER_WORDS = ("content management policy", "our safety system", "responsibleaipolicyviolation")
+QUOTA_WORDS = ("credit balance is too low", "reached your specified api usage limits")  # Anthropic
+FILTER_CODES = frozenset(
+    {"content_filter", "content_policy_violation", "image_content_policy_violation"}
+    | {"bio_policy", "cyber_policy", "misalignment_policy_violation"}
+)
+FILTER_WORDS = (
+    "content management policy",
+    "our safety system",
+    "responsibleaipolicyviolation",
+    "content filtering policy",
+    "violating our usage policy",
+)
+STATUS_OF_CODE = {
+    "authentication_error": 401,
+    "billing_error": 402,
+    "permission_error": 403,
+    "not_found_error": 404,
+    "request_too_large": 413,
+    "rate_limit_error": 429,
+    "rate_limit_exceeded": 429,
+    "too_many_requests": 429,
+    "overloaded_error": 529,
+    "invalid_prompt": 400,
+    "data_residency_mismatch": 400,
+    "invalid_request_error": 400,
+}
 LENGTH_CODES = frozenset({"context_length_exceeded", "exceed_context_size_error"})
 LENGTH_WORDS = (
     "context length",  # OpenAI, vLLM, DeepSeek, OpenRouter, Mistral, LM Studio, SGLang
     "context window",
+    "exceed context limit",  # Anthropic: the prompt and the limit of output together
     "context size",  # llama.cpp
     "exceeds the maximum number of tokens",  # Gemini
     "maximum prompt length",  # xAI
     "maximum model length",  # vLLM
     "model token limit",  # Kimi
-    "prompt is too long",  # Anthropic, behind a proxy
+    "prompt is too long",  # Anthropic
     "prompt too long",  # Ollama
     "cannot be greater than max_model_len",  # vLLM: the limit of output alone is above the window
     "cannot be greater than max_total_tokens",
@@ -219,7 +246,7 @@ def endpoint_error(
     message = f"{where} answered {status}: {text}" if status else f"{where} reports an error: {text}"
     words = text.lower()
     details: dict[str, Any] = {"status": status} if status else {}
-    if status == 402 or codes & QUOTA_CODES:
+    if status == 402 or codes & QUOTA_CODES or any(word in words for word in QUOTA_WORDS):
         return QuotaExhausted(message, **details)
     if codes & FILTER_CODES or any(word in words for word in FILTER_WORDS) or _moderated(said, status):
         return Filtered(message, **details)
@@ -254,6 +281,14 @@ def _status(code: Any) -> int | None:
     return int(text) if re.fullmatch(r"[45]\d\d", text) else None
 
 
+def status_of(error: Any) -> int | None:
+    """The status that an error of Responses or Messages would have had, where it comes in a stream or a 200."""
+    said = error if isinstance(error, Mapping) else {}
+    codes = {str(said.get(key)).lower() for key in ("code", "type")}
+    named = next((status for code, status in STATUS_OF_CODE.items() if code in codes), None)
+    return named or (400 if any("image" in code for code in codes) else None)
+
+
 def _delay_s(said: Mapping[str, Any]) -> float | None:
     """The pause in a google.rpc.RetryInfo, such as "34.07s"."""
     details = said.get("details")
@@ -271,10 +306,17 @@ def _moderated(said: Mapping[str, Any], status: int | None) -> bool:
 
 
 def _hint(status: int, said: Mapping[str, Any], words: str) -> str:
+    if "v1/responses" in words:
+        off = ", or turn its reasoning off: `reasoning: none`" if "reasoning_effort" in words else ""
+        return f"give the model `api: responses`{off}"
+    if status < 400:
+        return "write the address that it redirects to as base_url"
     if status in (401, 403):
         return "is api_key the right one? keep it with `aip secret set NAME`"
     if status == 404:
-        return "is `model` its name at this endpoint, and base_url complete, such as https://HOST/v1?"
+        return "is `model` its name at this endpoint, and base_url complete, such as https://HOST/v1? does it speak this `api`?"
+    if any(word in words for word in ("thinking", "effort")):
+        return "set the model's `reasoning` to a value that it takes, or leave it out"
     if "max_tokens" in words or "max_completion_tokens" in words:
         return "set max_output_tokens to what this model can write"
     param = said.get("param")

@@ -10,13 +10,15 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..errors import InvalidPayload
 from ..json_schema import SchemaUnusable, UntrustedSchema
-from .chat import Request
+
+if TYPE_CHECKING:
+    from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
 

@@ -1,0 +1,191 @@
+"""A request in the form that one endpoint takes: its API, its settings, and the changes that its refusals ask for. Pure.
+
+Which fields an endpoint takes cannot be asked, and a refusal costs nothing. So a request is sent as configured, and a refusal
+that names one of these fields changes it, from then on and for all callers of this model:
+
+    refused                                                     sent instead
+    max_tokens (OpenAI's reasoning models)                      max_completion_tokens
+    max_completion_tokens (Mistral, older servers)              max_tokens
+    stream_options (Mistral, which reports usage without it)    nothing
+    include (Responses, a model without reasoning)              nothing
+
+These change one request only:
+
+    a prompt and a limit that do not fit into the window        a limit that surely fits
+    reasoning that belongs to another history or key            none of earlier turns; then none at all
+    answers of another model, which lack this one's reasoning   the vendor's placeholder for it
+
+No field that a caller set is left out: a refused `temperature` is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import msgspec
+
+from . import chat, history, messages, meter, responses
+from .chat import Answer, EventStream, Request
+from .config import ModelConfig
+from .errors import ModelFailed, PromptTooLong, Rejected
+
+OTHER_LIMIT_FIELD = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
+# Endpoints' words for a field that they do not know, rather than one with a wrong value: OpenAI and Azure, pydantic (Mistral,
+# vLLM), Go.
+UNKNOWN_FIELD = (
+    "unsupported parameter",
+    "unsupported_parameter",
+    "unknown parameter",
+    "unknown_parameter",
+    "unrecognized",
+    "extra_forbidden",
+    "not permitted",
+    "unknown field",
+    "unexpected keyword",
+)
+# Words of a refusal of reasoning that was sent back. Anthropic binds a thinking block to all that came before it, so a
+# conversation that has lost a turn or a tool is refused; OpenAI binds encrypted reasoning to the organisation.
+STALE_REASONING = (
+    "`thinking` block",
+    "`redacted_thinking` block",
+    "encrypted content",
+    "of type 'reasoning'",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Codec:
+    """One API."""
+
+    path: str
+    limit_field: str
+    history_field: str
+    body: Callable[[Request, ModelConfig, int], dict[str, Any]]
+    read_answer: Callable[[bytes], Answer]
+    stream: Callable[[], EventStream]
+
+
+CODECS = {
+    "chat": Codec(
+        "/chat/completions",
+        "max_tokens",
+        "messages",
+        chat.request_body,
+        chat.read_answer,
+        chat.StreamedAnswer,
+    ),
+    "responses": Codec(
+        "/responses",
+        "max_output_tokens",
+        "input",
+        responses.request_body,
+        responses.read_answer,
+        responses.StreamedResponse,
+    ),
+    "messages": Codec(
+        "/messages",
+        "max_tokens",
+        "messages",
+        messages.request_body,
+        messages.read_answer,
+        messages.StreamedMessage,
+    ),
+}
+
+
+class Dialect:
+    """The fields that one endpoint takes: those of its API, except those that it has refused."""
+
+    def __init__(self, config: ModelConfig) -> None:
+        self.config = config
+        self.codec = CODECS[config.api]
+        self._origin = history.origin_of(config)
+        self._limit_field = config.output_limit_field if config.api == "chat" else self.codec.limit_field
+        self._refused: set[str] = set()
+
+    def headers(self, key: str) -> dict[str, str]:
+        """The headers of a request, by lower-case names. References to secrets stay as they are."""
+        if self.config.api == "messages":
+            own = {"anthropic-version": messages.VERSION} | ({"x-api-key": key} if key else {})
+        else:
+            own = {"authorization": f"Bearer {key}"} if key else {}
+        return own | {name.lower(): value for name, value in self.config.headers.items()}
+
+    def body(self, request: Request, *, streamed: bool) -> dict[str, Any]:
+        """The fields of the request, as this endpoint takes them. Raises `Rejected` for what its API cannot say."""
+        body = self._encoded(request, meter.output_limit(request, self.config))
+        body[self._limit_field] = body.pop(self.codec.limit_field)
+        if streamed:
+            body["stream"] = True
+            if self.config.api == "chat":
+                body["stream_options"] = {"include_usage": True}
+        extra = dict(self.config.extra_body)
+        if self.config.api == "messages":
+            extra.pop("cache_control", None)  # The codec has put it on blocks.
+        return _merged(extra, {name: value for name, value in body.items() if name not in self._refused})
+
+    def marked(self, answer: Answer) -> Answer:
+        """The answer with the mark by which its extra fields find back to this endpoint."""
+        return history.marked(answer, self._origin)
+
+    def _encoded(self, request: Request, limit: int) -> dict[str, Any]:
+        shown = history.for_endpoint(request.messages, self._origin, as_written=self.config.api == "chat")
+        return self.codec.body(replace(request, messages=shown), self.config, limit)
+
+    def other(self, body: dict[str, Any], error: ModelFailed, request: Request) -> dict[str, Any] | None:
+        """The body to send after `body` was refused with `error`; None where nothing can be changed."""
+        field = next(name for name in (self.codec.limit_field, *OTHER_LIMIT_FIELD) if name in body)
+        if isinstance(error, PromptTooLong):
+            sure = meter.sure_output_limit(request, self.config)
+            return {**body, field: sure} if 1 <= sure < body[field] else None
+        if not isinstance(error, Rejected):
+            return None
+        words = error.message.lower()
+        unknown = any(word in words for word in UNKNOWN_FIELD)
+        if self.config.api != "chat":
+            if "include" in body and (
+                "encrypted content is not supported" in words or (unknown and "include" in words)
+            ):
+                return self._without("include", body)
+            stale = any(word in words for word in STALE_REASONING)
+            return self._with_less_reasoning(body, request, body[field]) if stale else None
+        if not unknown:
+            filled = history.with_placeholders(body["messages"], words)
+            return {**body, "messages": filled} if filled != body["messages"] else None
+        if "stream_options" in body and "stream_options" in words:
+            return self._without("stream_options", body)
+        if field in words and field == self.config.output_limit_field:
+            self._limit_field = OTHER_LIMIT_FIELD[field]
+            rest = {name: value for name, value in body.items() if name != field}
+            return {**rest, self._limit_field: body[field]}
+        return None
+
+    def _without(self, field: str, body: dict[str, Any]) -> dict[str, Any] | None:
+        if field in self.config.extra_body:
+            return None
+        self._refused.add(field)
+        return {name: value for name, value in body.items() if name != field}
+
+    def _with_less_reasoning(
+        self, body: dict[str, Any], request: Request, limit: int
+    ) -> dict[str, Any] | None:
+        field = self.codec.history_field
+        size = len(msgspec.json.encode(body[field]))
+        for shorter in history.with_less_reasoning(request.messages):
+            sent = self._encoded(replace(request, messages=shorter), limit)[field]
+            if len(msgspec.json.encode(sent)) < size:
+                return {**body, field: sent}
+        return None
+
+
+def _merged(extra: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """`extra_body` beside the request's own fields. Objects and lists that both have are joined."""
+    merged = {**extra, **own}
+    for name in extra.keys() & own.keys():
+        if isinstance(extra[name], Mapping) and isinstance(own[name], Mapping):
+            merged[name] = {**extra[name], **own[name]}
+        elif name == "include" and isinstance(extra[name], list):
+            merged[name] = own[name] + [one for one in extra[name] if one not in own[name]]
+    return merged

@@ -1,0 +1,178 @@
+"""Checks of a model's `reasoning`, `seed`, `headers` and `extra_body`: each is obeyed or refused when the plan is read.
+
+`extra_body` is for fields that AIP does not know, so it is checked against a list of those that it must not have: fields of the
+request itself, and fields that let a call cost more than its reservation (M1). The list has those of OpenAI, Anthropic, Gemini,
+OpenRouter, xAI, LiteLLM, vLLM, llama.cpp and Ollama.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from .. import secret
+
+if TYPE_CHECKING:
+    from .config import ModelConfig
+
+THINKING_TOKENS_MIN = 1_024  # Anthropic's smallest budget.
+HEADERS_MAX = 32
+HEADER_CHARS_MAX = 4_096  # Servers take about 8 kB for all together.
+EXTRA_BODY_BYTES_MAX = 16_384
+
+# Fields of the request itself, and the setting or argument for each.
+OWN_FIELDS = {
+    "model": "`model`",
+    **dict.fromkeys(("messages", "input", "instructions", "system", "prompt"), "the call's messages"),
+    **dict.fromkeys(("tool_choice", "function_call"), "the call's `tool_choice`"),
+    **dict.fromkeys(("stream", "stream_options"), "`chat_stream`"),
+    **dict.fromkeys(("response_format", "output_format", "text.format", "output_config.format"), "the call's `schema`"),
+    **dict.fromkeys(("max_tokens", "max_completion_tokens"), "`max_output_tokens`"),
+}  # fmt: skip
+# Fields that lift the bound, at any depth, by the reason.
+UNBOUNDED = {
+    "asks for several answers": "n best_of n_cmpl num_return_sequences candidate_count",
+    "overrides the limit of the answer": "max_output_tokens max_new_tokens n_predict num_predict prediction",
+    "changes the price of a token": "service_tier speed inference_geo modalities audio image",
+    "adds tools or work that the vendor charges for": (
+        "tools functions mcp_servers container plugins web_search_options search_parameters enable_search data_sources "
+        "documents context_management compaction background background_options"
+    ),
+    "keeps a conversation at the vendor, or adds a stored one to the prompt": (
+        "store previous_response_id conversation cached_content preset"
+    ),
+    "lets other models or further attempts answer": "models fallbacks context_window_fallbacks num_retries",
+}
+HARMLESS: dict[str, tuple[Any, ...]] = {
+    "n": (1,),
+    "store": (False,),
+    "background": (False,),
+    "service_tier": ("default", "standard_only", "flex"),
+    "speed": ("standard",),
+    "inference_geo": ("global",),
+}
+NOTES = ("metadata", "logit_bias")  # Their keys are the user's own words.
+# Settings, and the fields that they fill.
+FILLED = {
+    "seed": ("seed",),
+    "top_p": ("top_p",),
+    "reasoning": ("reasoning_effort", "reasoning.effort", "output_config.effort", "thinking.type", "thinking.budget_tokens"),
+}  # fmt: skip
+
+HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,200}")  # RFC 9110, 5.6.2.
+HEADER_VALUE = re.compile(r"[!-~]([ -~]*[!-~])?")
+TRANSPORT_HEADERS = frozenset(
+    {"host", "connection", "content-length", "content-type", "content-encoding", "transfer-encoding", "upgrade"}
+)  # fmt: skip
+KEY_HEADERS = frozenset({"authorization", "api-key", "x-api-key"})
+SECRET_NAME = re.compile(r"(key|token|secret|auth|authorization|cookie|password|signature)$")
+SECRET_VALUE = re.compile(r"(bearer|basic) |sk-", re.IGNORECASE)
+TIER_HEADER = re.compile(r"service-tier|shared-request-type")  # Bedrock, Vertex.
+
+
+def problems(config: ModelConfig) -> Iterator[tuple[str, str]]:
+    """Each wrong setting's name, and its fault with the remedy. No value is quoted: it may be a secret."""
+    if fault := _reasoning_fault(config):
+        yield "reasoning", fault
+    if config.seed is not None and config.api != "chat":
+        yield "seed", f"`api: {config.api}` has no seed; leave it out"
+    yield from (("headers", fault) for fault in _header_faults(config))
+    yield from (("extra_body", fault) for fault in _body_faults(config))
+
+
+def _reasoning_fault(config: ModelConfig) -> str:
+    given = config.reasoning
+    if given is None or (isinstance(given, str) and re.fullmatch(r"[a-z][a-z_-]{0,31}", given)):
+        return ""
+    if isinstance(given, str) or config.api != "messages":
+        return (
+            "write an effort such as none, low, medium or high; only `api: messages` takes a number of tokens"
+        )
+    if not THINKING_TOKENS_MIN <= given < config.max_output_tokens:
+        return f"give at least {THINKING_TOKENS_MIN} tokens, and fewer than max_output_tokens ({config.max_output_tokens})"
+    return ""
+
+
+def _header_faults(config: ModelConfig) -> Iterator[str]:
+    if len(config.headers) > HEADERS_MAX:
+        yield f"too many: {len(config.headers)}, limit {HEADERS_MAX}"
+    if len({name.lower() for name in config.headers}) < len(config.headers):
+        yield "two names differ only in their case; keep one"
+    for given, value in config.headers.items():
+        name = given.lower()
+        if not HEADER_NAME.fullmatch(name):
+            yield "a name has characters that HTTP does not allow; write NAME: VALUE"
+        elif name in TRANSPORT_HEADERS:
+            yield f"{given} is set by the connection; leave it out"
+        elif name in KEY_HEADERS and config.api_key:
+            yield f"{given} carries the key, and so does api_key; keep one of them"
+        elif TIER_HEADER.search(name):
+            yield f"{given} changes the price of a token, so a call could cost more than is reserved; leave it out"
+        elif len(value) > HEADER_CHARS_MAX or not HEADER_VALUE.fullmatch(value):
+            yield f"{given} must be one line of 1 to {HEADER_CHARS_MAX} ASCII characters, without spaces around it"
+        elif not secret.is_reference(value) and (
+            SECRET_NAME.search(name) or SECRET_VALUE.match(value) or secret.PREFIX in value
+        ):
+            yield f"{given} holds a secret: write secret:NAME, and keep the whole value with `aip secret set NAME`"
+
+
+def _body_faults(config: ModelConfig) -> Iterator[str]:
+    try:
+        size = len(json.dumps(config.extra_body, allow_nan=False))
+    except (TypeError, ValueError, RecursionError):
+        yield "it has a value that JSON does not have; quote dates and the like"
+        return
+    if size > EXTRA_BODY_BYTES_MAX:
+        yield f"too large: {size} bytes, limit {EXTRA_BODY_BYTES_MAX}"
+        return
+    filled = {
+        path: name for name, paths in FILLED.items() if getattr(config, name) is not None for path in paths
+    }
+    for path, name, value in _fields(config.extra_body):
+        if name == "api_key" or (isinstance(value, str) and secret.is_reference(value)):
+            yield f"{path}: secrets are not read here; use api_key or headers"
+        elif path in OWN_FIELDS:
+            yield f"{path} is set by AIP; use {OWN_FIELDS[path]}"
+        elif path in filled:
+            yield f"{path} is also set by `{filled[path]}`; keep one of them"
+        elif why := _why_unbounded(path, name, value):
+            yield f"{path} {why}, so a call could cost more than is reserved; leave it out"
+    if fault := _cache_fault(config):
+        yield fault
+
+
+def _fields(body: Mapping[Any, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Path, name in snake case, and value of each field at any depth."""
+    waiting = [("", body)]
+    while waiting:
+        above, fields = waiting.pop()
+        for key, value in fields.items():
+            path = f"{above}{key}"
+            yield path, re.sub(r"(?<=[a-z])(?=[A-Z])", "_", str(key)).lower(), value
+            if isinstance(value, Mapping) and key not in NOTES:
+                waiting.append((f"{path}.", value))
+
+
+def _why_unbounded(path: str, name: str, value: Any) -> str:
+    if value in HARMLESS.get(name, ()):
+        return ""
+    if path == "reasoning.experimental" or (path == "reasoning.mode" and value != "standard"):
+        return "lets the model work beyond the limit of the answer"
+    if path == "prompt_cache_options.ttl" and value != "30m":
+        return "changes the price of a cache write"
+    if path.endswith(("max_price.image", "max_price.audio")):  # OpenRouter: these only lower it.
+        return ""
+    return next((why for why, names in UNBOUNDED.items() if name in names.split()), "")
+
+
+def _cache_fault(config: ModelConfig) -> str:
+    mark = config.extra_body.get("cache_control")
+    if mark in (None, {"type": "ephemeral"}, {"type": "ephemeral", "ttl": "5m"}):
+        return ""
+    if mark != {"type": "ephemeral", "ttl": "1h"}:
+        return "cache_control: write {type: ephemeral, ttl: 1h} for a cache of an hour, or null for none"
+    if config.prices is not None and config.prices.cache_write_1h is None:
+        return "cache_control: a cache of an hour has a higher price; give it as prices.cache_write_1h"
+    return ""

@@ -1,0 +1,335 @@
+"""Anthropic's Messages as a codec: a `Request` to its body, and its answers, whole or streamed, to an `Answer`. No I/O.
+
+Source: the `anthropic` package (`types`, `lib/streaming`).
+
+System messages are joined into `system`. Results of tools are blocks of a user's message, and neighbours of one role are one
+message. Thinking blocks go back unchanged and in their places (`history.py`).
+
+**The prompt cache** works only up to a marked block, and a request may have four marks. They are on the last tool and on the
+system text, which other conversations share; on the last block, for the next request to read; and on the block that was the last
+one in the request before, because the endpoint looks back only 20 blocks from a mark.
+
+A stream without `message_stop` was cut off. Unknown events are skipped, as the API's rules for versions ask.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from .chat import (
+    NAME_CHARS_MAX,
+    PARTS,
+    PARTS_MAX,
+    Answer,
+    EventStream,
+    Request,
+    ToolCall,
+    are_counts,
+    arguments_text,
+    as_mapping,
+    as_text,
+    bounded_calls,
+    checked_answer,
+    decoded,
+    finish_of,
+    object_in,
+    present,
+    text_of,
+    typed_parts,
+)
+from .errors import CutOff, Garbage, endpoint_error, error_in, status_of
+from .extra_settings import THINKING_TOKENS_MIN
+from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
+
+if TYPE_CHECKING:
+    from .config import ModelConfig
+
+VERSION = "2023-06-01"  # The header `anthropic-version`.
+CACHE_MARK = {"type": "ephemeral"}  # Five minutes.
+SYSTEM_ROLES = ("system", "developer")
+CHOICES = {"auto": "auto", "none": "none", "required": "any"}
+# The field of a delta that has its piece of a block.
+PIECES = {
+    "text_delta": "text",
+    "thinking_delta": "thinking",
+    "signature_delta": "signature",
+    "input_json_delta": "partial_json",
+}
+
+
+# Requests ---------------------------------------------------------------------------------------------------------------
+
+
+def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
+    """The fields of a request whose answer has at most `limit` tokens. Raises `Rejected` for what the API cannot say."""
+    system = [block for one in request.messages if one["role"] in SYSTEM_ROLES for block in _blocks(one)]
+    turns = _turns(request)
+    tools, choice = _tools(request, turns)
+    if mark := config.extra_body.get("cache_control", CACHE_MARK):
+        asked = [turn["content"] for turn in turns if turn["role"] == "user"]
+        for blocks in (tools, system, *asked[-2:]):
+            if blocks:
+                blocks[-1] = {**blocks[-1], "cache_control": mark}
+    thinking, effort = _thinking(config.reasoning, limit)
+    shape = None if request.schema is None else {"type": "json_schema", "schema": _closed(request.schema)}
+    return present(
+        model=config.model,
+        max_tokens=limit,
+        system=system or None,
+        messages=turns,
+        tools=tools or None,
+        tool_choice=choice,
+        thinking=thinking,
+        output_config=present(effort=effort, format=shape) or None,
+        stop_sequences=list(request.stop) or None,
+        temperature=request.temperature,
+        top_p=config.top_p,
+    )
+
+
+def _turns(request: Request) -> list[dict[str, Any]]:
+    turns: list[dict[str, Any]] = []
+    for message in request.messages:
+        if message["role"] in SYSTEM_ROLES:
+            continue
+        role, blocks = "assistant" if message["role"] == "assistant" else "user", _blocks(message)
+        if turns and turns[-1]["role"] == role:
+            turns[-1]["content"] += blocks
+        elif blocks or role == "user":
+            turns.append({"role": role, "content": blocks})
+    for turn in turns:
+        if turn["role"] == "user":  # Results must come first.
+            turn["content"].sort(key=lambda block: block["type"] != "tool_result")
+    return turns
+
+
+def _blocks(message: Message) -> list[Message]:
+    """The blocks of a message. The API refuses a text that is blank."""
+    if message["role"] == "assistant":
+        parts = list(laid_out(message, "text", "tool_use"))
+        said = [(part, value) for part, value in parts if not isinstance(value, str) or value.strip()]
+        has_answer = any(value is not None for _, value in said)
+        return [_own_block(part, value) for part, value in said] if has_answer else []
+    blocks: list[Message] = [
+        {"type": "text", "text": part} if isinstance(part, str) else _picture(part["url"])
+        for part in content_of(message)
+        if not isinstance(part, str) or part.strip()
+    ]
+    if message["role"] == "tool":
+        return [present(type="tool_result", tool_use_id=message.get("tool_call_id"), content=blocks or None)]
+    return blocks
+
+
+def _own_block(part: Message, value: str | ToolCall | None) -> Message:
+    if isinstance(value, ToolCall):
+        return {**part, "id": value.id, "name": value.name, "input": object_in(value.arguments) or {}}
+    return part if value is None else {**part, "text": value}
+
+
+def _picture(url: str) -> dict[str, Any]:
+    if not url.startswith("data:"):
+        return {"type": "image", "source": {"type": "url", "url": url}}
+    head, _, data = url.removeprefix("data:").partition(",")
+    if not head.endswith(";base64"):
+        raise unsendable("a picture is not in base64", "write its address as data:image/png;base64,…")
+    return {"type": "image", "source": {"type": "base64", "media_type": head.partition(";")[0], "data": data}}
+
+
+def _tools(request: Request, turns: list[dict[str, Any]]) -> tuple[list[Message], dict[str, Any] | None]:
+    """The tools of a request, and the choice between them."""
+    if not request.tools:
+        # Some endpoints refuse earlier calls in a request that does not declare their tools.
+        blocks = (block for turn in turns for block in turn["content"])
+        names = dict.fromkeys(block["name"] for block in blocks if block.get("type") == "tool_use")
+        return [_tool({"name": name}) for name in names], {"type": "none"} if names else None
+    tools, choice = [_tool(function_of(tool)) for tool in request.tools], request.tool_choice
+    if isinstance(choice, Mapping):
+        return tools, {"type": "tool", "name": choice["function"]["name"]}
+    return tools, None if choice is None else {"type": CHOICES[choice]}
+
+
+def _tool(function: Message) -> Message:
+    # Not `strict`: frameworks set it by OpenAI's rules, and this API refuses many schemas that those allow.
+    description = function.get("description") or None
+    return present(name=function["name"], description=description, input_schema=parameters_of(function))
+
+
+def _thinking(reasoning: str | int | None, limit: int) -> tuple[dict[str, Any] | None, str | None]:
+    """The fields `thinking` and `output_config.effort`."""
+    if reasoning is None:
+        return None, None
+    if isinstance(reasoning, str):
+        return ({"type": "disabled"}, None) if reasoning == "none" else ({"type": "adaptive"}, reasoning)
+    if limit <= THINKING_TOKENS_MIN:
+        raise unsendable(
+            f"the limit of {limit} output tokens has no room for thinking",
+            f"raise max_output_tokens above {THINKING_TOKENS_MIN}, or leave `reasoning` out",
+        )
+    return {"type": "enabled", "budget_tokens": min(reasoning, limit - 1)}, None
+
+
+def _closed(schema: Any) -> Any:
+    """The schema with its objects closed, as the API demands. Every value that fits it also fits `schema`."""
+    if not isinstance(schema, Mapping):
+        return schema
+    closed = dict(schema)
+    for name in ("properties", "$defs", "definitions"):
+        if isinstance(schema.get(name), Mapping):
+            closed[name] = {key: _closed(value) for key, value in schema[name].items()}
+    if isinstance(schema.get("anyOf"), list):
+        closed["anyOf"] = [_closed(one) for one in schema["anyOf"]]
+    if "items" in schema:
+        closed["items"] = _closed(schema["items"])
+    if schema.get("properties") and not schema.keys() & {"patternProperties", "allOf", "anyOf", "$ref"}:
+        closed.setdefault("additionalProperties", False)
+    return closed
+
+
+# Answers ----------------------------------------------------------------------------------------------------------------
+
+
+def read_answer(body: bytes) -> Answer:
+    """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
+    message = decoded(body)
+    if (error := error_in(message)) is not None:
+        raise endpoint_error(error, status=status_of(error))
+    return _answer(message)
+
+
+def _answer(message: Mapping[str, Any]) -> Answer:
+    blocks = typed_parts(message.get("content"))
+    finish = finish_of(message.get("stop_reason"))
+    # A call that the limit has cut off comes with an input that looks whole.
+    cut = blocks[-1] if blocks and finish == "length" else None
+    calls = tuple(
+        ToolCall(
+            as_text(block.get("id")) or f"call_{index}",
+            as_text(block.get("name"))[:NAME_CHARS_MAX],
+            "" if block is cut else arguments_text(block.get("input")),
+        )
+        for index, block in enumerate(bounded_calls([one for one in blocks if one["type"] == "tool_use"]))
+    )
+    text = "".join(as_text(block.get("text")) for block in blocks if block["type"] == "text")
+    plain = all(block["type"] in ("text", "tool_use") for block in blocks)
+    extra = {} if plain else {PARTS: [_kept(block) for block in blocks]}
+    refusal = (as_mapping(message.get("stop_details")) or {}).get("explanation")
+    usage = _usage(message.get("usage"), wrote=bool(text or calls))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, extra)
+
+
+def _kept(block: Mapping[str, Any]) -> Mapping[str, Any]:
+    if block["type"] == "text":
+        return {"type": "text", "chars": len(text_of([block]))}
+    return {"type": "tool_use"} if block["type"] == "tool_use" else block
+
+
+def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
+    """The usage in the form of chat completions; None where it is missing or cannot be true.
+
+    This API counts the tokens of the cache beside `input_tokens`, not within them.
+    """
+    usage = as_mapping(reported) or {}
+    fresh, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)
+    read, written = usage.get("cache_read_input_tokens") or 0, usage.get("cache_creation_input_tokens") or 0
+    for_an_hour = (as_mapping(usage.get("cache_creation")) or {}).get("ephemeral_1h_input_tokens") or 0
+    if (
+        not are_counts(fresh, output, read, written, for_an_hour)
+        or for_an_hour > written
+        or (wrote and not output)
+    ):
+        return None
+    thought = (as_mapping(usage.get("output_tokens_details")) or {}).get("thinking_tokens")
+    details = {"cached_tokens": read, "cache_write_tokens": written, "cache_write_1h_tokens": for_an_hour}
+    return {
+        "prompt_tokens": fresh + read + written,
+        "completion_tokens": output,
+        "prompt_tokens_details": details,
+        "completion_tokens_details": {"reasoning_tokens": thought or 0},
+    }
+
+
+@dataclass(slots=True)
+class _PartialBlock:
+    start: Mapping[str, Any]
+    pieces: dict[str, list[str]] = field(default_factory=dict)
+
+    def whole(self) -> dict[str, Any]:
+        block = dict(self.start)
+        for name, pieces in self.pieces.items():
+            text = "".join(pieces)
+            if name != "partial_json":
+                block[name] = as_text(block.get(name)) + text
+            elif text:
+                # The arguments of a tool call stay the model's own text.
+                block["input"] = text if block.get("type") == "tool_use" else object_in(text) or {}
+        return block
+
+
+class StreamedMessage(EventStream):
+    """A streamed message."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._blocks: dict[int, _PartialBlock] = {}
+        self._ending: dict[str, Any] = {}
+        self._usage: dict[str, Any] = {}
+        self._started = False
+
+    def _event(self, data: bytes) -> Iterator[str]:
+        if data in (b"", b"[DONE]"):
+            return
+        event = decoded(data)
+        kind = event.get("type")
+        if kind == "error" or event.get("error"):
+            error = event.get("error") or event
+            failure = endpoint_error(error, status=status_of(error))
+            failure.cost_unknown = self._started or "status" not in failure.details
+            raise failure
+        self._started = self._started or kind != "ping"
+        if kind == "message_start":
+            self._count((as_mapping(event.get("message")) or {}).get("usage"))
+            self._usage.pop("output_tokens", None)  # Only `message_delta` has the real number.
+        elif kind == "message_delta":
+            self._ending |= {
+                name: value for name, value in (as_mapping(event.get("delta")) or {}).items() if value
+            }
+            self._count(event.get("usage"))
+        elif kind == "message_stop":
+            self.done = True
+        elif kind in ("content_block_start", "content_block_delta") and (text := self._add(event)):
+            yield text
+
+    def _count(self, usage: Any) -> None:
+        """Take newer counts. They are totals; some servers write 0 or null for one that they gave before."""
+        for name, value in (as_mapping(usage) or {}).items():
+            if value or name not in self._usage:
+                self._usage[name] = value
+
+    def _add(self, event: Mapping[str, Any]) -> str:
+        """Add the start or a piece of a block. Returns its part of the answer's text."""
+        index = event.get("index")
+        starts = event["type"] == "content_block_start"
+        if not isinstance(index, int) or not 0 <= index < PARTS_MAX or starts == (index in self._blocks):
+            raise Garbage(f"the endpoint's stream has a block out of order, at index {str(index)[:40]!r}")
+        if starts:
+            (given,) = typed_parts([event.get("content_block")])
+            self._blocks[index] = _PartialBlock(given)
+            return as_text(given.get("text")) if given["type"] == "text" else ""
+        block, delta = self._blocks[index], as_mapping(event.get("delta")) or {}
+        name = PIECES.get(as_text(delta.get("type")))
+        if name is None:
+            return ""
+        piece = as_text(delta.get(name))
+        block.pieces.setdefault(name, []).append(piece)
+        return piece if name == block.start["type"] == "text" else ""
+
+    def whole(self) -> Answer:
+        if self._plain is not None:
+            return read_answer(bytes(self._plain))
+        self._read_last_line()
+        if not self.done or not self._ending.get("stop_reason"):
+            raise CutOff("the endpoint's stream ended before its answer did")
+        blocks = [block.whole() for block in self._blocks.values()]
+        return _answer({**self._ending, "content": blocks, "usage": self._usage})

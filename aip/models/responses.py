@@ -1,0 +1,245 @@
+"""OpenAI's Responses as a codec: a `Request` to its body, and its answers, whole or streamed, to an `Answer`. No I/O.
+
+Sources: the `openai` package (`types/responses`), and the specification at openresponses.org.
+
+Every request has the whole conversation and `store: false`: a stored conversation would be a prompt of unknown size. So
+reasoning items come with their encrypted content and go back unchanged, in their places between the items that they led to, with
+those items' ids and a message's `phase` (`history.py`).
+
+A stream ends with an event that repeats the whole response; without that event it was cut off. Other events give the deltas of
+the text, and unknown ones are skipped, as the specification asks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+
+from .chat import (
+    NAME_CHARS_MAX,
+    PARTS,
+    Answer,
+    EventStream,
+    Request,
+    ToolCall,
+    are_counts,
+    arguments_text,
+    as_mapping,
+    as_text,
+    bounded_calls,
+    checked_answer,
+    decoded,
+    present,
+    text_of,
+    typed_parts,
+)
+from .errors import CutOff, ModelFailed, Unreachable, endpoint_error, error_in, status_of
+from .history import Message, content_of, function_of, laid_out, parameters_of, unsendable
+from .structured_output import response_format
+
+if TYPE_CHECKING:
+    from .config import ModelConfig
+
+LAST_EVENTS = ("response.completed", "response.incomplete", "response.failed", "response.done")
+UNFINISHED = ("queued", "in_progress", "cancelled")
+# A rate limit within a stream has no headers, and names its pause in words.
+PAUSE = re.compile(r"try again in (\d{1,6}(?:\.\d{1,9})?) ?(ms|s)")
+
+
+# Requests ---------------------------------------------------------------------------------------------------------------
+
+
+def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
+    """The fields of a request whose answer has at most `limit` tokens. Raises `Rejected` for what the API cannot say."""
+    if request.stop:
+        raise unsendable("the Responses API has no `stop`", "leave `stop` out, or give the model `api: chat`")
+    opening = list(takewhile(lambda one: one["role"] == "system", request.messages[:-1]))
+    body = present(
+        model=config.model,
+        instructions="\n\n".join(text_of(one.get("content")) for one in opening) or None,
+        input=[item for one in request.messages[len(opening) :] for item in _items(one)],
+        max_output_tokens=limit,
+        store=False,
+        include=["reasoning.encrypted_content"],
+        temperature=request.temperature,
+        top_p=config.top_p,
+    )
+    if request.tools:
+        choice = request.tool_choice
+        if isinstance(choice, Mapping):
+            choice = {"type": "function", "name": choice["function"]["name"]}
+        body |= present(tools=[_tool(function_of(tool)) for tool in request.tools], tool_choice=choice)
+    if request.schema is not None:
+        body["text"] = {"format": {"type": "json_schema", **response_format(request.schema)["json_schema"]}}
+    if config.reasoning is not None:
+        body["reasoning"] = {"effort": config.reasoning}
+    return body
+
+
+def _tool(function: Message) -> dict[str, Any]:
+    # Without `strict: false` this API makes every parameter a required one.
+    return present(
+        type="function",
+        name=function["name"],
+        description=function.get("description"),
+        parameters=parameters_of(function),
+        strict=bool(function.get("strict")),
+    )
+
+
+def _items(message: Message) -> list[Message]:
+    if message["role"] == "assistant":
+        items = [_own_item(part, value) for part, value in laid_out(message, "message", "function_call")]
+        while items and items[-1].get("type") == "reasoning":  # Refused without the item that it led to.
+            items.pop()
+        return items
+    parts = list(content_of(message))
+    texts = [part for part in parts if isinstance(part, str)]
+    content = "".join(texts) if len(parts) == len(texts) <= 1 else [_input_part(part) for part in parts]
+    if message["role"] == "tool":
+        return [{"type": "function_call_output", "call_id": message.get("tool_call_id"), "output": content}]
+    return [{"type": "message", "role": message["role"], "content": content}]
+
+
+def _input_part(part: str | Message) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"type": "input_text", "text": part}
+    return {"type": "input_image", "image_url": part["url"], "detail": part.get("detail") or "auto"}
+
+
+def _own_item(part: Message, value: str | ToolCall | None) -> Message:
+    if value is None:
+        return part
+    if isinstance(value, ToolCall):
+        return {**part, "call_id": value.id, "name": value.name, "arguments": value.arguments}
+    if "id" not in part:
+        return {**part, "role": "assistant", "content": value}
+    content = [{"type": "output_text", "text": value, "annotations": []}]
+    return {**part, "role": "assistant", "status": "completed", "content": content}
+
+
+# Answers ----------------------------------------------------------------------------------------------------------------
+
+
+def read_answer(body: bytes) -> Answer:
+    """The answer in the body of a reply that was not streamed. Raises `Garbage`, or the endpoint's own error."""
+    return _answer(decoded(body))
+
+
+def _answer(response: Mapping[str, Any], *, begun: bool = False) -> Answer:
+    error, status = error_in(response), response.get("status")
+    if error is not None or status == "failed":
+        used = as_mapping(response.get("usage")) or {}
+        counted = bool(used.get("input_tokens") or used.get("output_tokens"))
+        raise _failure(error or "the response failed", begun or counted or bool(response.get("output")))
+    if status in UNFINISHED:
+        raise CutOff(f"the endpoint's response is {status}", hint="try again later")
+    items = typed_parts(response.get("output"))
+    called = bounded_calls([item for item in items if item["type"] == "function_call"])
+    calls = tuple(_tool_call(item, index) for index, item in enumerate(called))
+    said = [item.get("content") for item in items if item["type"] == "message"]
+    text = "".join(map(text_of, said))
+    parts = (as_mapping(part) or {} for content in said if isinstance(content, list) for part in content)
+    refusal = "".join(as_text(part.get("refusal")) for part in parts)
+    finish = ""
+    if status == "incomplete":
+        reason = (as_mapping(response.get("incomplete_details")) or {}).get("reason")
+        finish = "content_filter" if reason == "content_filter" else "length"
+    usage = _usage(response.get("usage"), wrote=bool(text or calls))
+    return checked_answer(text, calls, finish, {"usage": usage}, refusal, _kept(items))
+
+
+def _failure(error: Any, begun: bool) -> ModelFailed:
+    """The error of a response that the endpoint had accepted. Only a refusal before any output is free."""
+    pause = PAUSE.search(as_text((as_mapping(error) or {}).get("message")))
+    after_s = float(pause[1]) / (1_000 if pause[2] == "ms" else 1) if pause else None
+    failure = endpoint_error(error, status=status_of(error), after_s=after_s)
+    failure.cost_unknown = begun or (isinstance(failure, Unreachable) and "status" not in failure.details)
+    return failure
+
+
+def _tool_call(item: Mapping[str, Any], index: int) -> ToolCall:
+    return ToolCall(
+        as_text(item.get("call_id")) or as_text(item.get("id")) or f"call_{index}",
+        as_text(item.get("name"))[:NAME_CHARS_MAX],
+        arguments_text(item.get("arguments")),
+    )
+
+
+def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
+    """The extra field with all that the next request repeats beside text and tool calls."""
+    # Reasoning that is only an id refers to a stored response, and so do the ids of the items that it led to.
+    thoughts = [item for item in items if item["type"] == "reasoning"]
+    with_ids = bool(thoughts) and all(one.get("encrypted_content") or one.get("content") for one in thoughts)
+    parts: list[Mapping[str, Any]] = []
+    for item in items:
+        kind, identity = item["type"], item.get("id") if with_ids else None
+        if kind == "message":
+            chars = len(text_of(item.get("content")))
+            parts.append(present(type=kind, id=identity, phase=item.get("phase"), chars=chars))
+        elif kind == "function_call":
+            parts.append(present(type=kind, id=identity, namespace=item.get("namespace")))
+        elif kind != "reasoning" or with_ids:
+            parts.append({name: value for name, value in item.items() if value is not None})
+    return {PARTS: parts} if any(part.keys() - {"type", "chars"} for part in parts) else {}
+
+
+def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
+    """The usage in the form of chat completions; None where it is missing or cannot be true."""
+    usage = as_mapping(reported) or {}
+    details = as_mapping(usage.get("input_tokens_details")) or {}
+    prompt, output = usage.get("input_tokens", -1), usage.get("output_tokens", -1)
+    read, written = details.get("cached_tokens") or 0, details.get("cache_write_tokens") or 0
+    if not are_counts(prompt, output, read, written) or max(read, written) > prompt or (wrote and not output):
+        return None
+    return present(
+        prompt_tokens=prompt,
+        completion_tokens=output,
+        total_tokens=usage.get("total_tokens"),
+        completion_tokens_details=usage.get("output_tokens_details"),
+        prompt_tokens_details={"cached_tokens": read, "cache_write_tokens": written},
+    )
+
+
+class StreamedResponse(EventStream):
+    """A streamed response."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._items: list[Any] = []
+        self._text: list[str] = []
+        self._writing = False
+        self._response: Mapping[str, Any] | None = None
+
+    def _event(self, data: bytes) -> Iterator[str]:
+        if data in (b"", b"[DONE]"):
+            self.done = bool(data)
+            return
+        event = decoded(data)
+        kind = as_text(event.get("type"))
+        if kind == "error" or event.get("error"):
+            raise _failure(event.get("error") or event, self._writing)
+        if kind in LAST_EVENTS:
+            # The event's own name counts where the response in it has no status.
+            status = kind.removeprefix("response.")
+            self._response, self.done = {"status": status, **(as_mapping(event.get("response")) or {})}, True
+            return
+        self._writing = self._writing or "item" in event or "delta" in event
+        if kind == "response.output_item.done":
+            self._items.append(event.get("item"))
+        elif kind == "response.output_text.delta" and (text := as_text(event.get("delta"))):
+            self._text.append(text)
+            yield text
+
+    def whole(self) -> Answer:
+        if self._plain is not None:
+            return read_answer(bytes(self._plain))
+        self._read_last_line()
+        if self._response is None:
+            raise CutOff("the endpoint's stream ended before its answer did")
+        # Some servers do not repeat the items in the last event.
+        deltas = [{"type": "message", "content": "".join(self._text)}] if self._text else []
+        output = self._response.get("output") or self._items or deltas
+        return _answer({**self._response, "output": output}, begun=self._writing)
