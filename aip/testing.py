@@ -51,6 +51,8 @@ from .governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, ce
 from .governance.effects.vault import Vault
 from .governance.kill import KillCheck, KillOrder, KillOrders, Level, check_target
 from .ids import check_address, project_of
+from .model_catalogue import with_listed
+from .model_providers import with_defaults
 from .orchestration.budget import BudgetCheck, Ledger
 from .orchestration.budget import BudgetLeases as BudgetLeases
 from .orchestration.conditions import holds
@@ -596,8 +598,10 @@ class TestPlatform:
 
 def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = None, **more: Any) -> AgentType:
     """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan."""
-    kind = agent_of(thing)
-    return AgentType(name or type_name(kind), "", cls=kind, config={**(config or {}), **more})
+    kind, given = agent_of(thing), {**(config or {}), **more}
+    if (kind.__module__, kind.__name__) == ("aip.models.agent", "ModelAgent"):
+        given = with_listed(with_defaults(given), time.time())
+    return AgentType(name or type_name(kind), "", cls=kind, config=given)
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import show_value
 from .framework.session import Json, Session, current_session, person
-from .plan.check import check_file, parse_file
+from .plan.check import check_file, model_warnings, parse_file
 from .run.show import save_files
 
 if TYPE_CHECKING:
@@ -124,9 +124,9 @@ def submit(
             "--chaos needs a run that is followed on this machine", hint="leave out --detach and --address"
         )
     parsed = parse_file(plan)
-    if unused := unused_keys(parsed):
+    if warnings := [*unused_keys(parsed), *model_warnings(session, parsed, runs_here=not address)]:
         session.say(
-            "\n".join(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}" for one in unused)
+            "\n".join(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}" for one in warnings)
         )
     resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
     values = {name: value for name, value in resolved.items() if value is not None}  # None: use the default.

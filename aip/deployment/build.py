@@ -161,11 +161,13 @@ def prepare(
     submitter: Submitter | None = None,
     rule: Rule = lambda _: (),
     density: int = DEFAULT_LIMITS.density,
+    earlier: RunSpec | None = None,
 ) -> RunSpec:
     """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
 
     Without `inputs` the plan is checked, and the spec cannot run. Its agents get pools of the `project`. `rule` is applied to
     the plan and to each plan that it runs. `density` is the number of agents of a process, if the plan does not set it.
+    Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -175,7 +177,8 @@ def prepare(
     run = new_id("r", now, random.Random(os.urandom(16)))
     bundle = Code(*pack(folder, home.code))
     owner = Owner(project, rule, density)
-    spec = _spec(home, run, plan, source, file, folder, bundle, (folder.resolve() / Path(file).name,), owner)
+    outer = (folder.resolve() / Path(file).name,)
+    spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier)
     if problems := _slots_over_budget(plan, spec.demand):
         raise invalid(file, problems)
     return msgspec.structs.replace(
@@ -209,12 +212,14 @@ def _spec(
     bundle: Code,
     outer: tuple[Path, ...],
     owner: Owner,
+    earlier: RunSpec | None,
 ) -> RunSpec:
     """The spec of a plan without inputs, with those of the plans that it runs. `outer` are the files of the plans around it."""
     if refused := owner.rule(plan):
         raise invalid(file, list(refused))
+    plan, problems = _with_prices(plan, earlier)
     manifests = manifests_of(home, plan, bundle)
-    problems = [*check(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
+    problems += [*check(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
     problems += _not_well_known(plan)
     problems += _unknown_councils(home, plan, owner.project)
     plans: dict[str, RunSpec] = {}
@@ -234,7 +239,10 @@ def _spec(
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
                 problems.append(Problem("plan.subplan", at.file, at.line, at.column, message, hint))
-            plans[task.plan] = _spec(home, run, inner, text, name, folder, bundle, (*outer, path), owner)
+            before = earlier.plans.get(task.plan) if earlier else None
+            plans[task.plan] = _spec(
+                home, run, inner, text, name, folder, bundle, (*outer, path), owner, before
+            )
     if problems:
         raise invalid(file, problems)
     here = outer[-1].parent
@@ -254,6 +262,22 @@ def _spec(
         serves=plan.serves,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
     )
+
+
+def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:
+    """The plan with the prices of its models fixed. A model that is written as it was `earlier` keeps its settings."""
+    models = agents.models_of(plan.agents.values())
+    if not models:
+        return plan, []
+    from ..orchestration.parse.model_prices import with_prices
+
+    kept = {}
+    if earlier is not None:
+        written = parse(earlier.plan_source, earlier.plan_file, DEFAULT_LIMITS).agents
+        configs = {kind: config for use in earlier.pools for kind, config in use.spec.configs.items()}
+        same = (one.name for one in models if one.name in written and written[one.name].config == one.config)
+        kept = {name: configs[earlier.types[name]] for name in same}
+    return with_prices(plan, time.time(), kept)
 
 
 def _with_folders(plan: Plan, folder: Path, packed: Path) -> Plan:

@@ -383,7 +383,7 @@ def with_current_code(
     plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
     remaining = _remaining_tasks(view["tasks"], plan, retried)
     _refuse_edits(remaining, plan, spec.plan_source, folder / Path(spec.plan_file).name)
-    new = prepare(home, spec.plan_source, spec.plan_file, folder, None, density=density)
+    new = prepare(home, spec.plan_source, spec.plan_file, folder, None, density=density, earlier=spec)
     if problems := list(_changed_arguments(remaining, spec.manifests(), new.manifests())):
         raise invalid(spec.plan_file, problems)
     if _types_of(new) == _types_of(spec):

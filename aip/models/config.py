@@ -1,6 +1,7 @@
-"""`ModelConfig`: a model in a plan, which is an endpoint that speaks OpenAI's chat completions, and its prices.
+"""`ModelConfig`: a model in a plan, which is an endpoint and its prices.
 
     models:
+      judge: anthropic:claude-sonnet-5-5               # `aip/model_providers.py`
       writer:
         base_url: https://api.example.com/v1
         model: small-1
@@ -13,12 +14,17 @@ text also appears in journals, audit entries and `aip run show`.
 
 from __future__ import annotations
 
+import time
+from collections.abc import Mapping
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from .. import secret
+from ..errors import UsageError
+from ..model_catalogue import with_listed
+from ..model_providers import with_defaults
 from .prices import Prices as Prices
 
 CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
@@ -38,6 +44,7 @@ class ModelConfig(BaseModel):
 
     base_url: str
     model: str = Field(min_length=1, max_length=200)
+    provider: str = ""  # From `model: PROVIDER:NAME`.
     api: Literal["chat", "responses", "messages"] = "chat"
     api_key: str = ""  # `secret:NAME` or one of `CLOUD_KEYS`; empty for a server that asks for none.
     api_version: str = Field(default="", pattern=r"^[A-Za-z0-9.-]{0,40}$")  # Azure's `?api-version=`.
@@ -70,6 +77,17 @@ class ModelConfig(BaseModel):
     def _falls_back_at_once(cls, given: Any) -> Any:
         """Without `retries` of its own, a model with a fallback leaves the caller's time to that."""
         return {"retries": 0, **given} if isinstance(given, dict) and given.get("fallback") else given
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_provider(cls, given: Any) -> Any:
+        """Complete `ModelConfig(model="PROVIDER:NAME")`. Settings with an address stay as they are: stored runs have such."""
+        if not isinstance(given, Mapping) or "base_url" in given:
+            return given
+        try:
+            return with_listed(with_defaults(given), time.time())
+        except UsageError as error:
+            raise ValueError(f"{error.message}: {error.hint}") from None
 
     @field_validator("base_url")
     @classmethod

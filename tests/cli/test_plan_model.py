@@ -125,3 +125,14 @@ def test_an_endpoint_without_schemas_gets_the_schema_in_words(ask: Type, endpoin
     assert ask().exit_code == 0
     assert "response_format" not in endpoint.heard[1]
     assert "JSON Schema" in endpoint.heard[1]["messages"][-1]["content"]
+
+
+def test_a_providers_model_gets_its_usual_key_and_no_temperature(
+    ask: Type, endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GROQ_API_KEY", "gsk-4711")
+    endpoint.script = [proposal("name")]
+    result = ask("--model", "groq:openai/gpt-oss-20b", "--api-key", "")
+    assert result.exit_code == 0, result.output
+    assert (endpoint.heard[0]["model"], endpoint.keys) == ("openai/gpt-oss-20b", ["Bearer gsk-4711"])
+    assert "temperature" not in endpoint.heard[0]

@@ -6,6 +6,7 @@ with `isolation: container`.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -21,8 +22,9 @@ from ..framework.output import DrawnPlanInvalid, show_value
 from ..framework.session import current_session
 
 if TYPE_CHECKING:
+    from ...orchestration.parse import Problem
     from ...orchestration.plan import Plan
-    from ..framework.session import Client
+    from ..framework.session import Client, Session
 
 PLAN = click.Path(path_type=Path)
 
@@ -58,14 +60,46 @@ def check_file(path: Path, client: Client) -> Plan:
     from ...orchestration.parse import check
 
     plan = parse_file(path)
+    with_prices(plan, path)
     problems = check(plan, manifests(plan, path, client))
     if problems:
-        count = text.count(len(problems), "problem")
-        error = PlanInvalid(
-            f"{path} does not match its agents: {count}", problems=[asdict(one) for one in problems]
-        )
-        raise DrawnPlanInvalid(error, read_file(path))
+        raise refusal(path, "does not match its agents", problems)
     return plan
+
+
+def refusal(path: Path, fault: str, problems: list[Problem]) -> DrawnPlanInvalid:
+    message = f"{path} {fault}: {text.count(len(problems), 'problem')}"
+    return DrawnPlanInvalid(PlanInvalid(message, problems=[asdict(one) for one in problems]), read_file(path))
+
+
+def has_models(plan: Plan) -> bool:
+    """Whether the modules for models have to be imported."""
+    from ...orchestration.parse.agents import models_of
+
+    return bool(models_of(plan.agents.values()))
+
+
+def with_prices(plan: Plan, path: Path) -> Plan:
+    """The plan with the prices that a run would get now. Raises `DrawnPlanInvalid` for unknown models."""
+    if not has_models(plan):
+        return plan
+    from ...orchestration.parse import model_prices
+
+    priced, problems = model_prices.with_prices(plan, time.time(), {})
+    if problems:
+        raise refusal(path, "has models without prices", problems)
+    return priced
+
+
+def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> list[Problem]:
+    """Written prices that lack a rate, and keys that are missing if the plan is to run on this machine."""
+    if not has_models(plan):
+        return []
+    from ...orchestration.parse.model_prices import incomplete_prices
+    from .models import missing_keys
+
+    keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()
+    return [*keys, *incomplete_prices(plan, time.time())]
 
 
 def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[str, Any]]:
@@ -95,9 +129,9 @@ def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[st
 @click.argument("path", metavar="PLAN", type=PLAN)
 @click.option("--no-code", is_flag=True, help="Check only the file, not the capabilities of its agents.")
 def check(path: Path, no_code: bool) -> None:
-    """Check a plan and every call in it.
+    """Check a plan and every call in it, and show its models with their prices.
 
-    Warnings, such as a task that may receive null, do not change the exit code.
+    Warnings, such as a task that may receive null or a model's key that is not set, do not change the exit code.
     """
     from ...orchestration.graph import critical_path, first_ready
     from ...orchestration.parse import render
@@ -105,7 +139,14 @@ def check(path: Path, no_code: bool) -> None:
 
     session = current_session()
     plan = parse_file(path) if no_code else check_file(path, session.client)
-    warnings = [*unused_keys(plan), *cautions(plan)]
+    warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
+    models: dict[str, Any] = {}
+    lines: list[str] = []
+    if has_models(plan):
+        from .models import described, model_lines
+
+        models = described(plan, with_prices(plan, path))
+        lines += model_lines(models)
     if any(agent.effects for agent in plan.agents.values()):
         from ..effects import configured_connectors
 
@@ -118,6 +159,7 @@ def check(path: Path, no_code: bool) -> None:
         "agents": len(plan.agents),
         "starts_with": first_ready(plan),
         "longest_chain": longest,
+        "models": models,
         "warnings": [asdict(warning) for warning in warnings],
     }
     if warnings and not session.machine:
@@ -125,7 +167,7 @@ def check(path: Path, no_code: bool) -> None:
     tasks, agents = text.count(len(plan.tasks), "task"), text.count(len(plan.agents), "agent")
     line = f"{plan.name}: {tasks}, {agents}, longest chain {len(longest)}: no problem found"
     line += f", {text.count(len(warnings), 'warning')}" if warnings else ""
-    show_value(session, result, lambda: session.write(text.line(line)))
+    show_value(session, result, lambda: session.write("\n".join(map(text.line, [*lines, line]))))
 
 
 @click.command("schema", cls=Command, examples="aip plan schema > plan.schema.json")

@@ -27,7 +27,6 @@ AGENTS_FILE = "agents.py"
 METHODS_FILE = "methods.yaml"
 SOURCE_BYTES_MAX = 4 * 2**20  # Of a module with agents.
 AGENT_BASES = ("Agent", "LLMAgent")
-MODEL_TIMEOUT_S = 120.0  # Of one answer. A plan has a few thousand tokens, and local models are slow.
 MODEL_TOKENS_MAX = 8_000
 
 
@@ -40,6 +39,7 @@ MODEL_TOKENS_MAX = 8_000
     aip plan make "search for 'bees', then summarise each page" -o plan.yaml
     aip plan make "write a report, review and revise it" --agents agents.py
     aip plan make "debate whether to publish" --template debate --from registry
+    aip plan make "report on bees" --model anthropic:claude-sonnet-5-5
     aip plan make "report on bees" --model-url http://127.0.0.1:8080/v1 --model-name small --api-key secret:KEY
     """,
 )
@@ -69,8 +69,13 @@ MODEL_TOKENS_MAX = 8_000
     help=f"A file with methods (default: {METHODS_FILE} beside the agents, if it exists).",
 )
 @click.option("--template", metavar="NAME", help="Use only this template or method.")
-@click.option("--model-url", metavar="URL", help="Ask a model at this OpenAI-compatible endpoint instead.")
-@click.option("--model-name", "--model", metavar="NAME", help="The model's name.")
+@click.option("--model-url", metavar="URL", help="The model's OpenAI-compatible endpoint.")
+@click.option(
+    "--model-name",
+    "--model",
+    metavar="NAME",
+    help="Ask a model instead: PROVIDER:NAME, or its name at --model-url.",
+)
 @click.option("--api-key", metavar="secret:NAME", default="", help="The name of the secret with the API key.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
 def make(
@@ -97,8 +102,7 @@ def make(
     typed = collect_inputs(inputs)
     if origin and sources:
         raise UsageError("--agents and --from registry exclude each other", hint="keep one of them")
-    if (model_url is None) != (model_name is None):
-        raise UsageError("a model needs an address and a name", hint="give --model-url and --model-name")
+    model = None if model_url is None and model_name is None else _model(model_url, model_name, api_key)
     folder, entries = (Path.cwd(), []) if origin else find_agents(sources)
     if origin:
         with session.platform() as platform:
@@ -110,8 +114,8 @@ def make(
     given = {
         name: value if _takes_text(offers, name) else parse_value(value) for name, value in typed.items()
     }
-    if model_url is not None and model_name is not None:
-        made = _ask_model(session, goal, offers, given, (model_url, model_name, api_key))
+    if model is not None:
+        made = _ask_model(session, goal, offers, given, model)
     else:
         made = make_plan(goal, offers, read_methods(folder, methods_path), given, template=template)
     _write_plan(session, made, force)
@@ -232,25 +236,37 @@ def read_source(path: Path) -> bytes:
         raise NotFound(f"cannot read {path}: {error.strerror}", hint=hint) from None
 
 
+def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
+    """The settings of the model that the options name."""
+    from ...model_providers import with_defaults
+
+    if key and not secret.is_reference(key):
+        raise UsageError("--api-key takes a secret's name, not the key", hint="write --api-key secret:NAME")
+    given = {"base_url": url, "model": name, "api_key": key}
+    settings = with_defaults({field: value for field, value in given.items() if value})
+    if not {"base_url", "model"} <= settings.keys():
+        hint = "give --model PROVIDER:NAME, or --model-url and --model-name"
+        raise UsageError("a model needs an address and a name", hint=hint)
+    return settings if "provider" in settings else {**settings, "max_output_tokens": MODEL_TOKENS_MAX}
+
+
 def _ask_model(
-    session: Session, goal: str, offers: Capabilities, given: dict[str, Any], model: tuple[str, str, str]
+    session: Session, goal: str, offers: Capabilities, given: dict[str, Any], model: dict[str, Any]
 ) -> MadePlan:
     import asyncio
 
     from ...orchestration.planner import propose
 
-    url, name, key = model
-
     async def ask() -> MadePlan:
-        async with open_model(url, name, key, session.home) as complete:
+        async with open_model(model, session.home) as complete:
             return await propose(goal, offers, complete, given)
 
-    session.say(f"asking {name}")
+    session.say(f"asking {model['model']}")
     return asyncio.run(ask())
 
 
 @asynccontextmanager
-async def open_model(url: str, name: str, key: str, home: Home) -> AsyncIterator[Any]:
+async def open_model(model: dict[str, Any], home: Home) -> AsyncIterator[Any]:
     """A function that sends messages and a JSON Schema to the model, and returns JSON, or text that is refused later."""
     from pydantic import ValidationError
 
@@ -260,25 +276,24 @@ async def open_model(url: str, name: str, key: str, home: Home) -> AsyncIterator
     from ...models.errors import Rejected
     from ...models.structured_output import spelled_out
 
-    if key and not secret.is_reference(key):
-        raise UsageError("--api-key takes a secret's name, not the key", hint="write --api-key secret:NAME")
     try:
-        config = ModelConfig(base_url=url, model=name, api_key=key, max_output_tokens=MODEL_TOKENS_MAX)
+        config = ModelConfig.model_validate(model)
     except ValidationError as error:
         raise UsageError(
             f"the model is invalid: {error.errors(include_input=False)[0]['msg']}",
             hint="check --model-url and --model-name",
         ) from None
-    endpoint = Endpoint(config, secret.resolve(key, home) if key else "")
+    endpoint = Endpoint(config, secret.resolve(config.api_key, home) if config.api_key else "")
     endpoint.load()
 
     async def complete(messages: list[dict[str, str]], schema: dict[str, Any]) -> Any:
-        request = Request(tuple(messages), schema=schema, max_output_tokens=MODEL_TOKENS_MAX, temperature=0.0)
+        # Providers' reasoning models refuse a temperature.
+        request = Request(tuple(messages), schema=schema, temperature=None if config.provider else 0.0)
         try:
-            answer = await endpoint.send(request, MODEL_TIMEOUT_S)
+            answer = await endpoint.send(request, config.timeout_s)
         except Rejected:
             # Some endpoints do not support `response_format`; then the schema is sent in words.
-            answer = await endpoint.send(spelled_out(request), MODEL_TIMEOUT_S)
+            answer = await endpoint.send(spelled_out(request), config.timeout_s)
         try:
             return json.loads(answer.text)
         except ValueError:

@@ -1,7 +1,7 @@
 """`agents:`, `models:` and `tools:` of a plan. Each entry becomes an `AgentSpec`: everything that a task can call is an agent.
 
     agents.NAME    the author's own class or function; or, with `use: mcp://…`, one tool server
-    models.NAME    an endpoint that answers for a language model, as the agent `models.NAME`
+    models.NAME    an endpoint that answers for a language model, or `PROVIDER:NAME`, as the agent `models.NAME`
     tools.NAME     an outside MCP server, as the agent `tools.NAME`, in a process of its own
 
 The classes of models and tool servers are AIP's own, and so is the code that their processes start from: no code of the plan's
@@ -59,6 +59,7 @@ from .vocabulary import (
     MODEL_APIS,
     MODEL_FORM,
     MODEL_URL_FORM,
+    NO_KEY,
     NODE_FORM,
     NOT_YET_USES,
     OUTPUT_LIMIT_FIELDS,
@@ -66,10 +67,12 @@ from .vocabulary import (
     PERSON_OR_ROLE_FORM,
     PRICE_USD_MAX,
     PROTOCOLS,
+    RATES,
     SANDBOX_MEMORY_BYTES_MIN,
     SEED_MAX,
     STRATEGIES,
     STRUCTURED_OUTPUTS,
+    TIERS_MAX,
     TOKENS_MAX,
     TOOL_CALLS_MAX,
     TOOL_FORM,
@@ -132,7 +135,7 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         runtime_env=_runtime_env(found),
         restart=_restart(found),
         position=reader.position(place),
-        config=_constants(found, "config"),
+        config=_agent_config(found),
         effects=_connectors(found),
         image=_image(found, isolation),
         node=found.text("node", NODE_FORM, _NODE_HINT) or "",
@@ -237,9 +240,12 @@ def _refuse_in_container(found: Section) -> None:
 
 def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """An entry of `models:`."""
+    from ...model_providers import PROVIDERS, with_defaults
+
+    if isinstance(node.value, str):
+        node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
     found = reader.section(node, "model", f"models.{name}")
-    found.require("base_url", "such as base_url: http://127.0.0.1:8000/v1")
-    found.require("model", "name the model as its endpoint does")
+    found.require("model", "write PROVIDER:NAME, or the name that its endpoint has for it")
     config: dict[str, Any] = {"concurrency": MODEL_CALLS_DEFAULT}
     for key in found.entries:
         match key:
@@ -249,6 +255,8 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = found.text(key, MODEL_FORM, "write its name at the endpoint")
             case "api_key" if str(found[key].value).startswith("cloud:"):
                 config[key] = found.choice(key, CLOUD_KEYS)
+            case "api_key" if found[key].value == NO_KEY:
+                config[key] = ""
             case "api_version":
                 config[key] = found.text(key, API_VERSION_FORM, "write a version such as 2024-10-21")
             case "api_key":
@@ -283,7 +291,14 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = _fallback(found)
             case _:
                 config[key] = found.integer(key, 1, TOKENS_MAX)
-    config = {key: value for key, value in config.items() if value is not None}
+    config = with_defaults({key: value for key, value in config.items() if value is not None})
+    if "provider" not in config:
+        prefix, _, rest = config.get("model", "").partition(":")
+        hint = (
+            "write the model as PROVIDER:NAME, or give a base_url such as http://127.0.0.1:8000/v1. "
+            f"Providers: {', '.join(PROVIDERS)}"
+        )
+        found.require("base_url", (rest and nearest(prefix, PROVIDERS)) or hint)
     # Models run AIP's own code only, so they can share a process.
     return _own_agent(reader, found.what, MODEL_AGENT, Isolation.CELL, place, config)
 
@@ -296,15 +311,57 @@ def _fallback(found: Section) -> list[str]:
     return [name for name, _ in names]
 
 
-def _prices(found: Section) -> dict[str, int]:
+def _prices(found: Section) -> dict[str, Any]:
     prices = found.section("prices", "prices")
     assert prices is not None
+    rates = _rates(prices)
+    return {**rates, "tiers": _tiers(prices, rates)} if "tiers" in prices else rates
+
+
+def _rates(found: Section) -> dict[str, int]:
     for key in ("input", "output"):
-        prices.require(key, "write USD per million tokens, or 0 if it costs nothing")
-    read = {
-        key: found.reader.usd_micro(prices[key], prices.path(key), PRICE_USD_MAX) for key in prices.entries
-    }
+        found.require(key, "write USD per million tokens, or 0 if it costs nothing")
+    given = [key for key in found.entries if key in RATES]
+    read = {key: found.reader.usd_micro(found[key], found.path(key), PRICE_USD_MAX) for key in given}
     return {key: amount for key, amount in read.items() if amount is not None}
+
+
+def _tiers(prices: Section, usual: Mapping[str, int]) -> list[dict[str, int]]:
+    reader, node, what = prices.reader, prices["tiers"], prices.path("tiers")
+    if not reader.is_kind(node, list, what, "a list"):
+        return []
+    if len(node.value) > TIERS_MAX:
+        reader.problem("plan.value", node, f"{what} has {len(node.value)} tiers; the limit is {TIERS_MAX}")
+        return []
+    tiers: list[dict[str, int]] = []
+    for index, item in enumerate(node.value):
+        tier = reader.section(item, "tier", f"{what}[{index}]")
+        tier.require("above", "write the number of prompt tokens above which these prices apply")
+        rates = _rates(tier)
+        for key in sorted(usual.keys() - {"input", "output"}):
+            tier.require(key, f"a tier has each price that {prices.what} has")
+        above = tier.integer("above", 1, TOKENS_MAX)
+        if above is not None and tiers and above <= tiers[-1]["above"]:
+            message = f"{tier.path('above')} is not more than that of the tier before it"
+            reader.problem("plan.value", tier["above"], message, "write tiers in rising order")
+        elif above is not None:
+            tiers.append({"above": above, **rates})
+    return tiers
+
+
+def models_of(agents: Iterable[AgentSpec]) -> list[AgentSpec]:
+    """The entries of `models:`, and models that stand under `agents:`."""
+    return [one for one in agents if one.use in MODEL_AGENTS]
+
+
+def _agent_config(found: Section) -> Mapping[str, Any]:
+    config = _constants(found, "config")
+    if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
+        return config
+    from ...model_providers import with_defaults
+
+    # Here and not in the agent's process: the rules of projects and policies have to see its address and its key.
+    return with_defaults(config)
 
 
 def refuse_unpriced(
@@ -312,8 +369,9 @@ def refuse_unpriced(
 ) -> None:
     """Require prices of every model if any budget limits money, since spending without prices cannot be counted."""
     limited = next((where for where, budget in budgets.items() if "usd_micro" in budget), None)
-    for one in agents if limited is not None else ():
-        if one.use in MODEL_AGENTS and "prices" not in one.config:
+    for one in models_of(agents) if limited is not None else ():
+        # A provider's model gets its prices when the plan is submitted (`model_prices.py`).
+        if "prices" not in one.config and "provider" not in one.config:
             reader.problem(
                 "plan.price",
                 (one.position.line, one.position.column),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...amounts import DURATION_FORM, SIZE_FORM
+from ...model_providers import PROVIDERS
 from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ...settings import DEFAULT_LIMITS
 from ..budget import AMOUNT_MAX
@@ -32,7 +33,7 @@ def plan_schema() -> Schema:
         "anyOf": [{"required": ["tasks"]}, {"required": ["agents"], "properties": {"outputs": False}}],
         "$defs": {
             "agent": _section("agent", _agent(), ("use",)) | {"allOf": _tool_agent()},
-            "model": _section("model", _model(), ("base_url", "model")),
+            "model": _model_entry(),
             "tool": _tool(),
             "input": _section("input", _input({"$ref": "#/$defs/input"})),
             "retry": _section("retry", _retry()),
@@ -131,14 +132,27 @@ def _agent() -> Schema:
     }
 
 
+def _model_entry() -> Schema:
+    """`PROVIDER:NAME`, or a map that has such a name or an address."""
+    with_provider = _text(f"^({'|'.join(PROVIDERS)}):.+$")
+    ways = [{"required": ["base_url"]}, {"properties": {"model": with_provider}}]
+    # A pattern applies to texts only, the other keywords to maps only.
+    return (
+        _section("model", _model(), ("model",))
+        | with_provider
+        | {"type": ["object", "string"], "anyOf": ways}
+    )
+
+
 def _model() -> Schema:
-    price = _usd(v.PRICE_USD_MAX)
-    prices = {"input": price, "output": price, "cached_input": price}
+    rates = dict.fromkeys(v.RATES, _usd(v.PRICE_USD_MAX))
+    tier = _section("tier", {"above": _integer(1, v.TOKENS_MAX), **rates}, ("above", "input", "output"))
+    prices = {**rates, "tiers": {"type": "array", "maxItems": v.TIERS_MAX, "items": tier}}
     return {
         "base_url": _text(v.MODEL_URL_FORM),
         "model": _text(v.MODEL_FORM),
         "api": {"enum": list(v.MODEL_APIS)},
-        "api_key": {"anyOf": [_text(v.REFERENCE_FORM), {"enum": list(v.CLOUD_KEYS)}]},
+        "api_key": {"anyOf": [_text(v.REFERENCE_FORM), {"enum": [*v.CLOUD_KEYS, v.NO_KEY]}]},
         "api_version": _text(v.API_VERSION_FORM),
         "prices": _section("prices", prices, ("input", "output")),
         "max_output_tokens": _integer(1, v.TOKENS_MAX),

@@ -9,6 +9,16 @@ from ..budget import AMOUNT_MAX
 
 API_VERSION = "aip/v1"
 
+RATES = {
+    "input": "USD per million tokens read.",
+    "output": "USD per million tokens written.",
+    "cached_input": "USD per million tokens read from the endpoint's cache; left out, as input.",
+    "cache_write": "USD per million tokens written to the endpoint's cache; left out, as input.",
+    "cache_write_1h": "The same for a cache that lasts an hour; left out, as cache_write.",
+    "reasoning": "USD per million tokens of reasoning; left out, as output.",
+    "request": "USD for each answered request.",
+}
+
 KNOWN: dict[str, dict[str, str]] = {
     "plan": {
         "apiVersion": "The version of this language: aip/v1.",
@@ -70,12 +80,12 @@ KNOWN: dict[str, dict[str, str]] = {
         "effects": "The connectors of the platform's effects.yaml that it may use; none if left out.",
     },
     "model": {
-        "base_url": "The URL of an OpenAI-compatible endpoint, such as http://127.0.0.1:8000/v1.",
-        "model": "The endpoint's name for the model.",
+        "base_url": "The URL of the endpoint, such as http://127.0.0.1:8000/v1; left out, the provider's.",
+        "model": "PROVIDER:NAME, such as anthropic:claude-sonnet-5-5, or the endpoint's name for the model.",
         "api": "The API that the endpoint speaks: chat (completions), responses or messages.",
-        "api_key": "A reference to the key: secret:NAME, or cloud:azure, cloud:vertex or cloud:bedrock.",
+        "api_key": "A reference to the key: secret:NAME, or cloud:azure, cloud:vertex or cloud:bedrock; or none.",
         "api_version": "The api-version of an Azure endpoint that needs one, such as 2024-10-21.",
-        "prices": "USD per million tokens; required if the plan limits money.",
+        "prices": "USD per million tokens; left out, the provider's. Required if the plan limits money.",
         "max_output_tokens": "The longest answer, in tokens.",
         "context_tokens": "How many tokens the model can read and write in one call.",
         "timeout": "The longest time of one call; 120s if left out, an hour at most.",
@@ -92,10 +102,10 @@ KNOWN: dict[str, dict[str, str]] = {
         "fallback": "Other models of the plan that are called, in this order, when this one is unavailable.",
     },
     "prices": {
-        "input": "USD per million tokens read.",
-        "output": "USD per million tokens written.",
-        "cached_input": "USD per million tokens read from the endpoint's cache; left out, as input.",
+        **RATES,
+        "tiers": "Other prices for all tokens of a request with a long prompt, in rising order.",
     },
+    "tier": {"above": "These prices apply to prompts of more tokens than this.", **RATES},
     "tool": {
         "command": "The program that serves tools over its standard streams, as a list of words.",
         "url": "The URL of a server that is called over HTTP, instead of a command.",
@@ -324,6 +334,8 @@ TOKENS_MAX = 100_000_000
 CALL_S_MAX = 3_600.0
 CLOUD_KEYS = ("cloud:azure", "cloud:vertex", "cloud:bedrock")
 API_VERSION_FORM = r"^[A-Za-z0-9.-]{1,40}$"
+NO_KEY = "none"
+TIERS_MAX = 8
 MODEL_APIS = ("chat", "responses", "messages")
 EFFORT_FORM = r"^[a-z]{1,16}$"  # Vendors add efforts with their models.
 SEED_MAX = 2**53 - 1

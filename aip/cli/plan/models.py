@@ -1,0 +1,97 @@
+"""What `aip plan check` and `aip submit` say of a plan's models: address, window, prices, and keys that are missing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ...amounts import dollars
+from ...errors import AIPError, NotFound
+from ...model_catalogue import version
+from ...orchestration.parse import Problem
+from ...orchestration.parse.agents import models_of
+from ...orchestration.parse.check import MODELS
+from ...orchestration.plan import Plan
+from ...settings import Home
+
+Json = dict[str, Any]
+
+_NO_MONEY = ("above", "since", "daily")
+_LABELS = {
+    "cached_input": "cached input",
+    "cache_write": "cache write",
+    "cache_write_1h": "cache write for 1h",
+}
+
+
+def described(written: Plan, priced: Plan) -> dict[str, Json]:
+    """Each entry of `models:` as a run would have it, by its name. Prices are USD, as in a plan."""
+    found = {}
+    for model in (one for one in priced.agents.values() if one.name.startswith(MODELS)):
+        config, prices = model.config, model.config.get("prices")
+        is_written = "prices" in written.agents[model.name].config
+        found[model.name.removeprefix(MODELS)] = {
+            **{key: config.get(key) for key in ("provider", "model", "base_url", "context_tokens")},
+            "api": config.get("api", "chat"),
+            "api_key": config.get("api_key") or None,
+            "prices": _in_usd(prices) if prices else None,
+            "prices_from": "plan"
+            if is_written
+            else prices and (version() if any(prices.values()) else "free"),
+        }
+    return found
+
+
+def _in_usd(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {key: one if key in _NO_MONEY else _in_usd(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return [_in_usd(one) for one in value]
+    return value / 1_000_000 if isinstance(value, int) else value
+
+
+def model_lines(models: Mapping[str, Json]) -> Iterator[str]:
+    for name, model in models.items():
+        window = f", window {model['context_tokens']:,}" if model["context_tokens"] else ""
+        key = f", key {model['api_key']}" if model["api_key"] else ""
+        yield f"model {name}: {model['model']} at {model['base_url']} ({model['api']}){key}{window}"
+        prices = model["prices"]
+        if prices is None or model["prices_from"] == "free":
+            yield "  free" if prices else "  no prices"
+            continue
+        yield f"  prices per million tokens ({model['prices_from']}):"
+        for period in (prices, *prices.get("periods", ())):
+            when = [f"from {period['since']}"] if "since" in period else []
+            when += ["daily {} to {} UTC".format(*period["daily"])] if "daily" in period else []
+            yield _rates(when, period)
+            for tier in period.get("tiers", ()):
+                yield _rates([*when, f"prompts above {tier['above']:,} tokens"], tier)
+
+
+def _rates(conditions: list[str], rates: Json) -> str:
+    amounts = ", ".join(
+        f"{'each request' if key == 'request' else _LABELS.get(key, key)} {dollars(round(usd * 1_000_000))}"
+        for key, usd in rates.items()
+        if isinstance(usd, float)
+    )
+    return f"    {', '.join(conditions)}: {amounts}" if conditions else f"    {amounts}"
+
+
+def missing_keys(plan: Plan, home: Home) -> Iterator[Problem]:
+    """Warnings about keys of models that this process cannot find. A platform that runs may have them in its environment."""
+    from ... import secret
+
+    for model in models_of(plan.agents.values()):
+        reference, at = str(model.config.get("api_key")), model.position
+        if not secret.is_reference(reference):
+            continue
+        name = reference.removeprefix(secret.PREFIX)
+        try:
+            secret.resolve(reference, home)
+            continue
+        except NotFound:
+            message = f"{model.name} needs the key {name}, which is not set here"
+            hint = f"run `aip secret set {name}`, or export {name} before the platform starts"
+        except AIPError as error:
+            message, hint = f"{model.name}: {error.message}", error.hint
+        yield Problem("plan.secret", at.file, at.line, at.column, message, hint)
