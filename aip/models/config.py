@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
@@ -25,6 +25,7 @@ from .. import secret
 from ..errors import UsageError
 from ..model_catalogue import with_listed
 from ..model_providers import with_defaults
+from . import extra_settings
 from .prices import Prices as Prices
 
 CONCURRENCY_MAX = 1_000  # Connections of one process to one endpoint. With more, file descriptors run out.
@@ -88,6 +89,12 @@ class ModelConfig(BaseModel):
             return with_listed(with_defaults(given), time.time())
         except UsageError as error:
             raise ValueError(f"{error.message}: {error.hint}") from None
+
+    @model_validator(mode="after")
+    def _has_settings_that_are_obeyed(self) -> Self:
+        for name, fault in extra_settings.problems(self):
+            raise ValueError(f"{name}: {fault}")
+        return self
 
     @field_validator("base_url")
     @classmethod
