@@ -51,7 +51,7 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.supervision import CHILDREN_MAX, ChildSpec, ChildState, Restart, Strategy, SupervisorSpec
 from aip.runtime.supervisor_runner import Living
-from aip.stored_runs import last_view
+from aip.stored_runs import is_asleep, last_view
 from aip.telemetry.metrics import Measure
 
 from .audit_log import AuditLog
@@ -776,8 +776,10 @@ class Orchestrator(Process):
             if self._active or self.membership.clients or agents or self.schedules.active:
                 self._used_at = now
             if self._idle_stop_s and now - self._used_at > self._idle_stop_s:
-                self._stop_platform()
-                return
+                if not any(is_asleep(self.site.home, run) for run in self._alarms):
+                    self._stop_platform()
+                    return
+                self._used_at = now
 
     def _make_room(self, now: float) -> None:
         """End idle cells where other work waits for their slots: within a project's quota, and on nodes of each kind."""

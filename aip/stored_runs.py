@@ -156,6 +156,14 @@ def last_view(home: Home, run: str) -> Json | None:
     return shown
 
 
+def is_asleep(home: Home, run: str) -> bool:
+    """Whether the run has no process, and continues by itself when a sleep ends."""
+    try:
+        return "wakes_at_s" in (last_view(home, run) or ())
+    except NotFound:
+        return False
+
+
 def last_view_changed(home: Home, run: str) -> int:
     """When the run's last view was written, by the clock of its disk; 0 while there is none."""
     try:

@@ -7,9 +7,12 @@ from pathlib import Path
 import pytest
 from ray_kit import kill9, pids, until
 
-from aip.client import Platform
+from aip.actors.launch import launcher
+from aip.client import Platform, connect
 from aip.client.local import whoami
 from aip.errors import ApprovalNeeded
+from aip.settings import Home
+from aip.stored_runs import stored_run
 
 pytestmark = pytest.mark.ray
 
@@ -71,3 +74,30 @@ def test_a_call_of_a_service_goes_on_after_its_approval_and_its_sleep(
     finally:
         platform.cancel(run)
     until(lambda: not of_till("scheduled", "tick"))
+
+
+NAP = """
+import aip
+
+class Sleeper(aip.Agent):
+    @aip.capability(durable=True)
+    async def nap(self, ctx: aip.Context) -> None:
+        await ctx.sleep(30)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.apart
+def test_a_run_that_sleeps_keeps_an_idle_platform_up(tmp_path: Path, tmp_path_factory) -> None:
+    home = Home(tmp_path_factory.mktemp("idle"))
+    (home.root / "aip.yaml").write_text("limits: {idle_run_s: 1}")
+    (tmp_path / "sleepers.py").write_text(NAP)
+    tasks = "tasks: {nap: {agent: till, capability: nap}}"
+    (tmp_path / "plan.yaml").write_text(PLAN.replace("tills:Till", "sleepers:Sleeper") + tasks)
+    try:
+        with connect(home, start=True, idle_stop_s=10.0) as platform:
+            run = platform.submit(tmp_path / "plan.yaml", {})
+        until(lambda: launcher.find(home) is None)
+        assert stored_run(home, run)["state"] == "succeeded"
+    finally:
+        launcher.stop(home)
