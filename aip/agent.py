@@ -506,9 +506,9 @@ class Context:
         """A stand-in whose methods are calls: `await ctx.agent_at("greeter/ada").greet(name="Ada")`."""
         return AgentRef(self, address)
 
-    def model(self, name: str) -> AgentRef:
+    def model(self, name: str) -> ModelRef:
         """A model of the plan's `models:`; `await ctx.model("writer").chat(messages=[...])`."""
-        return AgentRef(self, f"models.{name}")
+        return ModelRef(self, f"models.{name}")
 
     def memory(self, name: str | None = None) -> AgentRef:
         """A memory that lasts, by its name: `await ctx.memory("ada").recall(query="where does Ada live?")`.
@@ -583,6 +583,16 @@ class AgentRef:
 
     def __getattr__(self, capability: str) -> CapabilityRef:
         return CapabilityRef(self._context, self._address, capability)
+
+
+class ModelRef(AgentRef):
+    """A model of the plan."""
+
+    __slots__ = ()
+
+    def embed(self, texts: Sequence[str], **arguments: Any) -> Awaitable[Any]:
+        """Ask for a vector of each text: `(await ctx.model("search").embed(["a lamp"]))["vectors"]`."""
+        return self._context.call(self._address, "embed", {"texts": texts, **arguments})
 
 
 class CapabilityRef:

@@ -2,6 +2,7 @@
 
 from .agent import ChatAnswer, ModelAgent
 from .config import ModelConfig, Prices
+from .embeddings import WrongDimensions
 from .errors import (
     CutOff,
     Declined,
@@ -47,4 +48,5 @@ __all__ = [
     "Unpriced",
     "Unreachable",
     "Unstructured",
+    "WrongDimensions",
 ]

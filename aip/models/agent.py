@@ -18,10 +18,9 @@ from typing import Any, ClassVar, NotRequired
 
 from typing_extensions import TypedDict
 
-from .. import secret
 from ..agent import Agent, Context, capability
 from ..errors import BulkheadFull, InvalidPayload
-from . import fallback
+from . import cloud, embeddings, fallback
 from .chat import ToolChoice, checked_request
 from .config import ModelConfig
 from .endpoint import Endpoint
@@ -48,6 +47,13 @@ class ChatAnswer(TypedDict):
     instead_of: NotRequired[list[dict[str, str]]]  # The `model` and `code` of each that failed before it.
 
 
+class EmbedAnswer(TypedDict):
+    """`vectors` are in the order of the texts. `usage` is of all attempts together."""
+
+    vectors: list[list[float]]
+    usage: dict[str, Any]
+
+
 class ModelAgent(Agent):
     """A language model behind an OpenAI-compatible endpoint."""
 
@@ -57,7 +63,7 @@ class ModelAgent(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         # Both in threads: a keyring may wait for another process, and the import takes about a second.
-        key = await asyncio.to_thread(secret.resolve, self.config.api_key) if self.config.api_key else ""
+        key = await asyncio.to_thread(cloud.key_of, self.config)
         self._endpoint = Endpoint(self.config, key)
         await asyncio.to_thread(self._endpoint.load)
         slots = asyncio.Semaphore(self.config.concurrency)
@@ -108,6 +114,20 @@ class ModelAgent(Agent):
             async with aclosing(fallback.streamed(ctx, self.config, exchange.stream(request))) as parts:
                 async for part in parts:
                     yield part
+
+    @capability
+    async def embed(
+        self,
+        texts: list[str],
+        ctx: Context,
+        dimensions: int | None = None,
+        limit: dict[str, int] | None = None,
+    ) -> EmbedAnswer:
+        """Make a vector of each text. `dimensions` shortens them where the model can."""
+        request = embeddings.checked_request(texts, dimensions)
+        with self._exchange(ctx, limit) as exchange:
+            answer: EmbedAnswer = await exchange.embed(request)  # type: ignore[assignment]
+            return answer
 
     @contextmanager
     def _exchange(self, ctx: Context, limit: dict[str, int] | None) -> Iterator[Exchange]:

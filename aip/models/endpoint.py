@@ -2,9 +2,11 @@
 
     send     one answer, within `timeout_s`
     stream   its texts as they come, then the whole; ends when nothing comes for `idle_timeout_s`
+    embed    the vectors of some texts, within `timeout_s`
 
 `dialect.py` makes the request and names the codec that reads the answer. Nothing is retried here, because each attempt is paid
 for by itself (`exchange.py`). Cancelling a `send` or a `stream` closes its connection, at which most endpoints stop generating.
+A request whose key is refused costs nothing, and is sent once more if the key has changed (`api_key.py`).
 
 Errors are made anew from the parts that are safe to show, and raised outside of the `except` they were caught in, so that no
 request with its headers stays on as their context.
@@ -23,10 +25,22 @@ import msgspec
 
 from .. import secret
 from ..backoff import retry_after_s
+from . import cloud, embeddings
+from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request
 from .config import ModelConfig
 from .dialect import Dialect
-from .errors import CutOff, Garbage, ModelFailed, Rejected, Unreachable, endpoint_error, error_in, without_key
+from .embeddings import Embeddings, EmbedRequest
+from .errors import (
+    QUOTE_CHARS_MAX,
+    CutOff,
+    Garbage,
+    ModelFailed,
+    Rejected,
+    Unreachable,
+    endpoint_error,
+    error_in,
+)
 
 if TYPE_CHECKING:
     from httpx2 import AsyncClient, Response
@@ -42,11 +56,11 @@ _NEVER_LEFT = frozenset(
 class Endpoint:
     """A connection pool to one model's endpoint."""
 
-    def __init__(self, config: ModelConfig, key: str) -> None:
+    def __init__(self, config: ModelConfig, key: ApiKey | str) -> None:
         self._config = config
-        self._key = key
+        self._key = ApiKey.fixed(key) if isinstance(key, str) else key
         self._client: AsyncClient | None = None
-        self._secret_headers: dict[str, str] = {}
+        self._secret_headers: dict[str, ApiKey] = {}
         self._dialect = Dialect(config)
 
     def __repr__(self) -> str:
@@ -57,7 +71,7 @@ class Endpoint:
         import httpx2
 
         self._secret_headers = {
-            name.lower(): secret.resolve(value)
+            name.lower(): ApiKey.of_secret(value)
             for name, value in self._config.headers.items()
             if secret.is_reference(value)
         }
@@ -76,14 +90,19 @@ class Endpoint:
 
     async def send(self, request: Request, timeout_s: float) -> Answer:
         """One answer. Raises the errors of `errors.py`."""
-        body = bytearray()
-        async with aclosing(self._bytes(request, timeout_s, timeout_s, streamed=False)) as parts:
-            async for part in parts:
-                body += part
-                if len(body) > ANSWER_BYTES_MAX:
-                    raise Garbage(f"the endpoint's answer does not end after {ANSWER_BYTES_MAX} bytes")
+        body = await _whole(self._bytes(request, timeout_s, timeout_s, streamed=False), ANSWER_BYTES_MAX)
         with self._redacted():
-            return self._dialect.marked(self._dialect.codec.read_answer(bytes(body)))
+            return self._dialect.marked(self._dialect.codec.read_answer(body))
+
+    async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings:
+        """The vectors of some texts. Raises the errors of `errors.py`."""
+        ends = asyncio.get_running_loop().time() + timeout_s
+        parts = self._keyed(
+            embeddings.PATH, embeddings.body(request, self._config), timeout_s, ends, timeout_s
+        )
+        body = await _whole(parts, embeddings.ANSWER_BYTES_MAX)
+        with self._redacted():
+            return embeddings.read_answer(body, request)
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
         """The answer's texts as they come, and at last the answer. Raises the errors of `errors.py`."""
@@ -113,7 +132,7 @@ class Endpoint:
         body: dict[str, Any] | None = self._dialect.body(request, streamed=streamed)
         while body is not None:
             try:
-                async with aclosing(self._reply(path, body, timeout_s, ends, idle_s)) as parts:
+                async with aclosing(self._keyed(path, body, timeout_s, ends, idle_s)) as parts:
                     async for part in parts:
                         yield part
                 return
@@ -121,15 +140,50 @@ class Endpoint:
                 refused, body = error, self._dialect.other(body, error, request)
         raise refused
 
-    async def _reply(
+    async def _keyed(
         self, path: str, body: dict[str, Any], timeout_s: float, ends: float, idle_s: float
+    ) -> AsyncGenerator[bytes, None]:
+        """The body of the reply to a request with the current keys, or with renewed ones if those are refused."""
+        now = asyncio.get_running_loop().time
+        for is_last in (False, True):
+            sent = {key: await key.current(ends - now()) for key in self._keys()}
+            headers = {
+                **cloud.key_headers(self._config, sent[self._key]),
+                **self._dialect.headers(""),
+                **{name: sent[key] for name, key in self._secret_headers.items()},
+            }
+            try:
+                async with aclosing(self._reply(path, body, headers, timeout_s, ends, idle_s)) as parts:
+                    async for part in parts:
+                        yield part
+                return
+            except Rejected as error:
+                if error.status not in REFUSED:
+                    raise
+                error.hint = cloud.refusal_hint(self._config) or error.hint
+                if is_last or not any(
+                    [await key.renewed(value, ends - now()) for key, value in sent.items()]
+                ):
+                    raise
+
+    def _keys(self) -> list[ApiKey]:
+        return [self._key, *self._secret_headers.values()]
+
+    async def _reply(
+        self,
+        path: str,
+        body: dict[str, Any],
+        headers: dict[str, str],
+        timeout_s: float,
+        ends: float,
+        idle_s: float,
     ) -> AsyncGenerator[bytes, None]:
         """The body of the reply to one request."""
         failed: ModelFailed
         response: Response | None = None
         try:
             async with _until(ends, idle_s):
-                response = await self._post(path, body)
+                response = await self._post(*cloud.routed(self._config, path, body), headers)
             if response.is_success:
                 parts = response.aiter_bytes()
                 while True:
@@ -149,10 +203,9 @@ class Endpoint:
                 await response.aclose()
         raise failed
 
-    async def _post(self, path: str, body: dict[str, Any]) -> Response:
+    async def _post(self, path: str, body: Mapping[str, Any], headers: dict[str, str]) -> Response:
         """Send one request, and wait for the headers of its reply."""
         assert self._client is not None, "load() comes first"
-        headers = {**self._dialect.headers(self._key), **self._secret_headers}
         request = self._client.build_request("POST", self._config.base_url + path, json=body, headers=headers)
         # On a redirect to another host the client removes `authorization`, but no other header.
         follow = headers.keys() <= {"authorization"}
@@ -209,10 +262,20 @@ class Endpoint:
         return error
 
     def _without_key(self, text: str) -> str:
-        for value in self._secret_headers.values():
-            # An endpoint may quote the token of `Bearer TOKEN` alone.
-            text = text.replace(value.rpartition(" ")[2] or value, "[secret]")
-        return without_key(text, self._key)
+        """Replace the keys, then shorten the text: in the other order half of a key could stay."""
+        for key in self._keys():
+            text = key.hide(text)
+        return text[:QUOTE_CHARS_MAX]
+
+
+async def _whole(parts: AsyncGenerator[bytes, None], size_bytes_max: int) -> bytes:
+    body = bytearray()
+    async with aclosing(parts):
+        async for part in parts:
+            body += part
+            if len(body) > size_bytes_max:
+                raise Garbage(f"the endpoint's answer does not end after {size_bytes_max} bytes")
+    return bytes(body)
 
 
 def _until(ends: float, idle_s: float) -> asyncio.Timeout:

@@ -23,16 +23,18 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
 from ..amounts import HeldBudget, Reserve, figure, money_limit, unit_name
 from ..backoff import Backoff, asked_pause_s
 from ..errors import DeadlineExceeded, Refused
-from . import meter, structured_output
+from . import embeddings, meter, structured_output
 from .chat import Answer, Request, answer_error
 from .config import ModelConfig
+from .embeddings import Embeddings, EmbedRequest
 from .errors import ModelFailed, Rejected, Unpriced, Unstructured
 from .meter import Bound, Usage
 
@@ -41,6 +43,8 @@ SCHEMAS_MAX = 1_000  # Refused schemas that are remembered. A program has a few,
 ATTEMPT_S_MIN = 0.1  # With less time left, an attempt would cost something and not end in time.
 PAUSE_S_MAX = 60.0  # For a longer pause that an endpoint asks for, the retry of the plan waits (`orchestration/retry.py`).
 BACKOFF = Backoff(initial_s=0.5, max_s=PAUSE_S_MAX)
+
+Paid = TypeVar("Paid", Answer, Embeddings)
 
 
 def pause_s(failures: int, after_s: float | None, rng: random.Random) -> float:
@@ -53,6 +57,7 @@ class Sender(Protocol):
 
     async def send(self, request: Request, timeout_s: float) -> Answer: ...
     def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]: ...
+    async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings: ...
 
 
 class CallLimitReached(Refused):
@@ -176,6 +181,27 @@ class Exchange:
             raise self._unstructured(answer, problems)
         yield self._result(answer, value)
 
+    async def embed(self, request: EmbedRequest) -> dict[str, Any]:
+        """The vectors of some texts. Raises a refusal, or an error of `errors.py`."""
+        config, failures = self.model.config, 0
+        if config.api == "messages":
+            raise Rejected(
+                f"{config.model} speaks the Messages API, which has no embeddings",
+                hint="embed with a model whose endpoint has OpenAI's /embeddings",
+            )
+        await self._check_priced()
+        bound = embeddings.bound(request, config)
+        while True:
+            try:
+                answer = await self._paid(bound, partial(self.model.sender.embed, request))
+                if (failed := embeddings.answer_error(answer.vectors, request)) is not None:
+                    raise failed
+            except ModelFailed as error:
+                failures += 1
+                await self._pause(error, failures)
+            else:
+                return {"vectors": answer.vectors, "usage": self.used.as_json()}
+
     # Attempts -------------------------------------------------------------------------------------------------------
 
     async def _answer(self, request: Request) -> Answer:
@@ -215,11 +241,18 @@ class Exchange:
             error.details["usage"] = self.used.as_json()
 
     async def _sent(self, request: Request) -> Answer:
+        return await self._paid(
+            meter.bound(request, self.model.config), partial(self.model.sender.send, request)
+        )
+
+    async def _paid(self, bound: Bound, send: Callable[[float], Awaitable[Paid]]) -> Paid:
+        """One attempt under its own reservation. `send` gets its time-out."""
         async with self.model.slots:
-            bound, timeout_s = self._bound(request), self._timeout_s()
+            self._check_limit(bound)
+            timeout_s = self._timeout_s()
             async with self.reserve(**self._amounts(bound)) as held:
                 try:
-                    answer = await self.model.sender.send(request, timeout_s)
+                    answer = await send(timeout_s)
                 except ModelFailed as error:
                     self._settle_failure(held, bound, error)
                     raise
@@ -228,7 +261,9 @@ class Exchange:
 
     async def _streamed(self, request: Request) -> AsyncGenerator[str | Answer, None]:
         async with self.model.slots:
-            bound, timeout_s = self._bound(request), self._timeout_s()
+            bound = meter.bound(request, self.model.config)
+            self._check_limit(bound)
+            timeout_s = self._timeout_s()
             async with self.reserve(**self._amounts(bound)) as held:
                 try:
                     async with aclosing(self.model.sender.stream(request, timeout_s)) as parts:
@@ -252,6 +287,9 @@ class Exchange:
         """Refuse what can be refused before anything is reserved."""
         if request.schema is not None:
             structured_output.check_schema(request.schema)
+        await self._check_priced()
+
+    async def _check_priced(self) -> None:
         if self.model.config.prices is not None:
             return
         if "usd_micro" in self.limit:
@@ -265,9 +303,8 @@ class Exchange:
             hint="give the model `prices: {input: …, output: …}`; zeros if it is free",
         )
 
-    def _bound(self, request: Request) -> Bound:
-        """The most this attempt can use. Raises where the caller's own limit has no room for it."""
-        bound = meter.bound(request, self.model.config)
+    def _check_limit(self, bound: Bound) -> None:
+        """Raise where the caller's own limit has no room for an attempt."""
         for unit, spent, most in (
             ("tokens", self.used.tokens, bound.tokens),
             ("usd_micro", self.used.usd_micro, bound.usd_micro or 0),
@@ -283,14 +320,13 @@ class Exchange:
                     spent=spent,
                     wanted=most,
                 )
-        return bound
 
     @staticmethod
     def _amounts(bound: Bound) -> dict[str, int]:
         amounts = {"tokens": bound.tokens}
         return amounts if bound.usd_micro is None else {**amounts, "usd_micro": bound.usd_micro}
 
-    def _settle(self, held: HeldBudget, bound: Bound, answer: Answer) -> None:
+    def _settle(self, held: HeldBudget, bound: Bound, answer: Answer | Embeddings) -> None:
         usage = meter.measured(answer.usage, bound, self.model.config)
         self.used += usage
         spent = {"tokens": usage.tokens}

@@ -8,13 +8,15 @@ from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from ..agent import Agent, Context, capability, unknown_capability
 from ..errors import AgentFailed
 from ..runtime import codec
 from ..runtime.activation import AgentType
-from . import structured_output
+from . import embeddings, structured_output
 from .chat import Answer, ToolCall, ToolChoice, checked_request
-from .errors import Unstructured
+from .errors import Garbage, Unstructured
 from .meter import Usage
 
 _WORDS = re.compile(r"\s*\S+\s*|\s+")
@@ -47,6 +49,7 @@ class ScriptedModel(AgentType):
         an exception                         is raised
         a function                           gets the request, and returns one of these
         any other value                      is the answer as JSON, for an output schema
+        for `embed`, a list of vectors       has one for each text
 
     Requests and answers are checked as those of a real model are. They use no tokens and no money.
     """
@@ -57,7 +60,7 @@ class ScriptedModel(AgentType):
         address = name if name.startswith("models.") else f"models.{name}"
         super().__init__(address, "", cls=type("ScriptedModel", (_Scripted,), {"model": self}))
 
-    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _next(self, request: dict[str, Any]) -> Any:
         self.requests.append(request)
         number = len(self.requests)
         if number > len(self._script):
@@ -68,6 +71,25 @@ class ScriptedModel(AgentType):
         entry = entry(request) if callable(entry) else entry
         if isinstance(entry, BaseException):
             raise entry
+        return entry
+
+    def vectors(self, request: dict[str, Any]) -> dict[str, Any]:
+        asked = embeddings.checked_request(request["texts"], request.get("dimensions"))
+        entry = self._next(request)
+        try:
+            vectors = msgspec.convert(entry, list[list[float]])
+        except msgspec.ValidationError:
+            raise Garbage(
+                f"answer {len(self.requests)} of {self.name} is for `embed`, and is no list of vectors",
+                hint="write one list of numbers for each text",
+            ) from None
+        embeddings.check_vectors(vectors, asked)
+        if (failed := embeddings.answer_error(vectors, asked)) is not None:
+            raise failed
+        return {"vectors": vectors, "usage": Usage(requests=1).as_json()}
+
+    def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        entry, number = self._next(request), len(self.requests)
         answer = _answer_of(entry, number)
         parsed = None
         if request.get("schema") is not None and not answer.tool_calls:
@@ -127,6 +149,14 @@ class _Scripted(Agent):
         }
         checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
         return self.model.answer({name: value for name, value in given.items() if value is not None})
+
+    @capability
+    async def embed(
+        self, texts: list[str], dimensions: int | None = None, limit: dict[str, int] | None = None
+    ) -> dict[str, Any]:
+        return self.model.vectors(
+            {"texts": texts} | ({} if dimensions is None else {"dimensions": dimensions})
+        )
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context

@@ -19,6 +19,7 @@ from typing import Any
 from ..errors import ErrorRecord, InvalidPayload, Refused, from_record
 from . import codec
 from .recorder import Asked
+from .transcript import EMBED
 
 VERSION = 1
 SHOWN_CHARS_MAX = 300
@@ -99,7 +100,7 @@ class Player:
         """The record of a step; None if it is to be run."""
         request = codec.as_json(codec.decode(asked.payload))
         alike = [one for one in self._unused if _is_alike(one, asked)]
-        is_exact = asked.kind in ("call", "tell")
+        is_exact = asked.kind in ("call", "tell") or asked.capability == EMBED
         same = [one for one in alike if one["request"] == request]
         found = next(iter(same if same or is_exact else alike), None)
         if found is not None:
@@ -125,7 +126,9 @@ def _is_alike(step: Mapping[str, Any], asked: Asked) -> bool:
         return False
     if asked.kind == "step":
         return bool(step["name"] == asked.name)
-    return asked.kind == "model" or step["capability"] == asked.capability
+    if asked.kind == "model":  # `chat` and `chat_stream` stand for each other.
+        return (step["capability"] == EMBED) is (asked.capability == EMBED)
+    return bool(step["capability"] == asked.capability)
 
 
 def _outcome(step: Mapping[str, Any]) -> Any:

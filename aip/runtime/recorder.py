@@ -56,6 +56,7 @@ from .ports import Clock, Steps
 from .step_log import StepsLost, Superseded
 from .transcript import (
     ACTS,
+    EMBED,
     Attempt,
     Entry,
     Outcome,
@@ -81,7 +82,7 @@ WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repea
 DIVERGED_AFTER_S = 2.0
 DIVERGED_LOOK_S = 0.01
 DIGEST_BYTES = 16
-MODEL_CAPABILITIES = ("chat", "chat_stream")
+MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 _encode = msgspec.msgpack.Encoder().encode
@@ -298,7 +299,7 @@ class Recorder:
             number, target = self._number, asked.target
             key = asked.key or f"{self._turn.idempotency_key}:{self.id[-8:]}-{number}"
         elif found.is_replayed:
-            if asked.kind == "model" and found.begun.digest == digest:
+            if asked.kind == "model" and asked.capability != EMBED and found.begun.digest == digest:
                 self._request = Request.of(found.begun.number, asked.payload)
             return found.begun, found.ended
         else:
@@ -365,7 +366,10 @@ class Recorder:
     ) -> None:
         if self._is_closed:
             return
-        if asked.kind == "model":
+        if asked.kind == "model" and asked.capability == EMBED:
+            whole = Request.of(begun.number, asked.payload).added_to(Request())
+            self._write(msgspec.structs.replace(begun, request=whole))
+        elif asked.kind == "model":
             request = Request.of(begun.number, asked.payload)
             base = self._request if self._request.step < begun.number else Request()
             self._write(msgspec.structs.replace(begun, request=request.added_to(base)))

@@ -28,6 +28,7 @@ StepKind = Literal["model", "memory", "step", "call", "tell", "effect"]
 # `waiting`: for a person, a time or a budget. `interrupted`: by a crash, a kill order, a deadline or its caller.
 State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 ACTS = ("call", "tell", "effect")  # Steps that may change something, and must not be made under two keys.
+EMBED = "embed"  # The step of a model that is no part of a conversation with it.
 ID_CHARS = 32  # 128 bits in hex.
 
 _encode = msgspec.msgpack.Encoder().encode

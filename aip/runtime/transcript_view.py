@@ -14,7 +14,7 @@ from ..ids import levels_below
 from . import approval, codec
 from . import transcript_lifetime as lifetime
 from .step_log import Log
-from .transcript import Attempt, Step, StepBegun, StepEnded, Transcript, decode_entry
+from .transcript import EMBED, Attempt, Step, StepBegun, StepEnded, Transcript, decode_entry
 from .transcript_index import agent_name
 
 Json = dict[str, Any]
@@ -110,7 +110,7 @@ def _attempt(transcript: Transcript, index: int) -> Json:
 
 def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, whole: bool) -> Json:
     begun, ended, continues = step.begun, step.ended, None
-    if begun.kind == "model" and not whole:
+    if begun.kind == "model" and begun.capability != EMBED and not whole:
         added = transcript.addition(step)
         request = _value(msgspec.msgpack.encode({"messages": added.messages, **added.fields}))
         continues = {"step": added.base, "messages": added.kept} if added.base else None

@@ -173,9 +173,10 @@ def shape_of_call(
     if agent.startswith(MODELS):
         # The name in the plan: only the model's agent knows the endpoint's own name for it.
         model = agent.removeprefix(MODELS)
-        attributes |= {"gen_ai.operation.name": "chat", "gen_ai.request.model": model}
+        operation = "embeddings" if capability == "embed" else "chat"
+        attributes |= {"gen_ai.operation.name": operation, "gen_ai.request.model": model}
         attributes["gen_ai.provider.name"] = "aip"
-        return f"chat {model}", SpanKind.CLIENT, attributes
+        return f"{operation} {model}", SpanKind.CLIENT, attributes
     if agent.startswith(TOOLS):
         return shape_of_tool(str(capability), "extension", call, attributes | {"aip.tool_server": agent})
     attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.agent.name": agent}

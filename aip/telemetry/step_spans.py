@@ -141,7 +141,7 @@ class _Steps:
     def _of_model(self, step: Json) -> dict[str, Value]:
         usage = {unit: amount for unit, amount in step["usage"].items() if unit != "tokens"}
         attributes, answer = spending(usage), step["result"] if isinstance(step["result"], dict) else None
-        if self._content:
+        if self._content and step["capability"] != "embed":
             messages = step["request"].get("messages")
             given = (
                 [_message(one) for one in messages if isinstance(one, dict)]

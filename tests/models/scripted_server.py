@@ -89,6 +89,7 @@ class Server:
         self._lock = threading.Lock()
         self.requests: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
+        self.paths: list[str] = []
         self.at_once_most = 0
         self._at_once = 0
         self.closed_early = threading.Event()  # A client went away while it was being answered.
@@ -122,6 +123,7 @@ def _handler(server: Server) -> type[BaseHTTPRequestHandler]:
 
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            server.paths.append(self.path)
             entry = server.next(body, {name.lower(): value for name, value in self.headers.items()})
             with server.counted():
                 self._do(entry, bool(body.get("stream")))

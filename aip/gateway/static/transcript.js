@@ -105,7 +105,7 @@ function step(one) {
   return html`<li><details ?open=${one.kind !== 'step'}>
     <summary>${picture(one.state)}<b>${text(name)}</b><span class="sr">, ${one.state}</span>
       <span class="dim">${joined(facts)}</span></summary>
-    ${one.kind === 'model' ? chat(one) : [said('With', one.request), one.approvals.map(approval), outcome(one, 'Result')]}
+    ${one.kind === 'model' && one.capability !== 'embed' ? chat(one) : [said('With', one.request), one.approvals.map(approval), outcome(one, 'Result')]}
   </details></li>`
 }
 

@@ -1,0 +1,138 @@
+"""`ApiKey`: the key of one model, which may change while the model runs.
+
+    a key is read                             and calls
+    for the first request, and when expired   wait for it
+    `AHEAD_S` before it expires               go on with the old one, also if the reading fails
+    after the endpoint has refused it         are sent once more if it has changed; a refusal costs nothing
+
+One reading runs at a time, in a thread, and all calls share its outcome. A call that is cancelled does not end it. The key comes
+from a secret (`aip/secret.py`) or from the machine's cloud credentials (`cloud.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from .. import secret
+from ..errors import AIPError
+from .errors import ModelFailed, Rejected, Unreachable
+
+AHEAD_S = 300.0  # As Azure's and Google's own clients renew.
+EXPIRED_S = 30.0  # A key with less time left might expire on its way, or by the endpoint's clock.
+# Between readings at a login service that calls could do without: an endpoint that refuses every key must not flood it.
+PAUSE_S = 10.0
+WAIT_S_MAX = 30.0  # Of a call for a reading. A login service that takes longer is down.
+HIDDEN_MAX = 16  # Earlier keys that are still removed from errors. A request outlives a few at most.
+REFUSED = (401, 403)  # AWS answers 403 to credentials that have expired.
+
+_log = logging.getLogger("aip.models")
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """A key, and its end in seconds since the epoch."""
+
+    value: str = field(repr=False)
+    expires_at_s: float = math.inf
+
+
+class ApiKey:
+    """The current key from `read`, which may block and raises errors of AIP without a key in them."""
+
+    def __init__(
+        self,
+        read: Callable[[], Token],
+        first: Token | None = None,
+        *,
+        pause_s: float = 0.0,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._read = read
+        self._token = first
+        self._pause_s = pause_s
+        self._clock = clock
+        self._hidden = deque([first.value] if first else [], maxlen=HIDDEN_MAX)
+        self._reading: asyncio.Task[AIPError | None] | None = None
+        self._paused_until_s = -math.inf
+
+    @classmethod
+    def fixed(cls, value: str) -> ApiKey:
+        """A key that never changes; "" for an endpoint that asks for none."""
+        return cls(lambda: Token(value), Token(value))
+
+    @classmethod
+    def of_secret(cls, reference: str) -> ApiKey:
+        """The key in `secret:NAME`, which is read now. Blocks, and raises as `secret.resolve` does."""
+
+        def read() -> Token:
+            return Token(secret.resolve(reference))
+
+        return cls(read, read())
+
+    async def current(self, wait_s: float) -> str:
+        """The key for a request. Raises `Rejected` or `Unreachable` if there is none within `wait_s`."""
+        left_s = self._token.expires_at_s - self._clock() if self._token else 0.0
+        if left_s <= EXPIRED_S:
+            await self._wait(self._begin(), wait_s)
+        elif left_s <= AHEAD_S:
+            self._begin_unless_paused()
+        assert self._token is not None
+        return self._token.value
+
+    async def renewed(self, refused: str, wait_s: float) -> bool:
+        """Whether there is another key than the one that the endpoint has refused. Raises as `current` does."""
+        assert self._token is not None
+        if refused and self._token.value == refused and (reading := self._begin_unless_paused()):
+            await self._wait(reading, wait_s)
+        return self._token.value != refused
+
+    def hide(self, text: str) -> str:
+        """Remove this key and its predecessors from a text."""
+        for value in sorted(filter(None, self._hidden), key=len, reverse=True):
+            # An endpoint may quote the token of `Bearer TOKEN` alone.
+            text = text.replace(value.rpartition(" ")[2] or value, "[secret]")
+        return text
+
+    def _begin_unless_paused(self) -> asyncio.Task[AIPError | None] | None:
+        if self._reading is None and self._clock() >= self._paused_until_s:
+            self._paused_until_s = self._clock() + self._pause_s
+            self._begin()
+        return self._reading
+
+    def _begin(self) -> asyncio.Task[AIPError | None]:
+        if self._reading is None:
+            self._reading = asyncio.create_task(self._renew())
+        return self._reading
+
+    async def _renew(self) -> AIPError | None:
+        """Read the key. The error is returned, because there may be no call that waits for it."""
+        try:
+            self._token = await asyncio.to_thread(self._read)
+        except AIPError as error:
+            _log.warning("a model's key was not renewed: %s", error.message)
+            return error
+        finally:
+            self._reading = None
+        if self._token.value not in self._hidden:
+            self._hidden.append(self._token.value)
+        return None
+
+    @staticmethod
+    async def _wait(reading: asyncio.Task[AIPError | None], wait_s: float) -> None:
+        wait_s = max(0.0, min(wait_s, WAIT_S_MAX))
+        await asyncio.wait([reading], timeout=wait_s)
+        if not reading.done():
+            raise Unreachable(
+                f"the model's key did not come within {wait_s:.3g} s",
+                hint="can this machine reach the login service, or the keyring?",
+            )
+        if (error := reading.result()) is not None:
+            # An error of its own for each call, and of a class that costs nothing.
+            kind: type[ModelFailed] = Unreachable if isinstance(error, Unreachable) else Rejected
+            raise kind(error.message, hint=error.hint)

@@ -1,0 +1,146 @@
+"""Embeddings as OpenAI's `POST /embeddings` has them: the request, its bound, and its answer. Pure code.
+
+    answer = await ctx.model("search").embed(["a lamp", "a chair"])
+    answer["vectors"], answer["usage"]["usd_micro"]
+
+One call is one request, under guarantees M1 to M5 (docs/models.md). Only the texts are paid for, at the model's input price.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from ..errors import InvalidPayload
+from . import meter
+from .config import ModelConfig
+from .errors import Garbage, ModelFailed, endpoint_error, error_in
+from .meter import Bound
+
+PATH = "/embeddings"
+TEXTS_MAX = (
+    256  # With 3,072 dimensions, the most of OpenAI's and Gemini's models, the answer fits one message.
+)
+NUMBERS_MAX = TEXTS_MAX * 3_072  # Of all vectors: 9 bytes each, in a message of 8 MiB.
+TEXTS_BYTES_MAX = 2 * 2**20  # Of all texts. OpenAI takes 300,000 tokens in a request, which is less.
+ANSWER_BYTES_MAX = 40 * NUMBERS_MAX  # OpenAI writes each number on an indented line of its own.
+TEXT_TOKENS = (
+    32  # Added to each text by an endpoint: marks of its beginning and end, an instruction before it.
+)
+
+
+class WrongDimensions(ModelFailed):
+    """The vectors have another length than was asked for, or one that does not fit into a message."""
+
+    code = "model.dimensions"
+    retryable = False
+
+
+@dataclass(frozen=True, slots=True)
+class EmbedRequest:
+    texts: tuple[str, ...]
+    dimensions: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Embeddings:
+    """Vectors in the order of the texts. `usage` is the endpoint's unchecked report, in the words of chat completions."""
+
+    vectors: list[list[float]]
+    usage: Mapping[str, Any]
+
+
+class _Item(msgspec.Struct):
+    embedding: list[float]
+    index: int | None = None  # Gemini leaves out a zero.
+
+
+def checked_request(texts: Sequence[str], dimensions: int | None) -> EmbedRequest:
+    """Raises `InvalidPayload` for a request that no endpoint takes, or whose answer would not fit into a message."""
+    in_parts = "embed them in several calls"
+    if not 1 <= len(texts) <= TEXTS_MAX:
+        raise InvalidPayload(
+            f"texts has {len(texts)} items; one call takes 1 to {TEXTS_MAX}", hint=in_parts if texts else ""
+        )
+    if "" in texts:
+        raise InvalidPayload(f"texts[{texts.index('')}] is empty", hint="leave it out: it has no vector")
+    if (size_bytes := sum(len(text.encode()) for text in texts)) > TEXTS_BYTES_MAX:
+        raise InvalidPayload(f"texts have {size_bytes} bytes, the limit is {TEXTS_BYTES_MAX}", hint=in_parts)
+    if dimensions is not None and not 1 <= dimensions <= NUMBERS_MAX // len(texts):
+        raise InvalidPayload(
+            f"dimensions is {dimensions}; with {len(texts)} texts it is 1 to {NUMBERS_MAX // len(texts)}"
+        )
+    return EmbedRequest(tuple(texts), dimensions)
+
+
+def body(request: EmbedRequest, config: ModelConfig) -> dict[str, Any]:
+    """The fields of the request. Numbers are every endpoint's default, while some refuse an `encoding_format`."""
+    fields: dict[str, Any] = {**config.extra_body, "model": config.model, "input": list(request.texts)}
+    return fields if request.dimensions is None else {**fields, "dimensions": request.dimensions}
+
+
+def bound(request: EmbedRequest, config: ModelConfig) -> Bound:
+    """The most that `request` can use. Tokenizers of such models normalise a text first, which may make it longer."""
+    tokens = sum(
+        TEXT_TOKENS + max(len(text.encode()), len(unicodedata.normalize("NFKD", text).encode()))
+        for text in request.texts
+    )
+    return Bound(tokens, 0, tokens, meter.most_usd_micro(config.prices, tokens, 0))
+
+
+def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
+    """The answer in an endpoint's body. Raises the errors of `errors.py`."""
+    try:
+        document = msgspec.json.decode(data)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        raise _garbage("it is not JSON") from None
+    if (error := error_in(document)) is not None:
+        raise endpoint_error(error)
+    try:
+        items = msgspec.convert(document["data"], list[_Item])
+    except (msgspec.ValidationError, KeyError, TypeError, OverflowError):
+        raise _garbage("`data` is no list of embeddings") from None
+    if any(item.index for item in items):
+        items.sort(key=lambda item: item.index or 0)
+        if [item.index or 0 for item in items] != list(range(len(items))):
+            raise _garbage("an `index` is missing or repeated")
+    usage = document.get("usage")
+    # Voyage and Jina report only the total.
+    tokens = usage.get("prompt_tokens") or usage.get("total_tokens") if isinstance(usage, dict) else None
+    vectors = [item.embedding for item in items]
+    check_vectors(vectors, request)
+    return Embeddings(vectors, {"prompt_tokens": tokens, "completion_tokens": 0})
+
+
+def check_vectors(vectors: Sequence[Sequence[float]], request: EmbedRequest) -> None:
+    """Raise `Garbage` unless each text has a vector, all of one length."""
+    if len(vectors) != len(request.texts):
+        raise _garbage(f"it has {len(vectors)} vectors for {len(request.texts)} texts")
+    if len({len(vector) for vector in vectors}) != 1 or not vectors[0]:
+        raise _garbage("its vectors are empty or differ in length")
+
+
+def answer_error(vectors: Sequence[Sequence[float]], request: EmbedRequest) -> ModelFailed | None:
+    """The error of vectors that were paid for and cannot be returned. Another attempt would end alike."""
+    length = len(vectors[0])
+    if request.dimensions not in (None, length):
+        return WrongDimensions(
+            f"the endpoint made {length} dimensions instead of {request.dimensions}",
+            hint="leave `dimensions` out: this model ignores it",
+        )
+    if length * len(vectors) > NUMBERS_MAX:
+        return WrongDimensions(
+            f"{len(vectors)} vectors of {length} dimensions do not fit into a message",
+            hint=f"embed at most {NUMBERS_MAX // length} texts in one call",
+        )
+    return None
+
+
+def _garbage(why: str) -> Garbage:
+    return Garbage(
+        f"the endpoint's answer has no embeddings: {why}", hint="does base_url have OpenAI's /embeddings?"
+    )
