@@ -269,7 +269,7 @@ def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Proble
     models = agents.models_of(plan.agents.values())
     if not models:
         return plan, []
-    from ..orchestration.parse.model_prices import with_prices
+    from .model_settings import with_prices
 
     kept = {}
     if earlier is not None:

@@ -66,3 +66,11 @@ def test_an_unknown_model_fails_the_check_at_its_line(typed: Type, folder: Path)
     assert result.exit_code == 3
     assert "plan.yaml:5:3" in result.stderr
     assert "did you mean `gpt-6-sol`?" in result.stderr
+
+
+def test_a_setting_that_lifts_the_bound_fails_the_check(typed: Type, folder: Path) -> None:
+    entry = "{model: 'openai:gpt-6-sol', extra_body: {service_tier: priority}}"
+    (folder / "plan.yaml").write_text(PLAN.replace("openai:gpt-6-sol", entry))
+    result = typed(CHECK)
+    assert result.exit_code == 3
+    assert "models.writer: extra_body: service_tier changes the price of a token" in result.stderr

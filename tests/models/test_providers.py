@@ -12,13 +12,13 @@ import yaml
 from genai_prices.data import providers
 from scripted_server import Say, scripted
 
+from aip.deployment.model_settings import incomplete_prices, with_prices
 from aip.errors import PlanInvalid
 from aip.gateway.untrusted_plan import violations
 from aip.model_providers import PROVIDERS
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
-from aip.orchestration.parse.model_prices import incomplete_prices, with_prices
 from aip.orchestration.parse.plan_schema import plan_schema
 from aip.orchestration.plan import Plan
 from aip.projects import Project

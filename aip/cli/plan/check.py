@@ -80,14 +80,14 @@ def has_models(plan: Plan) -> bool:
 
 
 def with_prices(plan: Plan, path: Path) -> Plan:
-    """The plan with the prices that a run would get now. Raises `DrawnPlanInvalid` for unknown models."""
+    """The plan with the prices that a run would get now. Raises `DrawnPlanInvalid` for unknown models and refused settings."""
     if not has_models(plan):
         return plan
-    from ...orchestration.parse import model_prices
+    from ...deployment import model_settings
 
-    priced, problems = model_prices.with_prices(plan, time.time(), {})
+    priced, problems = model_settings.with_prices(plan, time.time(), {})
     if problems:
-        raise refusal(path, "has models without prices", problems)
+        raise refusal(path, "has models that cannot run", problems)
     return priced
 
 
@@ -95,7 +95,7 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     """Written prices that lack a rate, and keys that are missing if the plan is to run on this machine."""
     if not has_models(plan):
         return []
-    from ...orchestration.parse.model_prices import incomplete_prices
+    from ...deployment.model_settings import incomplete_prices
     from .models import missing_keys
 
     keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()

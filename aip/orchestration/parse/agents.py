@@ -370,7 +370,7 @@ def refuse_unpriced(
     """Require prices of every model if any budget limits money, since spending without prices cannot be counted."""
     limited = next((where for where, budget in budgets.items() if "usd_micro" in budget), None)
     for one in models_of(agents) if limited is not None else ():
-        # A provider's model gets its prices when the plan is submitted (`model_prices.py`).
+        # A provider's model gets its prices when the plan is submitted (`aip/deployment/model_settings.py`).
         if "prices" not in one.config and "provider" not in one.config:
             reader.problem(
                 "plan.price",

@@ -1,4 +1,4 @@
-"""The prices of a plan's models: those that the catalogue adds, and warnings about written ones that are incomplete."""
+"""The settings with which a plan's models run: prices that the catalogue adds, refusals, and warnings about written prices."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ...errors import UsageError
-from ...model_catalogue import find, prices_of, with_listed
-from ...model_providers import PROVIDERS
-from ..plan import AgentSpec, Plan
-from .agents import models_of
-from .problem import Problem
+from ..errors import UsageError
+from ..model_catalogue import find, prices_of, with_listed
+from ..model_providers import PROVIDERS
+from ..orchestration.parse import Problem
+from ..orchestration.parse.agents import models_of
+from ..orchestration.plan import AgentSpec, Plan
 
+_EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
 _DEARER = (
     "cache_write",
     "tiers",
@@ -23,7 +24,7 @@ _DEARER = (
 def with_prices(
     plan: Plan, now_s: float, kept: Mapping[str, Mapping[str, Any]]
 ) -> tuple[Plan, list[Problem]]:
-    """The plan with the catalogue's prices and windows, and a problem for each unknown model.
+    """The plan with the catalogue's prices and windows, and a problem for each unknown model and refused setting.
 
     `kept` has the settings of models whose prices were fixed earlier, by their names in the plan.
     """
@@ -35,7 +36,26 @@ def with_prices(
             problems.append(_problem(model, error.message, error.hint))
         else:
             agents[model.name] = replace(model, config=config)
+            problems += _refused(agents[model.name])
     return replace(plan, agents=agents), problems
+
+
+def _refused(model: AgentSpec) -> list[Problem]:
+    """What the model's agent would refuse at its start, beyond the JSON Schema of its settings."""
+    if not _EXTRA.intersection(model.config):
+        return []  # The import takes most of a second.
+    from pydantic import ValidationError
+
+    from ..models.config import ModelConfig
+
+    try:
+        ModelConfig.model_validate(model.config)
+    except ValidationError as error:
+        first = error.errors(include_input=False)[0]
+        said = ": ".join([*map(str, first["loc"]), first["msg"].removeprefix("Value error, ")])
+        fault, _, remedy = said.partition("; ")
+        return [replace(_problem(model, fault, remedy), code="plan.value")]
+    return []
 
 
 def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
