@@ -40,7 +40,10 @@ TOOL_TOKENS = 64
 # agentscope's token/_openai_token_counter.py follows it).
 PICTURE_TOKENS = 49_152
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
-ROOM_PART_MIN = 16  # A 16th of the window is always asked for: a prompt that leaves less is refused, not answered with a word.
+# A 16th of the window is always asked for, and these tokens where they are at most half of it: a prompt that leaves less is
+# refused, not answered with a word.
+ROOM_PART_MIN = 16
+ROOM_TOKENS_MIN = 512
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,14 +196,19 @@ def output_limit(request: Request, config: ModelConfig) -> int:
         return limit
     prompt = prompt_tokens_max(request) - _template_tokens(request)
     likely = -(-prompt // BYTES_PER_TOKEN) + _template_tokens(request)
-    return max(1, min(limit, max(window - likely, window // ROOM_PART_MIN)))
+    return max(1, min(limit, max(window - likely, _room_min(window))))
 
 
 def sure_output_limit(request: Request, config: ModelConfig) -> int:
-    """The limit that fits beside the prompt whatever its tokens are; below 1 where there is none."""
+    """The limit that fits beside the prompt whatever its tokens are; below 1 where there is none worth asking for."""
     if config.context_tokens is None:
         return 0
-    return min(_asked_limit(request, config), config.context_tokens - prompt_tokens_max(request))
+    limit, room = _asked_limit(request, config), config.context_tokens - prompt_tokens_max(request)
+    return min(limit, room) if room >= min(limit, _room_min(config.context_tokens)) else min(room, 0)
+
+
+def _room_min(window: int) -> int:
+    return max(window // ROOM_PART_MIN, min(ROOM_TOKENS_MIN, window // 2))
 
 
 def _asked_limit(request: Request, config: ModelConfig) -> int:

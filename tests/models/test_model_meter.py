@@ -150,6 +150,14 @@ def test_a_limit_of_output_leaves_room_for_the_prompt(words: list[str], model: M
         assert sure + meter.prompt_tokens_max(asked) <= model.context_tokens
 
 
+@pytest.mark.parametrize(("window", "least"), [(256, 128), (4_096, 512), (128_000, 4_096)])
+def test_a_full_window_does_not_cut_the_limit_to_a_few_words(window: int, least: int) -> None:
+    model = config(context_tokens=window, max_output_tokens=4_096)
+    assert meter.output_limit(request("x" * 3 * window), model) == least
+    nearly = request("x" * max(1, window - meter.prompt_tokens_max(request("")) - 16))
+    assert meter.sure_output_limit(nearly, model) < 1
+
+
 def test_a_short_prompt_and_the_whole_window_as_limit_fit_together() -> None:
     model = config(context_tokens=4_096, max_output_tokens=4_096)
     assert 3_000 < meter.output_limit(request("hello"), model) < 4_096 - 20
