@@ -194,10 +194,14 @@ def _finish(answer: Mapping[str, Any]) -> str:
     return "tool_calls" if answer["tool_calls"] else "stop"
 
 
-def _usage(answer: Mapping[str, Any]) -> dict[str, int]:
+def _usage(answer: Mapping[str, Any]) -> dict[str, Any]:
     usage = answer["usage"]
     return {
         "prompt_tokens": usage["input_tokens"],
         "completion_tokens": usage["output_tokens"],
         "total_tokens": usage["tokens"],
+        # Answers that an earlier version recorded lack the writes.
+        "prompt_tokens_details": {
+            unit: usage.get(unit, 0) for unit in ("cached_tokens", "cache_write_tokens")
+        },
     }

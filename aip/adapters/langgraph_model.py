@@ -194,6 +194,10 @@ def _usage(answer: Mapping[str, Any]) -> UsageMetadata:
         input_tokens=usage["input_tokens"],
         output_tokens=usage["output_tokens"],
         total_tokens=usage["tokens"],
+        input_token_details={
+            "cache_read": usage.get("cached_tokens", 0),
+            "cache_creation": usage.get("cache_write_tokens", 0),
+        },
     )
 
 

@@ -218,7 +218,10 @@ def _cost(one: Json) -> list[str]:
     usage = one["usage"]
     if not usage or not usage["tokens"]:
         return []
-    return [text.count(usage["tokens"], "token"), f"usd {_usd(one)}" if usage["usd_micro"] else ""]
+    parts = {"cached_tokens": "from the cache", "cache_write_tokens": "written to the cache"}
+    cache = ", ".join(f"{usage[unit]:,} {words}" for unit, words in parts.items() if usage.get(unit))
+    tokens = text.count(usage["tokens"], "token") + (f" ({cache})" if cache else "")
+    return [tokens, f"usd {_usd(one)}" if usage["usd_micro"] else ""]
 
 
 def _joined(*parts: str) -> str:

@@ -39,7 +39,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_check_shows_prices_with_their_tiers(typed: Type) -> None:
     shown = typed(CHECK).stdout
     assert "model writer: gpt-6-sol at https://api.openai.com/v1 (responses)" in shown
-    assert "prompts above 272,000 tokens: input $4.00, output $15.00" in shown
+    assert "\n    prompts above 272,000 tokens: input $4.00, output $15.00" in shown
     assert "input $0.15, output $0.60, each request $0.012" in shown
 
 

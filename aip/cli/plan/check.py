@@ -167,7 +167,7 @@ def check(path: Path, no_code: bool) -> None:
     tasks, agents = text.count(len(plan.tasks), "task"), text.count(len(plan.agents), "agent")
     line = f"{plan.name}: {tasks}, {agents}, longest chain {len(longest)}: no problem found"
     line += f", {text.count(len(warnings), 'warning')}" if warnings else ""
-    show_value(session, result, lambda: session.write("\n".join(map(text.line, [*lines, line]))))
+    show_value(session, result, lambda: session.write("\n".join([*lines, text.line(line)])))
 
 
 @click.command("schema", cls=Command, examples="aip plan schema > plan.schema.json")

@@ -13,6 +13,7 @@ from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
 from ...orchestration.plan import Plan
 from ...settings import Home
+from ..framework import text
 
 Json = dict[str, Any]
 
@@ -51,10 +52,13 @@ def _in_usd(value: Any) -> Any:
 
 
 def model_lines(models: Mapping[str, Json]) -> Iterator[str]:
+    """The models for a person."""
     for name, model in models.items():
         window = f", window {model['context_tokens']:,}" if model["context_tokens"] else ""
         key = f", key {model['api_key']}" if model["api_key"] else ""
-        yield f"model {name}: {model['model']} at {model['base_url']} ({model['api']}){key}{window}"
+        yield text.line(
+            f"model {name}: {model['model']} at {model['base_url']} ({model['api']}){key}{window}"
+        )
         prices = model["prices"]
         if prices is None or model["prices_from"] == "free":
             yield "  free" if prices else "  no prices"
