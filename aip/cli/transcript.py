@@ -198,6 +198,10 @@ class _Page:
                 yield from self._said("answer", result["text"])
             for call in result["tool_calls"]:
                 yield from self._said("calls", f"{call['name']} {call['arguments']}")
+        elif step["kind"] == "model" and isinstance(result, dict) and (vectors := result.get("vectors")):
+            yield from self._said(
+                "result", f"{text.count(len(vectors), 'vector')} of {len(vectors[0]):,} dimensions"
+            )
         else:
             yield from self._outcome(step, "result")
 

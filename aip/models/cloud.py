@@ -72,7 +72,7 @@ def _vertex_token(host: str) -> Token:
 
 
 def _bedrock_token(host: str) -> Token:
-    from aws_bedrock_token_generator import provide_token
+    from aws_bedrock_token_generator import provide_token  # type: ignore[import-untyped]
 
     found = CLOUDS["bedrock"].hosts.fullmatch(host)
     region = found["region"] if found else os.environ.get("AWS_REGION")

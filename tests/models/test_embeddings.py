@@ -14,6 +14,7 @@ from model_kit import KEY, model
 from scripted_server import Drop, Raw, Reply, Status, scripted
 
 import aip
+from aip.cli.transcript import _Page
 from aip.errors import BudgetExceeded, InputNeeded, InvalidPayload
 from aip.models import (
     CallLimitReached,
@@ -261,6 +262,7 @@ async def test_a_scripted_model_embeds_and_its_transcript_is_played(monkeypatch:
         (log,) = p.steps.table.logs.values()
     _, between, second = view(log)["steps"]
     assert writer.requests[1] == between["request"] == {"texts": TEXTS}
+    assert "     result    2 vectors of 3 dimensions" in _Page(100).lines(view(log))
     assert second["continues"] == {"step": 1, "messages": 1}
     assert await play(Finder, view(log, whole=True)) == "two"
     monkeypatch.setattr(Finder, "texts", ["a desk"])
