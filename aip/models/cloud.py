@@ -143,15 +143,20 @@ def key_of(config: ModelConfig) -> ApiKey:
     if not config.api_key.startswith(CLOUD_PREFIX):
         return ApiKey.of_secret(config.api_key)
     name = config.api_key.removeprefix(CLOUD_PREFIX)
-    check_destination(name, config.base_url, os.environ.get(ORIGINS_VARIABLE, ""))
-    if not all(map(_is_installed, CLOUDS[name].modules)):
-        raise NotFound(
-            f"{config.api_key} needs the extra {name}, which is not installed",
-            hint=f"pip install 'agent-infrastructure-platform[{name}]'",
-        )
+    check_usable(name, config.base_url)
     for logger in CLOUDS[name].loggers:
         logging.getLogger(logger).setLevel(logging.CRITICAL)
     return ApiKey(_Login(name, _host(config.base_url)).token, pause_s=PAUSE_S)
+
+
+def check_usable(name: str, base_url: str) -> None:
+    """Raise if this process may not send the cloud's key to `base_url`, or lacks the package that gets it."""
+    check_destination(name, base_url, os.environ.get(ORIGINS_VARIABLE, ""))
+    if not all(map(_is_installed, CLOUDS[name].modules)):
+        raise NotFound(
+            f"{CLOUD_PREFIX}{name} needs the extra {name}, which is not installed",
+            hint=f"pip install 'agent-infrastructure-platform[{name}]'",
+        )
 
 
 def check_destination(name: str, base_url: str, origins: str) -> None:
