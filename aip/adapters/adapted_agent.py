@@ -29,7 +29,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from ..agent import Agent, Context, capability
 from ..amounts import money_limit, per_million
 from ..errors import UsageError
-from ..model_tools import Found, Reference, Tool, chosen, offered
+from ..model_tools import Reference, offered
+from ..runtime.tool_list import ToolList
 from .errors import Table, Unpriced, translated
 from .turn_limits import TurnLimits
 
@@ -114,11 +115,10 @@ class AdaptedAgent(Agent):
                 f"model: {self._model}: this agent brings its own model",
                 hint="give agent_of a model to make it ask the plan's",
             )
-        self._references = [
-            Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)
-        ]
+        self._tool_list = ToolList(
+            [Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)]
+        )
         self._steps_max = config.steps_max or kind.steps_max
-        self._offered: dict[str, Tool] | None = None
 
     @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context) -> Any:
@@ -150,7 +150,8 @@ class AdaptedAgent(Agent):
     async def working(self, ctx: Context) -> AsyncIterator[tuple[TurnLimits, Report]]:
         """Run one turn of the framework: reserve its cost, translate its errors, and raise what ended it."""
         budget = self.config.budget.model_dump(exclude_none=True)
-        turn = TurnLimits(ctx, self._model, await self._tools(ctx), budget, self.is_one_loop)
+        tools = offered(await self._tool_list.found(ctx))
+        turn = TurnLimits(ctx, self._model, tools, budget, self.is_one_loop, self._tool_list.failed)
         turn.activate()
         try:
             if self.own_model is None or self._model:
@@ -167,17 +168,6 @@ class AdaptedAgent(Agent):
         finally:
             turn.close()
         turn.check()
-
-    async def _tools(self, ctx: Context) -> dict[str, Tool]:
-        """The tools that the framework is offered, found at the first turn: their agents need not be there before."""
-        if self._offered is None:
-            agents = dict.fromkeys(one.agent for one in self._references if one.agent is not None)
-            described = {agent: await ctx.call(agent, "aip.describe") for agent in agents}
-            found: list[Found] = []
-            for one in self._references:
-                found += chosen(one, described.get(one.agent or ""))
-            self._offered = offered(found)
-        return self._offered
 
 
 @asynccontextmanager

@@ -47,6 +47,7 @@ class LangGraphAgent(AdaptedAgent):
         await super().on_start(ctx)
         self._threads = Threads(ctx.restored)
         self._graph: Any = None
+        self._graph_tools: Any = None
 
     @capability(durable=True)
     async def invoke(self, input: Any, ctx: Context, thread: str = "") -> dict[str, Any]:
@@ -170,8 +171,9 @@ class LangGraphAgent(AdaptedAgent):
         from .langgraph_model import PlanModel, tools_of
 
         ctx = turn.ctx
-        if self._graph is None:
-            self._graph = self.framework_agent
+        # A graph that the author's function has made is made again when a server's tools have gone or come back.
+        if self._graph is None or turn.tools != self._graph_tools:
+            self._graph, self._graph_tools = self.framework_agent, turn.tools
             if not isinstance(self._graph, Pregel):
                 self._graph = type(self).framework_agent(PlanModel(), tools_of(turn.tools))
                 if inspect.isawaitable(self._graph):

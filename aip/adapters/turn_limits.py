@@ -33,6 +33,7 @@ from ..ids import capability_name
 from ..model_tools import Pictures, Tool, digest, error_text
 from ..runtime import codec
 from ..runtime.recorder import ENDS_THE_ATTEMPT
+from ..runtime.tool_list import ends_the_ask
 from ..runtime.turn import CURRENT
 from ..runtime.turn_keys import Scope
 
@@ -99,7 +100,9 @@ class TurnLimits:
         tools: Mapping[str, Tool],
         budget: Mapping[str, int] | None = None,
         is_one_loop: bool = False,
+        tool_failed: Callable[[str | None, AIPError], None] = lambda *_: None,
     ) -> None:
+        self._tool_failed = tool_failed
         self._is_one_loop = is_one_loop
         self.ctx = ctx
         self.model = model
@@ -186,7 +189,8 @@ class TurnLimits:
                 tool.agent, tool.capability, arguments, timeout_s=tool.timeout_s, idempotency_key=key
             )
         except AIPError as error:
-            if isinstance(outcome := tool.outcome_of(error), ENDS_THE_ATTEMPT):
+            self._tool_failed(tool.agent, error)
+            if ends_the_ask(tool.agent, outcome := tool.outcome_of(error)):
                 self._end(outcome)
             return error_text(error)
         return self.pictures.result_text(result)

@@ -30,7 +30,8 @@ model answers or an error ends the ask. Tool calls are messages of this agent, a
 decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
 An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and goes on
-behind them (`runtime/recorder.py`).
+behind them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
+(`runtime/tool_list.py`).
 
 A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
 reads. `AskLimits` checks each of its tool calls before anything is called:
@@ -51,9 +52,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import zlib
-from collections import Counter, deque
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
@@ -71,17 +71,21 @@ from ..model_tools import (
     Pictures,
     Reference,
     Tool,
-    chosen,
     digest,
     error_text,
     offered,
     result_text,
 )
 from ..runtime.recorder import ENDS_THE_ATTEMPT
+from ..runtime.tool_list import ToolList, ends_the_ask
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
 from .chat import ToolCall
+from .conversation import Conversation
+from .errors import PromptTooLong
+from .summary import summarised
 from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
+from .window import Window, room_bytes, size_bytes
 
 STEPS_MAX = 100  # Whatever is configured: each step pays for the whole conversation again.
 CALL_S_MAX = 3_600.0  # The time limit of a model call in a turn without a deadline.
@@ -93,8 +97,6 @@ BYTES_MAX = 1 * 2**20  # Each checkpoint carries it; more belongs in a memory st
 RECALLED_MAX = 50  # The model reads them again at each step of an ask.
 REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory takes.
 QUESTION_CHARS_MAX = 4_000  # The longest question that a memory takes.
-EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields of all turns together (`chat.py`).
-STATE_VERSION = 3  # Version 2 had no extra fields.
 CLASS_SETTINGS = (
     "steps_max",
     "max_output_tokens",
@@ -112,7 +114,6 @@ NOT_SETTINGS = {  # As other frameworks call them.
     "system_prompt": "instructions",
     "output_type": "output",
 }
-Turn = tuple[str, str, dict[str, Any]]  # Question, answer, and the answer's extra fields.
 
 
 class Memory(BaseModel):
@@ -125,6 +126,7 @@ class Memory(BaseModel):
     # Of `ctx.memory`: how many items it reads before each answer. Then it remembers both sides of each ask, too.
     recall: int = Field(default=0, ge=0, le=RECALLED_MAX)
     name: str | None = None  # Of another memory than its own.
+    summary: bool = False  # Whether the model summarises the turns and results that leave its window.
 
 
 class LLMConfig(BaseModel):
@@ -178,17 +180,24 @@ class LLMAgent(Agent):
                 f"{kind.__name__} has no model", hint="name one of the plan's models: `model: writer`"
             )
         self._model = model if "/" in model or model.startswith("models.") else f"models.{model}"
-        self._references = [
-            Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)
-        ]
+        self._tool_list = ToolList(
+            [Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)]
+        )
         self._schema = config.output or _schema_of(kind.output)
         if self._schema is not None:
             structured_output.check_schema(self._schema)
-        self._offered: dict[str, Tool] | None = None
+        self._own_tools = self._own()
+        self._members: list[Found] | None = None
         self._team = Team(ctx.agent, config.team, config.depth_max, config.children_max)
         self._is_child = levels_below(ctx.agent) is not None
-        self._memory = Conversation(config.memory.turns_max, config.memory.bytes_max)
+        self._memory = self._new_conversation()
         self._memory.restore(ctx.restored)
+
+    def _new_conversation(self) -> Conversation:
+        memory = self.config.memory
+        if memory.summary and memory.turns_max:  # Turns beyond the bounds wait for the next ask's summary.
+            return Conversation(memory.turns_max + 1, BYTES_MAX)
+        return Conversation(memory.turns_max, memory.bytes_max)
 
     @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context) -> Any:
@@ -205,6 +214,16 @@ class LLMAgent(Agent):
         async with aclosing(self._ask(prompt, ctx, streamed=True)) as parts:
             async for part in parts:
                 yield part
+
+    @capability
+    async def clear_conversation(self, ctx: Context) -> int:
+        """Forget the earlier prompts and answers of this conversation, and return how many turns it had."""
+        turns = len(self._memory)
+        if self.config.memory.turns_max:  # Else the checkpoint is the author's.
+            empty = self._new_conversation()
+            await ctx.checkpoint(empty.to_state())
+            self._memory = empty
+        return turns
 
     async def _ask(
         self, prompt: str, ctx: Context, *, streamed: bool
@@ -242,18 +261,20 @@ class LLMAgent(Agent):
     ) -> AsyncGenerator[dict[str, Any], None]:
         limits, pictures = AskLimits(tools, self.config.steps_max), Pictures()
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
-        messages = [*self._opening(), *self._memory.messages(), {"role": "user", "content": asked}]
+        offer = [tool.as_json() for tool in tools.values()]
+        request: dict[str, Any] = {"tools": offer} if tools else {"schema": self._schema}
+        memory = self.config.memory
+        summary = self._memory.summary if memory.summary else ""
+        window = Window(self._opening(), summary, self._memory, prompt, asked, size_bytes(offer))
+        if memory.summary:
+            window.bound_turns(memory.turns_max, memory.bytes_max)
         while True:
             limits.begin_step()
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
-            request: dict[str, Any] = {
-                "messages": messages,
-                "tools": [tool.as_json() for tool in tools.values()] or None,
-            }
-            if not tools:
-                request["schema"] = self._schema
             answer: dict[str, Any] = {}
-            async with aclosing(self._think(children.ctx, request, spent, pictures, streamed)) as parts:
+            async with aclosing(
+                self._think(children.ctx, window, request, spent, pictures, streamed)
+            ) as parts:
                 async for part in parts:
                     if "delta" in part:
                         yield part
@@ -262,20 +283,26 @@ class LLMAgent(Agent):
             calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
                 break
-            messages.append(answer["message"])
             checked = limits.check(calls)
             results = await self._act(ctx, children, limits, checked, pictures)
-            for call, result in zip(checked, results, strict=True):
-                messages.append({"role": "tool", "tool_call_id": call.request.id, "content": result})
-                yield {"tool": call.request.name, "result": result}
+            made = list(zip(calls, results, strict=True))
+            window.add_round(
+                answer["message"],
+                ({"role": "tool", "tool_call_id": call.id, "content": result} for call, result in made),
+            )
+            for call, result in made:
+                yield {"tool": call.name, "result": result}
         value = answer["parsed"] if self._schema is not None and not tools else answer["text"]
         if self._schema is not None and tools:
-            value = await self._structured(children.ctx, messages, answer, spent, pictures)
+            value = await self._structured(children.ctx, window, answer, spent, pictures)
         if answer["finish"] == "length":
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
-        await self._remember(ctx, prompt, value, chat.extra_fields(answer["message"]) if tools else {})
-        yield {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
+        await self._remember(
+            ctx, window, prompt, value, chat.extra_fields(answer["message"]) if tools else {}
+        )
+        last = {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
+        yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
 
     def _opening(self) -> list[dict[str, Any]]:
         words = [self._instructions] if self._instructions else []
@@ -288,13 +315,24 @@ class LLMAgent(Agent):
     # Thinking -------------------------------------------------------------------------------------------------------
 
     async def _think(
-        self, ctx: Context, request: dict[str, Any], spent: _Spent, pictures: Pictures, streamed: bool
+        self,
+        ctx: Context,
+        window: Window,
+        request: dict[str, Any],
+        spent: _Spent,
+        pictures: Pictures,
+        streamed: bool,
+        more: Sequence[dict[str, Any]] = (),
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Call the model once: give the deltas where `streamed`, and the whole answer last."""
+        """Get one answer to the window's messages and `more`: give the deltas where `streamed`, and the whole answer last."""
         given = {name: getattr(self.config, name) for name in ("max_output_tokens", "temperature")}
         scope = Scope(turn_of(ctx).keys.numbered("model"), single=True)
+        if window.fit(self._memory.room_bytes):
+            ctx.log.info("the model's window is full: earlier turns or results of tools leave it")
         while True:
-            begun, messages = False, pictures.shown(request["messages"])
+            await self._summarise(ctx, window, spent)
+            plain = [*window.messages(), *more]
+            begun, messages = False, pictures.shown(plain)
             asked = {**request, **given, "messages": messages, "limit": spent.left()}
             try:
                 async with aclosing(self._asked(ctx, scope, asked, streamed)) as parts:
@@ -302,11 +340,39 @@ class LLMAgent(Agent):
                         begun = True
                         if "delta" not in part:
                             spent.add(part["usage"])
+                            # Pictures, further messages and another model would distort the measure.
+                            if not more and messages == plain and not part.get("instead_of"):
+                                self._memory.room_bytes = room_bytes(
+                                    part, window.size_bytes(), self.config.max_output_tokens
+                                )
                         yield part
                 return
             except AIPError as error:
-                if begun or not pictures.refused(error):
+                if begun or not (pictures.refused(error) or await _shortened(ctx, window, error)):
                     raise
+
+    async def _summarise(self, ctx: Context, window: Window, spent: _Spent) -> None:
+        """Have the model summarise what has left the window, if the agent asks for that."""
+
+        async def ask(messages: list[dict[str, Any]]) -> str:
+            asked = {"messages": messages, "limit": spent.left()}
+            # Known by its arguments: the record of another attempt may be about other turns.
+            scope = Scope(f"{turn_of(ctx).keys.scope().name}/summary".lstrip("/"))
+            (answer,) = [part async for part in self._asked(ctx, scope, asked, streamed=False)]
+            spent.add(answer["usage"])
+            return str(answer["text"])
+
+        turns, results, room = window.left_turns, window.left_results, self._memory.room_bytes
+        window.left_turns, window.left_results = [], []
+        try:
+            if turns and self.config.memory.summary:
+                window.summary = await summarised(window.summary, turns, room, ask)
+            if results and self.config.memory.summary:
+                window.notes = await summarised(window.notes, results, room, ask)
+        except AIPError as error:
+            if isinstance(error, ENDS_THE_ATTEMPT) or error.retryable:
+                raise
+            ctx.log.warning("turns or results leave the window without a summary: %s", error.message)
 
     async def _asked(
         self, ctx: Context, scope: Scope, asked: dict[str, Any], streamed: bool
@@ -328,7 +394,7 @@ class LLMAgent(Agent):
     async def _structured(
         self,
         ctx: Context,
-        messages: list[dict[str, Any]],
+        window: Window,
         answer: dict[str, Any],
         spent: _Spent,
         pictures: Pictures,
@@ -341,13 +407,12 @@ class LLMAgent(Agent):
         value, problems = structured_output.parsed(answer["text"], self._schema)
         if not problems:
             return value
-        asked = [
-            *messages,
+        more = [
             answer["message"],
             {"role": "user", "content": "Give that answer in the form that was asked for."},
         ]
-        request = {"messages": asked, "schema": self._schema}
-        async with aclosing(self._think(ctx, request, spent, pictures, streamed=False)) as parts:
+        request = {"schema": self._schema}
+        async with aclosing(self._think(ctx, window, request, spent, pictures, False, more)) as parts:
             async for part in parts:
                 value = part["parsed"]
         return value
@@ -377,8 +442,12 @@ class LLMAgent(Agent):
                 except AIPError as error:
                     ctx.log.warning("it could not remember this: %s", error.message)
 
-    async def _remember(self, ctx: Context, prompt: str, value: Any, extra: dict[str, Any]) -> None:
+    async def _remember(
+        self, ctx: Context, window: Window, prompt: str, value: Any, extra: dict[str, Any]
+    ) -> None:
         async def add_turn() -> None:
+            self._memory.forget(window.forgotten)
+            self._memory.summary = window.summary
             self._memory.add(prompt, result_text(value), extra)
             await ctx.checkpoint(self._memory.to_state())
 
@@ -389,16 +458,10 @@ class LLMAgent(Agent):
     # Acting ---------------------------------------------------------------------------------------------------------
 
     async def _tools(self, ctx: Context) -> dict[str, Tool]:
-        """The tools that the model is offered, found at the first ask: their agents need not be there before."""
-        if self._offered is None:
-            found: list[Found] = list(self._own())
-            for reference in self._references:
-                described = None
-                if reference.agent is not None:
-                    described = await ctx.call(reference.agent, "aip.describe")
-                found += chosen(reference, described)
-            self._offered = offered([*found, *await self._team.tools(ctx)])
-        return self._offered
+        found = await self._tool_list.found(ctx)
+        if self._members is None:
+            self._members = await self._team.tools(ctx)
+        return offered([*self._own_tools, *found, *self._members])
 
     def _own(self) -> list[Found]:
         return [
@@ -422,6 +485,7 @@ class LLMAgent(Agent):
             try:
                 outcomes[index] = pictures.result_text(await self._call(ctx, children, call))
             except AIPError as error:
+                self._tool_list.failed(call.tool and call.tool.agent, error)
                 outcomes[index] = error
 
         async with asyncio.TaskGroup() as group:
@@ -445,6 +509,27 @@ class LLMAgent(Agent):
         return await ctx.call(
             tool.agent, tool.capability, call.arguments, timeout_s=tool.timeout_s, idempotency_key=key
         )
+
+
+# It is no tool for a model: neither for that of an agent with `tools: [this one]`, nor for that of an MCP client.
+LLMAgent.capabilities["clear_conversation"].offered_as = {"named_only": True}
+
+
+async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:
+    """Whether a request that was refused with `error` is to be sent again, with less in it."""
+    if error.code != PromptTooLong.code:
+        return False
+    left = window.shorten()
+
+    async def recorded() -> str:
+        return left
+
+    # A repeated attempt meets the same refusal. It has to go on too, though its conversation may be shorter by now.
+    if turn_of(ctx).is_durable:
+        left = await ctx.step("window", recorded)
+    if left:
+        ctx.log.info("the model's window is full, so this leaves it: %s", left)
+    return bool(left)
 
 
 def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
@@ -605,7 +690,7 @@ class AskLimits:
         """The text that the model reads for a failed call. Raises the error if it ends the ask."""
         assert call.tool is not None
         error = call.tool.outcome_of(error)
-        if isinstance(error, ENDS_THE_ATTEMPT):
+        if ends_the_ask(call.tool.agent, error):
             raise error
         if isinstance(error, InvalidPayload):
             self._strike(call.tool, error.message)
@@ -629,72 +714,3 @@ def _arguments(text: str) -> dict[str, Any] | None:
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
         return None
     return value if isinstance(value, dict) else None
-
-
-# Memory -----------------------------------------------------------------------------------------------------------------
-
-
-class Conversation:
-    """The last turns of a conversation, oldest first, bounded by their number and by bytes.
-
-    A turn is a question and its answer. Tool calls and their results are not kept: they can be made again. An answer's extra
-    fields are kept under a bound of their own, since thinking is often longer than the answer: DeepSeek refuses a request with
-    tools (400) where one answer in it has lost its `reasoning_content`.
-
-    The checkpoint holds the whole memory, and a shard journals only the one place that differs from the checkpoint before
-    (`runtime/checkpoint.py`). So turns are encoded one by one, the newest first, and forgotten turns stay in the state until they
-    outnumber the others. A turn is thus written at most twice, however long the conversation is.
-    """
-
-    def __init__(self, turns_max: int, bytes_max: int) -> None:
-        self._turns: deque[Turn] = deque()
-        self._frames: deque[bytes] = deque()  # The encoded turns, after `_forgotten` older ones.
-        self._forgotten = 0
-        self._bytes = 0
-        self._extra_bytes = 0
-        self._turns_max = turns_max
-        self._bytes_max = bytes_max
-
-    def __len__(self) -> int:
-        return len(self._turns)
-
-    def add(self, asked: str, answered: str, own: dict[str, Any] | None = None) -> None:
-        """Remember a turn. One that is too large by itself is forgotten, with all that came before it."""
-        turn = (asked, answered, own or {})
-        self._append(turn, zlib.compress(msgspec.msgpack.encode(turn if own else turn[:2])))
-
-    def _append(self, turn: Turn, frame: bytes) -> None:
-        self._turns.append(turn)
-        self._frames.append(frame)
-        self._count(turn, 1)
-        while self._turns and (
-            len(self._turns) > self._turns_max
-            or self._bytes > self._bytes_max
-            or self._extra_bytes > EXTRA_BYTES_MAX
-        ):
-            self._count(self._turns.popleft(), -1)
-            self._forgotten += 1
-        if self._forgotten > len(self._turns):
-            for _ in range(self._forgotten):
-                self._frames.popleft()
-            self._forgotten = 0
-
-    def messages(self) -> Iterator[dict[str, Any]]:
-        for asked, answered, own in self._turns:
-            yield {"role": "user", "content": asked}
-            yield {"role": "assistant", "content": answered, **own}
-
-    def to_state(self) -> dict[str, Any]:
-        return {"version": STATE_VERSION, "turns": list(reversed(self._frames))}
-
-    def restore(self, state: Any) -> None:
-        """Restore the result of `to_state`, within today's bounds."""
-        if isinstance(state, dict) and state.get("version") in (2, STATE_VERSION):
-            for frame in reversed(state["turns"]):
-                asked, answered, *own = msgspec.msgpack.decode(zlib.decompress(frame))
-                self._append((asked, answered, own[0] if own else {}), frame)
-
-    def _count(self, turn: Turn, sign: int) -> None:
-        asked, answered, own = turn
-        self._bytes += sign * (len(asked.encode()) + len(answered.encode()))
-        self._extra_bytes += sign * (len(msgspec.json.encode(own)) if own else 0)

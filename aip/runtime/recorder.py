@@ -110,6 +110,8 @@ WAITS = (ApprovalNeeded, InputNeeded, Sleeping, BudgetExceeded)
 CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
 # A model never reads these, and no later attempt gets them from a record.
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled, EffectInDoubt)
+# The exception: an MCP server is down. Its effects end in doubt instead, so the work can go on with this error.
+SERVER_LOST = "tool.server_lost"
 
 
 class RecordedTurn(Protocol):
@@ -381,7 +383,9 @@ class Recorder:
             replays = asked.is_exact or asked.kind != "call" or result != b"\xc0"
         else:
             replays = (
-                asked.is_exact and isinstance(error, AIPError) and not isinstance(error, ENDS_THE_ATTEMPT)
+                asked.is_exact
+                and isinstance(error, AIPError)
+                and (not isinstance(error, ENDS_THE_ATTEMPT) or error.code == SERVER_LOST)
             )
             if isinstance(error, DeadlineExceeded) and 0 < self._turn.envelope.deadline <= self._clock():
                 replays = False  # The time of the attempt is over, which the receiver may notice first.

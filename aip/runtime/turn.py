@@ -247,7 +247,8 @@ class CellTurn:
         instance = activation.instance
         assert instance is not None
         if envelope.capability == "aip.describe":
-            return self._reply(instance.describe())
+            described = instance.describe()
+            return self._reply(await described if inspect.isawaitable(described) else described)
         given = codec.decode(envelope.payload)
         spec = type(instance).capabilities.get(envelope.capability)
         if spec is None and not instance.open_ended:

@@ -141,6 +141,8 @@ class _Steps:
     def _of_model(self, step: Json) -> dict[str, Value]:
         usage = {unit: amount for unit, amount in step["usage"].items() if unit != "tokens"}
         attributes, answer = spending(usage), step["result"] if isinstance(step["result"], dict) else None
+        if answer and answer.get("instead_of"):
+            attributes["gen_ai.response.model"] = str(answer.get("model"))
         if self._content and step["capability"] != "embed":
             messages = step["request"].get("messages")
             given = (

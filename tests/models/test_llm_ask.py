@@ -27,12 +27,11 @@ from aip.errors import (
 )
 from aip.model_tools import NAME_CHARS_MAX, RESULT_CHARS_MAX, Reference, chosen, offered, result_text
 from aip.models.chat import ToolCall
+from aip.models.conversation import EXTRA_BYTES_MAX, Conversation
 from aip.models.llm_agent import (
     CALLS_AT_ONCE_MAX,
-    EXTRA_BYTES_MAX,
     AskLimits,
     BadArguments,
-    Conversation,
     Looped,
     StepsExhausted,
 )

@@ -361,6 +361,7 @@ class _Capability(msgspec.Struct):
     output_by_field: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     resource: str | msgspec.UnsetType = msgspec.UNSET
     prompt: bool | msgspec.UnsetType = msgspec.UNSET
+    named_only: bool | msgspec.UnsetType = msgspec.UNSET
     durable: bool | msgspec.UnsetType = msgspec.UNSET
     effect: bool | msgspec.UnsetType = msgspec.UNSET
     approval: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET

@@ -62,7 +62,7 @@ def offered(manifests: Mapping[str, Manifest], kind: Kind) -> list[tuple[str, st
         (name, capability)
         for name, manifest in sorted(manifests.items())
         for capability, said in sorted(manifest["capabilities"].items())
-        if said.get("kind") != "stream" and kind_of(said) == kind
+        if said.get("kind") != "stream" and not said.get("named_only") and kind_of(said) == kind
     ]
 
 

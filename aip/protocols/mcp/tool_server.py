@@ -113,9 +113,10 @@ class ToolServer(Agent):
     async def on_stop(self, ctx: Context) -> None:
         await self._connection.close()
 
-    def describe(self) -> dict[str, Any]:
-        """The answer to `aip.describe`."""
-        return {"protocol": self._connection.protocol, **self._connection.catalogue.described()}
+    async def describe(self) -> dict[str, Any]:  # type: ignore[override]
+        """The answer to `aip.describe`. Like a call, it starts a server again that has died, or fails."""
+        connection = await self._connected()
+        return {"protocol": connection.protocol, **connection.catalogue.described()}
 
     def terms_of(self, capability: str) -> Terms:
         return Terms(approval=self.config.approval_of(capability))
@@ -215,7 +216,8 @@ class ToolServer(Agent):
     async def _wait_to_restart(self) -> None:
         """Count a death, and wait until the server may be started again. Raises `ToolServerDown` where it is given up."""
         clock = asyncio.get_running_loop().time
-        self._backoff.failed(clock())
+        if not self._backoff.given_up(clock()):  # Else frequent calls would keep it given up for good.
+            self._backoff.failed(clock())
         if self._backoff.given_up(clock()):
             raise ToolServerDown(
                 f"tool server {self.config.name} died {self._backoff.recent(clock())} times in {RESTART_WINDOW_S:g} s "

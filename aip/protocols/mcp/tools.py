@@ -229,7 +229,7 @@ def _described(manifest: Manifest) -> dict[str, Any]:
             "output": published(said.get("output") or {}),
         }
         for name, said in manifest["capabilities"].items()
-        if said.get("kind") != "stream"
+        if said.get("kind") != "stream" and not said.get("named_only")
     }
     return {"doc": manifest.get("doc") or "", "capabilities": capabilities}
 
