@@ -46,7 +46,7 @@ def isolate(monkeypatch: pytest.MonkeyPatch, folder: Path) -> list[str]:
     resolve = socket.getaddrinfo
 
     def only_loopback(host: Any, *rest: Any, **more: Any) -> Any:
-        if host not in (LOOPBACK, LOOPBACK.encode()):
+        if host not in (LOOPBACK, LOOPBACK.encode(), "localhost"):
             others.append(host)
             raise OSError(f"{host} is not part of this test")
         return resolve(host, *rest, **more)
