@@ -15,13 +15,14 @@ from scripted_server import Drop, Raw, Reply, Status, scripted
 
 import aip
 from aip.cli.transcript import _Page
-from aip.errors import BudgetExceeded, InputNeeded, InvalidPayload
+from aip.errors import BudgetExceeded, BulkheadFull, InputNeeded, InvalidPayload
 from aip.models import (
     CallLimitReached,
     Garbage,
     ModelFailed,
     Rejected,
     Unpriced,
+    Unreachable,
     WrongDimensions,
     embeddings,
 )
@@ -151,6 +152,20 @@ async def test_m5_a_model_without_prices_is_refused_where_money_is_limited() -> 
             with pytest.raises(Unpriced):
                 await embed(p)
     assert server.requests == []
+
+
+async def test_no_other_model_stands_in_after_an_outage_or_for_a_model_that_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with scripted(Status(503)) as first, scripted(embedded) as second:
+        models = model(first, retries=0, fallback=["spare"]), model(second, "models.spare")
+        async with platform(Finder, *models) as p:
+            with pytest.raises(Unreachable):
+                await p.call("finder/a", "find")
+            monkeypatch.setattr("aip.models.agent.WAITING_MAX", 0)
+            with pytest.raises(BulkheadFull) as raised:
+                await p.call("finder/a", "find")
+    assert (second.requests, raised.value.details.get("models")) == ([], None)
 
 
 async def test_an_endpoint_that_ignores_dimensions_is_paid_once() -> None:
