@@ -390,6 +390,10 @@ class Platform(PlatformAPI):
         return first_run(self.home, spec, self.submit_spec(spec))
 
     def submit_spec(self, spec: RunSpec) -> str:
+        if spec.plans or any(not use.spec.code_root for use in spec.pools):
+            from ..deployment.own_agents import continue_own_agents
+
+            continue_own_agents(self, spec)
         plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
         run: str = self.ask("orchestrator", "submit", spec=plain, is_bound=self.is_bound)
         return run
