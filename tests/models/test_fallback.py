@@ -215,6 +215,29 @@ async def test_a_repeated_attempt_gets_the_recorded_answer_of_the_fallback() -> 
     assert len(second.requests) == 1
 
 
+async def test_the_opaque_fields_of_one_vendor_reach_no_other_and_go_back_to_their_own() -> None:
+    call = {"id": "c1", "type": "function", "function": {"name": "confirm", "arguments": "{}"}}
+    signed = {**call, "extra_content": {"google": {"thought_signature": "SIGNED-BY-FIRST"}}}
+    message = {"role": "assistant", "reasoning_content": "THOUGHT-OF-FIRST", "tool_calls": [signed]}
+    of_first = Reply({"choices": [{"message": message, "finish_reason": "tool_calls"}]})
+    blocks = [
+        {"type": "thinking", "thinking": "THOUGHT-OF-SECOND", "signature": "SIGNED-BY-SECOND"},
+        {"type": "tool_use", "id": "c2", "name": "confirm", "input": {}},
+    ]
+    of_second = Reply({"type": "message", "role": "assistant", "content": blocks, "stop_reason": "tool_use"})
+    with scripted(of_first, DOWN, Say("done")) as first, scripted(of_second) as second:
+        models = model(first, fallback=["second"]), model(second, "models.second", api="messages")
+        async with platform(Careful, *models, answers={"sure": True}) as p:
+            assert await p.call("careful/a", "ask", prompt="Go") == "done"
+    to_first, to_second = str(first.requests[-1]), str(second.requests)
+    assert "c1" in to_second
+    assert "FIRST" not in to_second
+    assert "c2" in to_first
+    assert "SECOND" not in to_first
+    assert "SIGNED-BY-FIRST" in to_first
+    assert "THOUGHT-OF-FIRST" in to_first
+
+
 @pytest.mark.parametrize(
     ("fallbacks", "said"),
     [
