@@ -20,12 +20,14 @@ from model_kit import KEY, model
 from scripted_server import Reply, Say, Server, Status, scripted
 
 import aip
+from aip.cli.plan.models import missing_keys
 from aip.errors import Denied, NotFound
 from aip.models import ModelConfig, Rejected, Unreachable
 from aip.models.cloud import CLOUDS, check_destination, key_headers, key_of
 from aip.models.config import CLOUD_KEYS
-from aip.orchestration.parse import vocabulary
+from aip.orchestration.parse import parse, vocabulary
 from aip.projects.project import check_use
+from aip.settings import DEFAULT_LIMITS, Home
 from aip.testing import platform
 
 HELLO = [{"role": "user", "content": "hello"}]
@@ -165,6 +167,20 @@ def test_a_missing_extra_is_named(cloud: str, monkeypatch: pytest.MonkeyPatch) -
     with pytest.raises(NotFound) as raised:
         key_of(ModelConfig(base_url="http://127.0.0.1:1/v1", model="m", api_key=f"cloud:{cloud}"))
     assert raised.value.hint == f"pip install 'agent-infrastructure-platform[{cloud}]'"
+
+
+def test_the_check_of_a_plan_warns_of_a_host_that_gets_no_key(tmp_path: Path) -> None:
+    text = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: two}
+models:
+  right: {base_url: "https://shop.openai.azure.com/openai/v1", model: m, api_key: "cloud:azure"}
+  wrong: {base_url: "https://other.example/v1", model: m, api_key: "cloud:azure"}
+tasks: {ask: {agent: models.right, capability: chat}}
+"""
+    (problem,) = missing_keys(parse(text.encode(), "plan.yaml", DEFAULT_LIMITS), Home(tmp_path))
+    assert problem.message.startswith("models.wrong: the machine's credentials for azure are not sent")
 
 
 async def test_a_plan_cannot_send_the_machines_credentials_to_a_host_of_its_choice(

@@ -11,6 +11,7 @@ from ...model_catalogue import version
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
+from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import Plan
 from ...settings import Home
 from ..framework import text
@@ -87,6 +88,16 @@ def missing_keys(plan: Plan, home: Home) -> Iterator[Problem]:
 
     for model in models_of(plan.agents.values()):
         reference, at = str(model.config.get("api_key")), model.position
+        if reference in CLOUD_KEYS:
+            from ...models.cloud import check_usable
+            from ...models.config import CLOUD_PREFIX
+
+            try:
+                check_usable(reference.removeprefix(CLOUD_PREFIX), str(model.config.get("base_url")))
+            except AIPError as error:
+                yield Problem(
+                    "plan.secret", at.file, at.line, at.column, f"{model.name}: {error.message}", error.hint
+                )
         if not secret.is_reference(reference):
             continue
         name = reference.removeprefix(secret.PREFIX)
