@@ -60,7 +60,8 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(name, str):
         return dict(config)
     implied: dict[str, Any] = {}
-    named = {"model": name.removeprefix(LITERAL)}
+    # Without an address the mark stays: else a second reading would find a provider that no rule has seen.
+    named = {"model": name.removeprefix(LITERAL) if "base_url" in config else name}
     thinks = reasoning not in (None, "none")
     if prefix := _provider_in(name, has_address="base_url" in config):
         provider, name = PROVIDERS[prefix], name.removeprefix(f"{prefix}:")

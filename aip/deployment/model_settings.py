@@ -14,11 +14,8 @@ from ..orchestration.parse.agents import models_of
 from ..orchestration.plan import AgentSpec, Plan
 
 _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
-_DEARER = (
-    "cache_write",
-    "tiers",
-    "request",
-)  # Parts of prices that make a bill higher than input and output alone.
+# Parts of prices that make a bill higher than input and output alone.
+_DEARER = ("cache_write", "tiers", "request")
 
 
 def with_prices(

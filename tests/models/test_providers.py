@@ -15,7 +15,7 @@ from scripted_server import Say, scripted
 from aip.deployment.model_settings import incomplete_prices, with_prices
 from aip.errors import PlanInvalid
 from aip.gateway.untrusted_plan import violations
-from aip.model_providers import PROVIDERS
+from aip.model_providers import PROVIDERS, with_defaults
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
@@ -90,6 +90,11 @@ def test_written_settings_go_before_the_providers() -> None:
 def test_a_name_with_a_colon_at_an_address_is_no_provider(written: str, sent: str) -> None:
     model = submitted(f"{{base_url: 'http://h/v1', model: '{written}', {FREE}}}")
     assert (model.model, model.provider, model.api_key, model.timeout_s) == (sent, "", "", 120.0)
+
+
+def test_a_literal_name_without_an_address_never_becomes_a_provider() -> None:
+    with pytest.raises(pydantic.ValidationError, match="base_url"):
+        ModelConfig.model_validate(with_defaults({"model": "literal:openai:gpt-4o"}))
 
 
 def test_settings_that_a_run_has_stored_are_not_read_anew() -> None:
