@@ -3,6 +3,10 @@
     models:
       writer: anthropic:claude-sonnet-5-5
       judge: {model: "openai:gpt-6-sol", reasoning: high}
+      proxied: {provider: anthropic, model: claude-sonnet-5-5, base_url: "https://proxy.example.com/v1"}
+
+Beside a `base_url` a name is sent as it is written: gateways take names such as `openai:gpt-4o`, and must not get the provider's
+key for that.
 
 Written settings go before those from here. Prices and windows are in `model_catalogue.py`, because they change with a library,
 while the parser has to read a stored plan as it did at first.
@@ -39,7 +43,6 @@ PROVIDERS = {
     "together": Provider("https://api.together.xyz/v1", "TOGETHER_API_KEY", "together"),
     "xai": Provider("https://api.x.ai/v1", "XAI_API_KEY", "x-ai"),
 }
-LITERAL = "literal:"  # Before a name that an endpoint takes with a provider's prefix, as some gateways do.
 
 # Thinking counts against the limit of an answer, and a model may be silent while it thinks.
 THINKING_OUTPUT_TOKENS = 16_384  # Some models of these families refuse a higher limit.
@@ -60,12 +63,12 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(name, str):
         return dict(config)
     implied: dict[str, Any] = {}
-    # Without an address the mark stays: else a second reading would find a provider that no rule has seen.
-    named = {"model": name.removeprefix(LITERAL) if "base_url" in config else name}
+    named: dict[str, str] = {}
     thinks = reasoning not in (None, "none")
-    if prefix := _provider_in(name, has_address="base_url" in config):
-        provider, name = PROVIDERS[prefix], name.removeprefix(f"{prefix}:")
+    if "base_url" not in config and "provider" not in config and (prefix := provider_in(name)):
+        name = name.removeprefix(f"{prefix}:")
         named = {"provider": prefix, "model": name}
+    if (provider := PROVIDERS.get(str(named.get("provider") or config.get("provider")))) is not None:
         implied = {"base_url": provider.base_url, "api": provider.api}
         # A server on the user's machine is silent while it loads a model.
         implied |= {"api_key": f"secret:{provider.key}"} if provider.key else SLOW
@@ -76,12 +79,10 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
     return {**implied, **config, **named}
 
 
-def _provider_in(model: str, has_address: bool) -> str:
+def provider_in(model: str) -> str:
     """The provider that a model's name begins with, or ""."""
     prefix, _, name = model.partition(":")
-    # `mistral:7b` at an address is a tag of Ollama. Mistral's own names have Mistral, Codestral, Pixtral and the like in them.
-    is_tag = has_address and prefix == "mistral" and "tral" not in name
-    return prefix if name and prefix in PROVIDERS and not is_tag else ""
+    return prefix if name and prefix in PROVIDERS else ""
 
 
 def is_relayed(model: str) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..errors import UsageError
 from ..model_catalogue import find, prices_of, with_listed
-from ..model_providers import PROVIDERS
+from ..model_providers import PROVIDERS, provider_in
 from ..orchestration.parse import Problem
 from ..orchestration.parse.agents import models_of
 from ..orchestration.plan import AgentSpec, Plan
@@ -69,6 +69,19 @@ def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:
             message = f"its prices lack {' and '.join(lacking)}, so the bill can be higher than the charges"
             yield _problem(
                 model, message, "add what is lacking; or write model: PROVIDER:NAME without prices"
+            )
+
+
+def unused_prefixes(plan: Plan) -> Iterator[Problem]:
+    """Warnings about a `PROVIDER:NAME` that is sent whole, because it stands beside an address."""
+    for model in models_of(plan.agents.values()):
+        name = str(model.config.get("model"))
+        prefix = provider_in(name)
+        # `mistral:7b` is a tag of Ollama. Mistral's own names have Mistral, Codestral, Pixtral and the like in them.
+        if prefix and (prefix != "mistral" or "tral" in name[len(prefix) :]):
+            hint = f"for a proxy of {prefix}, write provider: {prefix} and model: {name.removeprefix(f'{prefix}:')}"
+            yield replace(
+                _problem(model, f"its endpoint gets the whole name {name}", hint), code="plan.value"
             )
 
 

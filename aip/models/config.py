@@ -45,7 +45,7 @@ class ModelConfig(BaseModel):
 
     base_url: str
     model: str = Field(min_length=1, max_length=200)
-    provider: str = ""  # From `model: PROVIDER:NAME`.
+    provider: str = ""  # Written, or from `model: PROVIDER:NAME`.
     api: Literal["chat", "responses", "messages"] = "chat"
     api_key: str = ""  # `secret:NAME` or one of `CLOUD_KEYS`; empty for a server that asks for none.
     api_version: str = Field(default="", pattern=r"^[A-Za-z0-9.-]{0,40}$")  # Azure's `?api-version=`.

@@ -13,6 +13,8 @@ import pytest
 from click.testing import Result
 from platform_double import Double
 
+from aip.model_providers import PROVIDERS
+
 Type = Callable[..., Result]
 
 
@@ -131,8 +133,10 @@ def test_a_providers_model_gets_its_usual_key_and_no_temperature(
     ask: Type, endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GROQ_API_KEY", "gsk-4711")
+    url = f"http://127.0.0.1:{endpoint.server_port}/v1"
+    monkeypatch.setitem(PROVIDERS, "groq", PROVIDERS["groq"]._replace(base_url=url))
     endpoint.script = [proposal("name")]
-    result = ask("--model", "groq:openai/gpt-oss-20b", "--api-key", "")
+    result = ask("--model", "groq:openai/gpt-oss-20b", "--api-key", "", "--model-url", "")
     assert result.exit_code == 0, result.output
     assert (endpoint.heard[0]["model"], endpoint.keys) == ("openai/gpt-oss-20b", ["Bearer gsk-4711"])
     assert "temperature" not in endpoint.heard[0]

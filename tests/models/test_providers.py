@@ -12,10 +12,10 @@ import yaml
 from genai_prices.data import providers
 from scripted_server import Say, scripted
 
-from aip.deployment.model_settings import incomplete_prices, with_prices
+from aip.deployment.model_settings import incomplete_prices, unused_prefixes, with_prices
 from aip.errors import PlanInvalid
 from aip.gateway.untrusted_plan import violations
-from aip.model_providers import PROVIDERS, with_defaults
+from aip.model_providers import PROVIDERS
 from aip.models import ModelAgent, ModelConfig, Prices
 from aip.orchestration.egress import is_egress
 from aip.orchestration.parse import parse
@@ -68,7 +68,7 @@ def test_the_catalogue_knows_each_provider_at_our_address_for_it(name: str) -> N
 
 def test_written_settings_go_before_the_providers() -> None:
     model = submitted(
-        "{model: 'openai:gpt-6-sol', base_url: 'http://h/v1', api: chat, api_key: none, timeout: 5s,"
+        "{provider: openai, model: gpt-6-sol, base_url: 'http://h/v1', api: chat, api_key: none, timeout: 5s,"
         " max_output_tokens: 99, context_tokens: 9000, prices: {input: 1, output: 2}}"
     )
     assert (model.base_url, model.model, model.api, model.api_key) == ("http://h/v1", "gpt-6-sol", "chat", "")
@@ -84,7 +84,7 @@ def test_written_settings_go_before_the_providers() -> None:
         ("mistral:7b", "mistral:7b"),
         ("mistral:latest", "mistral:latest"),
         ("ft:gpt-4o-2024-08-06:acme::1", "ft:gpt-4o-2024-08-06:acme::1"),
-        ("literal:openai:gpt-4o", "openai:gpt-4o"),
+        ("openai:gpt-4o", "openai:gpt-4o"),
     ],
 )
 def test_a_name_with_a_colon_at_an_address_is_no_provider(written: str, sent: str) -> None:
@@ -92,9 +92,12 @@ def test_a_name_with_a_colon_at_an_address_is_no_provider(written: str, sent: st
     assert (model.model, model.provider, model.api_key, model.timeout_s) == (sent, "", "", 120.0)
 
 
-def test_a_literal_name_without_an_address_never_becomes_a_provider() -> None:
-    with pytest.raises(pydantic.ValidationError, match="base_url"):
-        ModelConfig.model_validate(with_defaults({"model": "literal:openai:gpt-4o"}))
+@pytest.mark.parametrize(("name", "warnings"), [("anthropic:claude-haiku-4-5", 1), ("mistral:7b", 0)])
+def test_a_providers_prefix_beside_an_address_gets_a_warning(name: str, warnings: int) -> None:
+    found = unused_prefixes(plan(f"{{base_url: 'http://h/v1', model: '{name}', {FREE}}}"))
+    assert ["provider: anthropic and model: claude-haiku-4-5" in one.suggestion for one in found] == [
+        True
+    ] * warnings
 
 
 def test_settings_that_a_run_has_stored_are_not_read_anew() -> None:
@@ -232,7 +235,9 @@ async def test_a_call_is_charged_at_the_catalogues_prices(monkeypatch: pytest.Mo
     details = {"cache_write_tokens": 800}
     usage = {"prompt_tokens": 1_000, "completion_tokens": 10, "prompt_tokens_details": details}
     with scripted(Say("hello", usage=usage)) as server:
-        writer = configured(ModelAgent, "models.w", model="openai:gpt-6-sol", base_url=server.url, api="chat")
+        writer = configured(
+            ModelAgent, "models.w", provider="openai", model="gpt-6-sol", base_url=server.url, api="chat"
+        )
         async with platform(writer, budget={"usd_micro": 1_000_000}) as running:
             answer = await running.call("models.w/1", "chat", messages=[{"role": "user", "content": "hi"}])
     assert server.requests[0]["model"] == "gpt-6-sol"

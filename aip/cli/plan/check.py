@@ -95,11 +95,11 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     """Written prices that lack a rate, and keys that are missing if the plan is to run on this machine."""
     if not has_models(plan):
         return []
-    from ...deployment.model_settings import incomplete_prices
+    from ...deployment.model_settings import incomplete_prices, unused_prefixes
     from .models import missing_keys
 
     keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()
-    return [*keys, *incomplete_prices(plan, time.time())]
+    return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time())]
 
 
 def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[str, Any]]:

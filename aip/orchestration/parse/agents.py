@@ -273,6 +273,8 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = found.integer(key, 0, CALL_RETRIES_MAX)
             case "concurrency":
                 config[key] = found.integer(key, 1, CALLS_MAX)
+            case "provider":
+                config[key] = found.choice(key, tuple(PROVIDERS))
             case "api":
                 config[key] = found.choice(key, MODEL_APIS)
             case "reasoning" if isinstance(found[key].value, str):

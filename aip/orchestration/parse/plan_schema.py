@@ -135,7 +135,7 @@ def _agent() -> Schema:
 def _model_entry() -> Schema:
     """`PROVIDER:NAME`, or a map that has such a name or an address."""
     with_provider = _text(f"^({'|'.join(PROVIDERS)}):.+$")
-    ways = [{"required": ["base_url"]}, {"properties": {"model": with_provider}}]
+    ways = [{"required": ["base_url"]}, {"required": ["provider"]}, {"properties": {"model": with_provider}}]
     # A pattern applies to texts only, the other keywords to maps only.
     return (
         _section("model", _model(), ("model",))
@@ -151,6 +151,7 @@ def _model() -> Schema:
     return {
         "base_url": _text(v.MODEL_URL_FORM),
         "model": _text(v.MODEL_FORM),
+        "provider": {"enum": list(PROVIDERS)},
         "api": {"enum": list(v.MODEL_APIS)},
         "api_key": {"anyOf": [_text(v.REFERENCE_FORM), {"enum": [*v.CLOUD_KEYS, v.NO_KEY]}]},
         "api_version": _text(v.API_VERSION_FORM),

@@ -82,6 +82,7 @@ KNOWN: dict[str, dict[str, str]] = {
     "model": {
         "base_url": "The URL of the endpoint, such as http://127.0.0.1:8000/v1; left out, the provider's.",
         "model": "PROVIDER:NAME, such as anthropic:claude-sonnet-5-5, or the endpoint's name for the model.",
+        "provider": "The provider behind a base_url, such as anthropic: it gives the API, the key, the window and the prices.",
         "api": "The API that the endpoint speaks: chat (completions), responses or messages.",
         "api_key": "A reference to the key: secret:NAME, or cloud:azure, cloud:vertex or cloud:bedrock; or none.",
         "api_version": "The api-version of an Azure endpoint that needs one, such as 2024-10-21.",
