@@ -139,10 +139,10 @@ class Exchange:
         answer = await self._answer(request)
         if request.schema is None or answer.tool_calls:
             return self._result(answer, None)
-        value, problems = structured_output.parsed(answer.text, request.schema)
+        value, problems = self._parsed(answer, request.schema)
         if problems and answer.finish != "length":  # A value that the limit cut in half cannot be repaired.
             answer = await self._answer(structured_output.repair(request, answer.as_message(), problems))
-            value, problems = structured_output.parsed(answer.text, request.schema)
+            value, problems = self._parsed(answer, request.schema)
         if problems:
             raise self._unstructured(answer, problems)
         return self._result(answer, value)
@@ -176,7 +176,7 @@ class Exchange:
         if request.schema is None or answer.tool_calls:
             yield self._result(answer, None)
             return
-        value, problems = structured_output.parsed(answer.text, request.schema)
+        value, problems = self._parsed(answer, request.schema)
         if problems:
             raise self._unstructured(answer, problems)
         yield self._result(answer, value)
@@ -218,6 +218,14 @@ class Exchange:
             else:
                 sent.accepted()
                 return answer
+
+    def _parsed(self, answer: Answer, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
+        """The value in an answer, and its problems. After an answer in prose the schema is sent in words."""
+        value, problems = structured_output.parsed(answer.text, schema)
+        if answer.finish != "length" and problems and problems[0].startswith(structured_output.NOT_JSON):
+            # The endpoint ignores the field, so each call would be paid twice.
+            self.model.remember_refused(schema)
+        return value, problems
 
     def _check_answered(self, answer: Answer, request: Request) -> None:
         """Raise the error of a reply without a usable answer. It was paid for, and is not retried."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
+NOT_JSON = "it is not JSON"
 
 
 def check_schema(schema: Mapping[str, Any]) -> None:
@@ -73,7 +74,7 @@ def parsed(text: str, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
     try:
         value = msgspec.json.decode(_unfenced(text))
     except (msgspec.DecodeError, UnicodeEncodeError, RecursionError) as error:
-        return None, [f"it is not JSON: {str(error)[:PROBLEM_CHARS_MAX]}"]
+        return None, [f"{NOT_JSON}: {str(error)[:PROBLEM_CHARS_MAX]}"]
     problems = _compiled(schema).problems(value)
     return (None, problems) if problems else (value, [])
 
