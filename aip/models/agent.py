@@ -55,7 +55,7 @@ class EmbedAnswer(TypedDict):
 
 
 class ModelAgent(Agent):
-    """A language model behind an OpenAI-compatible endpoint."""
+    """A language model behind chat completions, Responses or Messages."""
 
     reentrant = True
     Config: ClassVar[Any] = ModelConfig

@@ -105,12 +105,9 @@ class Dialect:
         self._limit_field = config.output_limit_field if config.api == "chat" else self.codec.limit_field
         self._refused: set[str] = set()
 
-    def headers(self, key: str) -> dict[str, str]:
-        """The headers of a request, by lower-case names. References to secrets stay as they are."""
-        if self.config.api == "messages":
-            own = {"anthropic-version": messages.VERSION} | ({"x-api-key": key} if key else {})
-        else:
-            own = {"authorization": f"Bearer {key}"} if key else {}
+    def headers(self) -> dict[str, str]:
+        """The headers of a request but that of the key, by lower-case names. References to secrets stay as they are."""
+        own = {"anthropic-version": messages.VERSION} if self.config.api == "messages" else {}
         return own | {name.lower(): value for name, value in self.config.headers.items()}
 
     def body(self, request: Request, *, streamed: bool) -> dict[str, Any]:
@@ -139,7 +136,8 @@ class Dialect:
         field = next(name for name in (self.codec.limit_field, *OTHER_LIMIT_FIELD) if name in body)
         if isinstance(error, PromptTooLong):
             sure = meter.sure_output_limit(request, self.config)
-            return {**body, field: sure} if 1 <= sure < body[field] else None
+            thinking = self.config.reasoning if isinstance(self.config.reasoning, int) else 0
+            return {**body, field: sure} if thinking < sure < body[field] else None
         if not isinstance(error, Rejected):
             return None
         words = error.message.lower()

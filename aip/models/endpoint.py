@@ -149,7 +149,7 @@ class Endpoint:
             sent = {key: await key.current(ends - now()) for key in self._keys()}
             headers = {
                 **cloud.key_headers(self._config, sent[self._key]),
-                **self._dialect.headers(""),
+                **self._dialect.headers(),
                 **{name: sent[key] for name, key in self._secret_headers.items()},
             }
             try:

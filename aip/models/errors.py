@@ -170,11 +170,6 @@ class Unpriced(Refused):
     code = "model.unpriced"
 
 
-def without_key(text: str, key: str) -> str:
-    """Replace the key, then shorten the text: in the other order half of the key could stay."""
-    return (text.replace(key, "[secret]") if key else text)[:QUOTE_CHARS_MAX]
-
-
 # From an endpoint's error to a class ------------------------------------------------------------------------------------
 
 

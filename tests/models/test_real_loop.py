@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import socket
 import subprocess
 import time
@@ -18,18 +19,21 @@ from typing import Any
 
 import pytest
 from model_kit import model
-from scripted_server import Reply, scripted
+from scripted_server import Raw, Reply, scripted
 
 import aip
 from aip.errors import ApprovalNeeded, to_record
 from aip.runtime.approval import APPROVED, Grant, asked, label
-from aip.testing import RUN, platform
+from aip.testing import RUN, configured, platform
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 CACHE = Path(os.environ.get("AIP_MODELS_CACHE") or Path.home() / ".cache" / "aip-models") / "llama"
 SERVER, MODEL = CACHE / "server" / "bin" / "llama-server", CACHE / "SmolLM2-360M-Instruct.gguf"
 TEMPLATE = Path(__file__).parents[2] / "scripts" / "models" / "tools.jinja"
+EXAMPLE = Path(__file__).parents[2] / "examples" / "support" / "agents.py"
+PATHS = {"chat": "/chat/completions", "responses": "/responses", "messages": "/messages"}
+ORDER = {"type": "object", "properties": {"order_id": {"type": "string"}}, "required": ["order_id"]}
 CALL_S = 600.0
 
 loopback = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -54,7 +58,7 @@ class Support(aip.LLMAgent):
         return "refunded"
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     if not SERVER.is_file() or not MODEL.is_file():
         pytest.skip("not run: no llama.cpp here; scripts/models/install-llama puts it there")
@@ -66,7 +70,7 @@ def url() -> Iterator[str]:
             while server.poll() is None and not is_ready(f"http://127.0.0.1:{port}/health"):
                 time.sleep(0.2)
             assert server.poll() is None, "the server has ended"
-            yield f"http://127.0.0.1:{port}/v1/chat/completions"
+            yield f"http://127.0.0.1:{port}/v1"
         finally:
             server.kill()
 
@@ -77,13 +81,17 @@ def is_ready(url: str) -> bool:
     return False
 
 
+def posted(url: str, body: dict[str, Any]) -> bytes:
+    request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"})
+    with loopback.open(request) as answer:
+        return answer.read()
+
+
 async def test_a_loop_goes_on_in_another_cell_after_its_approval_and_pays_each_answer_once(url: str) -> None:
     answers: list[dict[str, Any]] = []
 
     def passed_on(body: dict[str, Any]) -> Reply:
-        request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"})
-        with loopback.open(request) as answer:
-            answers.append(json.load(answer))
+        answers.append(json.loads(posted(url + PATHS["chat"], body)))
         return Reply(answers[-1])
 
     fields: dict[str, Any] = {"idempotency_key": "work"}
@@ -104,3 +112,46 @@ async def test_a_loop_goes_on_in_another_cell_after_its_approval_and_pays_each_a
     assert made == [("order", "A17"), ("refund", question.arguments)]
     assert len(answers) == 3
     assert p.spent["tokens"] == sum(one["usage"]["total_tokens"] for one in answers)
+
+
+@pytest.mark.parametrize("api", PATHS)
+async def test_the_support_example_refunds_through_each_api(
+    url: str, api: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # Without the example's MCP server, which needs a running platform.
+    support = configured(runpy.run_path(str(EXAMPLE))["Support"], "support", {"tools": [], "temperature": 0})
+    fields: dict[str, Any] = {"idempotency_key": "work"}
+    given = {"prompt": "My order A17 is broken.", "timeout_s": CALL_S, "fields": fields}
+    with scripted(lambda body: Raw(posted(url + PATHS[api], body))) as counter:
+        writer = model(counter, api=api, timeout_s=CALL_S, idle_timeout_s=CALL_S)
+        async with platform(support, writer, budget={"tokens": 10**6}) as p:
+            with pytest.raises(ApprovalNeeded) as needed:
+                await p.call("support/a", "ask", **given)
+            question = asked(to_record(needed.value), RUN)
+            assert question is not None
+            fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
+            assert await p.call("support/a", "ask", **given)
+            assert capsys.readouterr().out.count("USD for A17") == 1
+            assert len(counter.requests) == 3
+
+
+@pytest.mark.parametrize("api", PATHS)
+async def test_a_streamed_answer_has_its_text_its_calls_and_the_prompts_count_of_a_whole_one(
+    url: str, api: str
+) -> None:
+    with scripted(lambda body: Raw(posted(url + PATHS[api], body))) as counter:
+        async with platform(model(counter, api=api, timeout_s=CALL_S, idle_timeout_s=CALL_S)) as p:
+            tools = [{"type": "function", "function": {"name": "order", "parameters": ORDER}}]
+            again = {
+                "messages": [{"role": "user", "content": "My order A17 is broken."}],
+                "temperature": 0,
+                "timeout_s": CALL_S,
+            }
+            for more in ({}, {"tools": tools}):
+                whole = await p.call("models.writer/any", "chat", max_output_tokens=40, **again, **more)
+                stream = p.stream("models.writer/any", "chat_stream", max_output_tokens=40, **again, **more)
+                *deltas, last = [part async for part in stream]
+                assert "".join(part["delta"] for part in deltas) == last["text"]
+                assert [call["name"] for call in last["tool_calls"]] == ["order"] * len(more)
+                assert (whole["usage"]["reported"], last["usage"]["reported"]) == (True, True)
+                assert whole["usage"]["input_tokens"] == last["usage"]["input_tokens"]
