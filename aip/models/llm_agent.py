@@ -485,7 +485,7 @@ class LLMAgent(Agent):
             try:
                 outcomes[index] = pictures.result_text(await self._call(ctx, children, call))
             except AIPError as error:
-                self._tool_list.failed(call.tool and call.tool.agent, error)
+                self._tool_list.failed(call.tool.agent if call.tool else None, error)
                 outcomes[index] = error
 
         async with asyncio.TaskGroup() as group:

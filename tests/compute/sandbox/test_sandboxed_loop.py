@@ -15,7 +15,9 @@ import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
 from aip.errors import ApprovalNeeded, EffectInDoubt, Killed, to_record
+from aip.models import Unreachable
 from aip.runtime.approval import APPROVED, Grant, asked, label
+from aip.runtime.fallback import NEXT
 
 FOLDER, ENTRY = Path(__file__).parent / "looping", "looping_agents:Support"
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -32,6 +34,8 @@ class Writer(aip.Agent):
     async def handle(self, capability: str, arguments: dict, ctx: aip.Context) -> dict:
         requests.append(arguments)
         last = arguments["messages"][-1]
+        if last["content"] == "7" and ctx.agent.startswith("models.writer"):
+            raise Unreachable("503", **{NEXT: ["second"]})
         calls = []
         if last["role"] == "user":
             usd = 13 if last["content"] == "13" else float(last["content"]) + next(cents) / 100
@@ -55,9 +59,8 @@ async def p():
         Sandboxed, "support", entry=ENTRY, code_root=str(FOLDER), manifest=found[ENTRY]
     )
     effects = {"bank": lambda wish: paid.append(wish["usd"]) or "paid"}
-    async with aip.testing.platform(
-        support, aip.testing.configured(Writer, "models.writer"), effects=effects
-    ) as running:
+    models = (aip.testing.configured(Writer, f"models.{name}") for name in ("writer", "second"))
+    async with aip.testing.platform(support, *models, effects=effects) as running:
         yield running
 
 
@@ -75,6 +78,16 @@ async def test_the_loop_goes_on_at_the_call_that_was_approved(p) -> None:
     fields["labels"] = ((APPROVED, label([Grant(question.digest, "role:editor")])),)
     assert await p.call("support/a", "ask", prompt="80", fields=fields) == "paid"
     assert (paid, len(requests)) == ([question.arguments["usd"]], 2)
+
+
+async def test_its_cell_goes_on_to_the_fallback_of_its_model(p) -> None:
+    p.approver = lambda _: True
+    try:
+        assert await p.call("support/a", "ask", prompt="7") == "paid"
+    finally:
+        p.approver = None
+    assert requests[0] == requests[1]
+    assert (len(requests), len(paid)) == (3, 1)
 
 
 async def test_a_kill_order_on_an_own_tool_holds(p) -> None:
