@@ -41,6 +41,7 @@ from .errors import (
     endpoint_error,
     error_in,
 )
+from .extra_settings import reference_in
 
 if TYPE_CHECKING:
     from httpx2 import AsyncClient, Response
@@ -71,9 +72,9 @@ class Endpoint:
         import httpx2
 
         self._secret_headers = {
-            name.lower(): ApiKey.of_secret(value)
+            name.lower(): ApiKey.of_secret(reference)
             for name, value in self._config.headers.items()
-            if secret.is_reference(value)
+            if (reference := reference_in(value))
         }
         self._client = httpx2.AsyncClient(
             headers={"user-agent": "aip", "accept": "application/json"},
@@ -147,11 +148,9 @@ class Endpoint:
         now = asyncio.get_running_loop().time
         for is_last in (False, True):
             sent = {key: await key.current(ends - now()) for key in self._keys()}
-            headers = {
-                **cloud.key_headers(self._config, sent[self._key]),
-                **self._dialect.headers(),
-                **{name: sent[key] for name, key in self._secret_headers.items()},
-            }
+            headers = {**cloud.key_headers(self._config, sent[self._key]), **self._dialect.headers()}
+            for name, key in self._secret_headers.items():
+                headers[name] = headers[name].rpartition(secret.PREFIX)[0] + sent[key]
             try:
                 async with aclosing(self._reply(path, body, headers, timeout_s, ends, idle_s)) as parts:
                     async for part in parts:

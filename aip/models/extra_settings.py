@@ -95,6 +95,12 @@ def _reasoning_fault(config: ModelConfig) -> str:
     return ""
 
 
+def reference_in(header: str) -> str | None:
+    """The `secret:NAME` at the end of a header's value. One word may stand before it, such as `Bearer`."""
+    word, _, last = header.rpartition(" ")
+    return last if secret.is_reference(last) and " " not in word else None
+
+
 def _header_faults(config: ModelConfig) -> Iterator[str]:
     if len(config.headers) > HEADERS_MAX:
         yield f"too many: {len(config.headers)}, limit {HEADERS_MAX}"
@@ -112,10 +118,10 @@ def _header_faults(config: ModelConfig) -> Iterator[str]:
             yield f"{given} changes the price of a token, so a call could cost more than is reserved; leave it out"
         elif len(value) > HEADER_CHARS_MAX or not HEADER_VALUE.fullmatch(value):
             yield f"{given} must be one line of 1 to {HEADER_CHARS_MAX} ASCII characters, without spaces around it"
-        elif not secret.is_reference(value) and (
+        elif reference_in(value) is None and (
             SECRET_NAME.search(name) or SECRET_VALUE.match(value) or secret.PREFIX in value
         ):
-            yield f"{given} holds a secret: write secret:NAME, and keep the whole value with `aip secret set NAME`"
+            yield f"{given} holds a secret: write secret:NAME or Bearer secret:NAME, and keep it with `aip secret set NAME`"
 
 
 def _body_faults(config: ModelConfig) -> Iterator[str]:

@@ -397,10 +397,15 @@ async def test_a_redirect_is_followed_only_where_no_header_would_go_along() -> N
     assert KEY not in str(there.headers)
 
 
-async def test_a_secret_in_a_header_is_sent_and_never_shown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PROXY", "Bearer proxy-4711")
+@pytest.mark.parametrize(
+    ("header", "kept"), [("secret:PROXY", "Bearer proxy-4711"), ("Bearer secret:PROXY", "proxy-4711")]
+)
+async def test_a_secret_in_a_header_is_sent_and_never_shown(
+    header: str, kept: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PROXY", kept)
     with scripted(error(400, "bad token proxy-4711", "invalid")) as server:
-        async with platform(model(server, headers={"Proxy-Auth": "secret:PROXY", "X-Title": "shop"})) as p:
+        async with platform(model(server, headers={"Proxy-Auth": header, "X-Title": "shop"})) as p:
             with pytest.raises(models.Rejected, match=r"bad token \[secret\]"):
                 await chat(p)
     assert (server.headers[0]["proxy-auth"], server.headers[0]["x-title"]) == ("Bearer proxy-4711", "shop")
