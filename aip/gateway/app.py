@@ -21,6 +21,7 @@ from ..errors import AIPError, NotFound, UsageError
 from ..settings import Home
 from . import console, protocols, settings
 from .auth import OPEN_PATHS, AuthMiddleware, Tokens, refusal_of
+from .cors import CrossOriginMiddleware
 from .disconnect import disconnected
 from .kill_routes import KILL_ROUTES
 from .listen import Endpoint, listening
@@ -67,7 +68,7 @@ def application(
     chosen = settings.load(home).with_public(public)
     url = chosen.url or (places[0].url if places else "")
     service = Service(home, chosen, url)
-    mounted = [Mounted(mount, service, chosen.url) for mount in mounts]
+    mounted = [Mounted(mount, service, chosen.url, chosen.origins) for mount in mounts]
     public_paths = [(mount, mount.public_paths(chosen.public)) for mount in mounts]
     metadata = ResourceMetadata(mounts, chosen)
     public_per_s = {
@@ -111,6 +112,7 @@ def application(
             *(route for one in mounted for route in one.routes()),
         ],
         middleware=[
+            Middleware(CrossOriginMiddleware, mounts=mounts, origins=chosen.origins),
             *([signatures] if chosen.dids else []),
             Middleware(
                 AuthMiddleware,

@@ -11,13 +11,14 @@ Each refusal has the form that the protocol gives to errors (`Mount.problem`).
 
 **Host and Origin.** A page of any site can make a browser send requests to a name that it lets point to the gateway's address
 (DNS rebinding). So a request over plain HTTP must name an IP address, this machine or the host of `url` in gateway.yaml. Over TLS
-the certificate has proven the name. An `Origin` must be on the same host, or local.
+the certificate has proven the name. An `Origin` must be on the same host, or local. A `cross_origin` mount also takes the
+`origins` of gateway.yaml (`cors.py`).
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -60,6 +61,7 @@ class Mount:
     nesting_max: int = DEFAULT_LIMITS.payload_depth_max
     body_s_max: float = BODY_S
     problem: Callable[[BaseException], Response] = problem_response
+    cross_origin: bool = False  # Whether pages of the `origins` in gateway.yaml may call it.
 
     def covers(self, path: str) -> bool:
         return path == self.path or path.startswith(f"{self.path}/")
@@ -76,10 +78,11 @@ class Mount:
 class Mounted:
     """The ASGI app of a mount: its checks, then the app of its protocol."""
 
-    def __init__(self, mount: Mount, service: Service, url: str = "") -> None:
+    def __init__(self, mount: Mount, service: Service, url: str = "", origins: Collection[str] = ()) -> None:
         self.mount = mount
         self._service = service
         self._own_host = urlsplit(url).hostname
+        self._origins = origins if mount.cross_origin else None
         self._app: ASGIApp | None = None
 
     def routes(self) -> list[Route]:
@@ -104,7 +107,7 @@ class Mounted:
 
         request = Request(scope, receive)
         try:
-            check_host(request, self._own_host)
+            check_host(request, self._own_host, self._origins)
             self._check_scope(scope)
             body = await read_bytes(request, self.mount.size_bytes_max, self.mount.body_s_max)
             check_nesting(body, self.mount.nesting_max)
@@ -134,8 +137,8 @@ class Mounted:
             raise NotAllowed(f"this key is limited to {covered}, and does not cover {self.mount.path}")
 
 
-def check_host(request: Request, own_host: str | None) -> None:
-    """Raises `ForeignHost`."""
+def check_host(request: Request, own_host: str | None, origins: Collection[str] | None = None) -> None:
+    """Raises `ForeignHost`. `origins`: those of gateway.yaml, on a path where they count."""
     host = _host(f"//{request.headers.get('host', '')}")
     if request.scope["scheme"] != "https" and not (
         host in OWN_NAMES or host == own_host or _is_address(host)
@@ -145,11 +148,17 @@ def check_host(request: Request, own_host: str | None) -> None:
             hint="name the address that clients use in gateway.yaml: `url: http://HOST:PORT`",
         )
     origin = request.headers.get("origin")
-    if origin is not None and _host(origin) not in (*LOCAL, host):
-        raise ForeignHost(
-            f"a page of {origin[:100]!r} may not send requests to this gateway",
-            hint="send them from a program, or from a page on the gateway's own host",
-        )
+    if origin is not None and _host(origin) not in (*LOCAL, host) and origin not in (origins or ()):
+        raise foreign_page(origin, can_be_listed=origins is not None)
+
+
+def foreign_page(origin: str, *, can_be_listed: bool) -> ForeignHost:
+    return ForeignHost(
+        f"a page of {origin[:100]!r} may not send requests to this gateway",
+        hint="add it to `origins` in gateway.yaml"
+        if can_be_listed
+        else "send them from a program, or from a page on the gateway's own host",
+    )
 
 
 def _host(url: str) -> str:

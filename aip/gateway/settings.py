@@ -5,6 +5,7 @@ Without the file only keys are accepted, under the default limits.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from ipaddress import ip_network
 from pathlib import Path
@@ -29,6 +30,10 @@ FILE_BYTES_MAX = 2**20
 ATTRIBUTES_MAX = 32  # They travel with every message that a call causes.
 LISTED_MAX = 32  # Audiences, and scopes, of one issuer. The scopes are sent in a header.
 PUBLIC_MAX = 1_000  # Types that strangers see. Each has paths of its own in every replica.
+ORIGINS_MAX = 100  # Each request of a page is compared with them.
+
+_ORIGIN = re.compile(r"([a-z][a-z0-9+.-]*)://([a-z0-9._-]+|\[[0-9a-f:]+\])(?::([1-9][0-9]{0,4}))?/?")
+_DEFAULT_PORTS = {"http": "80", "https": "443"}
 
 
 class _Section(BaseModel):
@@ -38,6 +43,15 @@ class _Section(BaseModel):
 def _network(text: str) -> str:
     ip_network(text)
     return text
+
+
+def _origin(text: str) -> str:
+    """An origin as browsers send it (RFC 6454, 6.2)."""
+    found = _ORIGIN.fullmatch(text.lower())
+    if found is None or int(found[3] or 0) > 65_535:
+        raise ValueError("write scheme and host in ASCII, without a path or `*`: https://chat.example.com")
+    scheme, host, port = found.groups()
+    return f"{scheme}://{host}" + ("" if port in (None, _DEFAULT_PORTS.get(scheme)) else f":{port}")
 
 
 class Issuer(_Section):
@@ -162,6 +176,10 @@ class GatewaySettings(_Section):
     # Types of agents of the project `default` whose descriptions need no key. Calls need one.
     public: Annotated[
         tuple[Annotated[str, Field(pattern=r"^[a-z][a-z0-9_.-]{0,62}$")], ...], Field(max_length=PUBLIC_MAX)
+    ] = ()
+    # Sites whose pages may call the mounts for chat front ends (`cors.py`).
+    origins: Annotated[
+        tuple[Annotated[str, AfterValidator(_origin)], ...], Field(max_length=ORIGINS_MAX)
     ] = ()
     payments: Payments | None = None  # Without it nobody buys without a key.
     limits: Limits = Limits()

@@ -1,0 +1,47 @@
+"""Cross-origin requests (CORS, in the Fetch standard): pages of the `origins` in gateway.yaml may call the `cross_origin` mounts.
+
+This comes before authentication: a preflight has no key, and a page has to read a 401, too. Credentials are never allowed, so
+a page cannot use the client certificate of its visitor's browser. It has to send a key or a token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from starlette.datastructures import Headers
+from starlette.middleware.cors import CORSMiddleware
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from .listen import CLIENT_CERTIFICATE
+from .mount import Mount, foreign_page
+
+EXPOSED = ("Retry-After", "WWW-Authenticate", "X-Should-Retry", "X-Request-Id", "AIP-Conversation")
+
+
+class CrossOriginMiddleware:
+    def __init__(self, app: ASGIApp, mounts: Sequence[Mount], origins: Collection[str]) -> None:
+        self._app = app
+        self._mounts = [one for one in mounts if one.cross_origin]
+        self._origins = origins
+        self._allowing = CORSMiddleware(
+            app,
+            allow_origins=origins,
+            allow_methods=("GET", "POST"),
+            allow_headers=("*",),  # Each SDK has headers of its own.
+            allow_private_network=True,
+            expose_headers=EXPOSED,
+        )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        mount = next((one for one in self._mounts if one.covers(scope.get("path", ""))), None)
+        app = self._app
+        if mount is not None and scope["type"] == "http":
+            headers = Headers(scope=scope)
+            origin = headers.get("origin")
+            if origin in self._origins:
+                app = self._allowing
+                # A form is posted without a preflight, and with the browser's certificate.
+                scope["state"] = {**scope.get("state", {}), CLIENT_CERTIFICATE: None}
+            elif origin is not None and scope["method"] == "OPTIONS":
+                app = mount.problem(foreign_page(origin, can_be_listed=True))
+        await app(scope, receive, send)
