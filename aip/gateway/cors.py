@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from .listen import CLIENT_CERTIFICATE
 from .mount import Mount, foreign_page
 
-EXPOSED = ("Retry-After", "WWW-Authenticate", "X-Should-Retry", "X-Request-Id", "AIP-Conversation")
+EXPOSED = ("Retry-After", "WWW-Authenticate", "X-Should-Retry")
 
 
 class CrossOriginMiddleware:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing
 from typing import Any, TypeVar
 
@@ -144,21 +144,33 @@ def accepts_events(request: Request) -> bool:
     return 0 < weights.get(EVENTS, 0.0) >= weights.get("application/json", 0.0)
 
 
+def _problem_event(error: AIPError) -> bytes:
+    return b"event: problem\ndata: %s\n\n" % problem_response(error).body
+
+
 class PartStream(Response):
     """The parts of an agent's answer, each as an event. A client that hangs up cancels the call.
 
     The response begins with the first part, or after `BEAT_S`, so that a refusal or a question has its own status.
     """
 
-    def __init__(self, parts: AsyncGenerator[Any, None]) -> None:
+    def __init__(
+        self,
+        parts: AsyncGenerator[Any, None],
+        end: bytes = END,
+        problem: Callable[[AIPError], bytes] = _problem_event,
+    ) -> None:
+        """`end` and `problem` are the last event after the parts, and after an error."""
         super().__init__()
         self._parts = parts
+        self._end = end
+        self._problem = problem
         self._has_begun = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             await while_connected(Request(scope, receive), self._send_parts(send))
-            last = END
+            last = self._end
         except ClientDisconnect:
             if not self._has_begun:
                 raise
@@ -166,7 +178,7 @@ class PartStream(Response):
         except AIPError as error:
             if not self._has_begun:
                 raise
-            last = _problem_event(error)
+            last = self._problem(error)
         await self._write(send, last, more=False)
 
     async def _send_parts(self, send: Send) -> None:
@@ -188,10 +200,6 @@ class PartStream(Response):
             self._has_begun = True
             await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
         await send({"type": "http.response.body", "body": event, "more_body": more})
-
-
-def _problem_event(error: AIPError) -> bytes:
-    return b"event: problem\ndata: %s\n\n" % problem_response(error).body
 
 
 async def read_arguments(request: Request) -> dict[str, Any]:
