@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, Corrupt, ErrorRecord, NotFound, from_record, to_record
+from aip.errors import AIPError, Corrupt, ErrorRecord, InvalidPayload, NotFound, from_record, to_record
 from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
@@ -32,8 +32,10 @@ from aip.runtime.conversations import conversation_owner
 from aip.runtime.disk import NO_ROOM, DiskStorage
 from aip.runtime.journal import DiskFull
 from aip.runtime.ports import Clock
+from aip.runtime.spending import Charge
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.step_log import (
+    FORM,
     RECORD_KIND,
     FiledRecord,
     Log,
@@ -41,15 +43,17 @@ from aip.runtime.step_log import (
     Record,
     StepTable,
     Superseded,
+    UnnamedRecord,
     encode_record,
     joined,
 )
-from aip.runtime.transcript import State, Work
+from aip.runtime.transcript import State, StepBegun, StepEnded, Work, decode_entry
 from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
 from aip.runtime.transcript_index import ALL, person_key
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import last_view, last_view_changed
 
+from .model_charges import charge_of
 from .peers import Peers
 
 FILE_EVERY_S = 0.5
@@ -138,7 +142,7 @@ class StepStore:
             with _needing_room("the journal of steps"):
                 storage = DiskStorage(self._folder, holder=self._holder)
             try:
-                self._journal = StateJournal(storage, self.table, start_task=self._start_task)
+                self._journal = StateJournal(storage, self.table, form=FORM, start_task=self._start_task)
             except BaseException:
                 storage.close()
                 raise
@@ -218,12 +222,12 @@ class StepStore:
         return msgspec.structs.replace(work, labels=labels, is_private=is_private)
 
     async def _append(self, request: Append) -> None:
-        id, entry = request.id, request.entry
+        id, entry, charge = request.id, request.entry, await self._charge(request)
 
         def decide() -> list[Record]:
             filed = None if id in self.table.logs else self.files.read(id)
             return self.table.decide_append(
-                id, request.attempt, request.number, entry, request.state, filed, self._clock()
+                id, request.attempt, request.number, entry, request.state, filed, self._clock(), charge
             )
 
         await self._unchanged(id)
@@ -240,6 +244,25 @@ class StepStore:
                 self.files.remove_parts(id, [digest])
             records = decide()
         self._keep(records)
+
+    async def _charge(self, request: Append) -> Charge | None:
+        """What the entry adds to the sums of spending. A model's step is written as two entries in a row."""
+        try:
+            ended = decode_entry(request.entry)
+            if not isinstance(ended, StepEnded):
+                return None
+            log = self.table.logs.get(request.id)
+            if log is None or not log.entries:  # It was filed between the two.
+                log = self.files.read(request.id)
+            if log is None or not log.entries:
+                return None
+            last = log.entries[-1]
+            if is_reference(last):
+                last = await asyncio.to_thread(self.files.entry, request.id, last)
+            begun = decode_entry(last)
+            return charge_of(self._home, begun, ended) if isinstance(begun, StepBegun) else None
+        except (Corrupt, InvalidPayload):  # An attempt that reads the entry reports it.
+            return None
 
     async def _unchanged(self, id: str) -> None:
         while id in self._changing:
@@ -413,6 +436,8 @@ class StepStore:
             at_hand = {id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)}
             with _needing_room("the marks of erased work"):
                 await self._change([*filed, *at_hand], after)
+                if self.table.spending.knows(person, tenant):
+                    self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()
                 await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
         return len(erased)

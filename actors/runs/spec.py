@@ -67,6 +67,15 @@ class RunSpec(msgspec.Struct, frozen=True):
         known = {kind: manifest for pool in self.pools for kind, manifest in pool.manifests.items()}
         return {name: known[kind] for name, kind in self.types.items()}
 
+    def models(self) -> dict[str, str]:
+        """The vendor's name of each model, by its name in the plan."""
+        configs = {kind: config for pool in self.pools for kind, config in pool.spec.configs.items()}
+        return {
+            name.removeprefix("models."): str(configs[kind]["model"])
+            for name, kind in self.types.items()
+            if name.startswith("models.") and "model" in configs.get(kind, {})
+        }
+
 
 # Made with the module: msgspec crashes where two threads decode a type for the first time.
 _decode_spec = msgspec.msgpack.Decoder(RunSpec).decode

@@ -32,9 +32,11 @@ from .problem import WrongMethod, problem_response
 from .resource_metadata import ResourceMetadata
 from .routes import IDENTITY_PATHS, ROUTES, identity_routes
 from .service import Service
+from .service_routes import SERVICE_ROUTES
 from .signatures import SignatureMiddleware, fetch_document
+from .spending_routes import SPENDING_ROUTES
 
-V1_ROUTES = [*ROUTES, *KILL_ROUTES, *console.CONSOLE_ROUTES]
+V1_ROUTES = [*ROUTES, *KILL_ROUTES, *SERVICE_ROUTES, *SPENDING_ROUTES, *console.CONSOLE_ROUTES]
 OPENAPI, DOCUMENTATION = "/openapi.json", "/docs"
 DOCUMENTS_PER_S = 1.0  # Of one address: people and clients read them now and then.
 

@@ -6,6 +6,7 @@ It keeps entries as bytes, in their order, and reads none of them (`transcript.p
     append    the next entry of the latest attempt; one that is there already changes nothing
     part      a large entry is about to get a file of its own, which has to leave with the work
     filed     the work's file has all entries, and the work leaves memory
+    unnamed   a person's name leaves the sums of spending (`spending.py`), which the charges of entries add up to
 
 A work that is opened again, or appended to after it was filed, comes back without the entries of its file: `first` counts them.
 """
@@ -18,7 +19,9 @@ from collections.abc import Sequence
 import msgspec
 
 from ..errors import AIPError, BulkheadFull, Corrupt, Undelivered
+from .journal_format import Form, Lift
 from .journal_format import Record as JournalRecord
+from .spending import Charge, Days, Spending
 from .transcript import State, Work
 
 WORKS_MAX = 200_000  # At hand. As many as a cell has agents.
@@ -81,6 +84,7 @@ class EntryRecord(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     entry: bytes
     state: State
     at_s: float
+    charge: Charge | None = None
 
 
 class FiledRecord(msgspec.Struct, frozen=True, array_like=True, tag="f"):
@@ -92,10 +96,19 @@ class PartRecord(msgspec.Struct, frozen=True, array_like=True, tag="p"):
     digest: str
 
 
-Record = OpenRecord | EntryRecord | FiledRecord | PartRecord
+class UnnamedRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
+    person: str
+    tenant: str | None
+
+
+Record = OpenRecord | EntryRecord | FiledRecord | PartRecord | UnnamedRecord
 RECORD_KIND = 1
 _encode = msgspec.msgpack.Encoder().encode
 _record: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+_snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
+
+# Version 2 has the sums of spending.
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))),))
 
 
 def encode_record(record: Record) -> bytes:
@@ -120,6 +133,7 @@ def joined(filed: Log | None, known: Log) -> Log:
 class StepTable:
     def __init__(self) -> None:
         self.logs: dict[str, Log] = {}
+        self.spending = Spending()
 
     def decide_open(self, work: Work, filed: Log | None, now: float) -> OpenRecord:
         """`filed`: the work's file, if there is one."""
@@ -133,7 +147,15 @@ class StepTable:
         return OpenRecord(work, known.attempt + 1, known.count, known.started_s, now)
 
     def decide_append(
-        self, id: str, attempt: int, number: int, entry: bytes, state: State, filed: Log | None, now: float
+        self,
+        id: str,
+        attempt: int,
+        number: int,
+        entry: bytes,
+        state: State,
+        filed: Log | None,
+        now: float,
+        charge: Charge | None = None,
     ) -> list[Record]:
         """`number` is that of the entry in its work, from 0. `filed` is needed if the work is not at hand."""
         known = self.logs.get(id) or filed
@@ -144,7 +166,7 @@ class StepTable:
         if number > known.count:
             raise StepsLost(f"entry {known.count} of {id} was not recorded")
         back = [] if id in self.logs else [OpenRecord(known.work, attempt, known.count, known.started_s, now)]
-        return [*back, EntryRecord(id, entry, state, now)]
+        return [*back, EntryRecord(id, entry, state, now, charge)]
 
     def apply(self, record: Record | JournalRecord) -> None:
         match record:
@@ -159,6 +181,10 @@ class StepTable:
                 log = self.logs[record.id]
                 log.entries.append(record.entry)
                 log.state, log.touched_s = record.state, record.at_s
+                if record.charge is not None:
+                    self.spending.add(log.work.tenant, log.work.person, record.charge, record.at_s)
+            case UnnamedRecord():
+                self.spending.erase(record.person, record.tenant)
             case PartRecord():
                 self.logs[record.id].parts.append(record.digest)
             case FiledRecord():
@@ -170,10 +196,11 @@ class StepTable:
         return filed if known is None else joined(filed, known)
 
     def snapshot(self) -> bytes:
-        return _encode(self.logs)
+        return _encode((self.logs, self.spending.days))
 
     def restore(self, snapshot: bytes) -> None:
-        self.logs = msgspec.msgpack.decode(snapshot, type=dict[str, Log])
+        self.logs, days = _snapshot.decode(snapshot)
+        self.spending = Spending(days)
 
 
 class MemorySteps:

@@ -19,8 +19,9 @@ import msgspec
 from ..errors import Corrupt, NotFound, UsageError
 from . import transcript_lifetime as lifetime
 from .journal import open_copy
+from .spending import Spending
 from .state_journal import replay
-from .step_log import Log, StepTable
+from .step_log import FORM, Log, StepTable
 from .transcript import Work
 from .transcript_files import WORK, TranscriptFiles
 from .transcript_index import Key, Row, agent_name, person_key, row_of, tag
@@ -78,7 +79,7 @@ class TranscriptReader:
     @cached_property
     def _table(self) -> StepTable:
         table = StepTable()
-        replay(open_copy(self._state / "steps"), table)
+        replay(open_copy(self._state / "steps", FORM), table)
         return table
 
     def _log(self, id: str) -> Log | None:
@@ -171,8 +172,12 @@ class TranscriptReader:
         return log if lifetime.is_shown(log, self._now) else None
 
     def knows(self, person: str) -> bool:
-        """Whether the index has this person, as after an erasure that was cut off."""
-        return bool(self._files.index.ids(person_key(person)))
+        """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""
+        return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
+
+    def spending(self) -> Spending:
+        """The sums of all projects, whoever the viewer is."""
+        return self._table.spending
 
     def count_of(self, person: str, tenant: str | None) -> int:
         """How many transcripts an erasure of this person would remove, with those that are on disk and no longer shown."""

@@ -156,8 +156,13 @@ def _usage(step: Step) -> dict[str, int] | None:
     """What all tries of a model's step have used, also those that failed."""
     if step.begun.kind != "model":
         return None
-    told = (one.error.details if one.error else _result(step.begun, one) for one in _outcomes(step))
-    return _sum(one["usage"] for one in told if isinstance(one, dict) and isinstance(one.get("usage"), dict))
+    return _sum(told["usage"] for one in _outcomes(step) if (told := told_by(step.begun, one)))
+
+
+def told_by(begun: StepBegun, ended: StepEnded) -> Json | None:
+    """A model's answer, or the details of its error, if they have a `usage`."""
+    told = ended.error.details if ended.error else _result(begun, ended)
+    return told if isinstance(told, dict) and isinstance(told.get("usage"), dict) else None
 
 
 def _sum(usages: Iterable[Mapping[str, Any]]) -> dict[str, int]:

@@ -1,0 +1,131 @@
+"""Sums of what models have cost, by day (UTC), project, person and model. Pure.
+
+They are a part of the state of the journal of steps (`step_log.py`). The record of a model's answer carries its `Charge`, so an
+answer counts once, whatever crashes or is replayed. The sums outlive transcripts that expire, are turned off or are deleted.
+
+Not counted, since no step records them: calls of models outside durable work, and calls that were cut off by a crash or a stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from datetime import date, timedelta
+from typing import Any, TypeVar
+
+import msgspec
+
+from ..errors import UsageError
+from ..ids import person_name
+
+Json = dict[str, Any]
+K = TypeVar("K")
+
+DAY_S = 86_400
+DAYS = 30
+DAYS_MAX = 92  # Any three months.
+# Each snapshot of the journal has all rows, of some 60 bytes each. Beyond this, the oldest days lose the names of their people.
+ROWS_MAX = 50_000
+UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
+AMOUNT_MAX = (
+    2**40
+)  # Of one call. An agent may call itself a model and claim anything; a sum must fit 64 bits.
+SUM_MAX = 2**63 - 1
+
+# Tenant, person and model. The person is None once the name was erased or given up.
+Key = tuple[str, str | None, str]
+Days = dict[int, dict[Key, list[int]]]
+
+
+class Charge(msgspec.Struct, frozen=True, array_like=True):
+    """What one call of a model has used."""
+
+    model: str
+    input_tokens: int
+    output_tokens: int
+    usd_micro: int
+
+    @classmethod
+    def of(cls, model: str, usage: Mapping[str, Any]) -> Charge:
+        given = (usage.get(unit) for unit in UNITS[1:])
+        return cls(model, *(min(max(one, 0), AMOUNT_MAX) if isinstance(one, int) else 0 for one in given))
+
+
+class Spending:
+    def __init__(self, days: Days | None = None) -> None:
+        self.days: Days = days or {}  # By days since 1970. Each row has the `UNITS`.
+
+    def add(self, tenant: str, person: str, charge: Charge, at_s: float) -> None:
+        today, key = int(at_s // DAY_S), (tenant, person, charge.model)
+        rows = self.days.setdefault(today, {})
+        is_new = key not in rows
+        _add(rows, key, [1, charge.input_tokens, charge.output_tokens, charge.usd_micro])
+        if not is_new:
+            return
+        for day in sorted(self.days):
+            if day <= today - DAYS_MAX:
+                del self.days[day]
+            elif sum(map(len, self.days.values())) > ROWS_MAX:
+                self._unname(day, lambda key: True)
+            else:
+                break
+
+    def knows(self, person: str, tenant: str | None) -> bool:
+        return any(any(map(_of_person(person, tenant), rows)) for rows in self.days.values())
+
+    def erase(self, person: str, tenant: str | None) -> None:
+        """Remove a person's name, in one project or in all. The amounts stay in the sums."""
+        for day in self.days:
+            self._unname(day, _of_person(person, tenant))
+
+    def _unname(self, day: int, is_meant: Callable[[Key], bool]) -> None:
+        rows = self.days[day]
+        for key in [key for key in rows if key[1] is not None and is_meant(key)]:
+            _add(rows, (key[0], None, key[2]), rows.pop(key))
+
+    def report(
+        self, tenant: str, now: float, days: int = DAYS, person: str | None = None, model: str | None = None
+    ) -> Json:
+        """The sums of a project's last `days`: of each day, and of people and models with the dearest first."""
+        if not 1 <= days <= DAYS_MAX:
+            raise UsageError(f"spending is kept for 1 to {DAYS_MAX} days, not {days}")
+        today = int(now // DAY_S)
+        by_day = {day: [0] * len(UNITS) for day in range(today - days + 1, today + 1)}
+        by_person: dict[str | None, list[int]] = {}
+        by_model: dict[str, list[int]] = {}
+        for day in by_day:
+            for (of_tenant, of_person, of_model), amounts in self.days.get(day, {}).items():
+                if of_tenant == tenant and person in (None, of_person) and model in (None, of_model):
+                    _add(by_day, day, amounts)
+                    _add(by_person, of_person, amounts)
+                    _add(by_model, of_model, amounts)
+        return {
+            "total": _named([sum(column) for column in zip(*by_day.values(), strict=True)]),
+            "days": [
+                {"day": (date(1970, 1, 1) + timedelta(day)).isoformat(), **_named(amounts)}
+                for day, amounts in by_day.items()
+            ],
+            "people": [*_dearest_first("person", by_person)],
+            "models": [*_dearest_first("model", by_model)],
+        }
+
+
+def _add(rows: dict[K, list[int]], key: K, amounts: list[int]) -> None:
+    before = rows.get(key) or [0] * len(UNITS)
+    rows[key] = [min(one + other, SUM_MAX) for one, other in zip(before, amounts, strict=True)]
+
+
+def _of_person(person: str, tenant: str | None) -> Callable[[Key], bool]:
+    """In a project a person has one exact name. Without one, any spelling counts in all projects, as for transcripts."""
+    if tenant is None:
+        name = person_name(person)
+        return lambda key: bool(key[1]) and person_name(key[1] or "") == name
+    return lambda key: bool(person) and key[:2] == (tenant, person)
+
+
+def _named(amounts: list[int]) -> dict[str, int]:
+    return dict(zip(UNITS, amounts, strict=True))
+
+
+def _dearest_first(name: str, rows: Mapping[Any, list[int]]) -> Iterator[Json]:
+    for key, amounts in sorted(rows.items(), key=lambda row: row[1][::-1], reverse=True):
+        yield {name: key, **_named(amounts)}
