@@ -220,6 +220,8 @@ class PublishedPlan(Agent):
         if gate["approvers"] and may.isdisjoint(gate["approvers"]):
             return False
         of_agent = "schema" in gate
+        if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:
+            return False  # An end user approves only where the gate says so.
         try:
             answer = await ctx.question(gate["question"], gate["schema"] if of_agent else DECISION, name=name)
             decision = {"approve": True, "answer": answer} if of_agent else {"approve": answer == APPROVE}

@@ -216,6 +216,7 @@ def _unit(name: str) -> str:
     "grant",
     examples="""
     aip project grant acme user:ada operator
+    aip project grant acme chat:desk.support
     aip project grant acme secret:EXAMPLE_KEY
     aip project grant acme origin:https://api.example.com
     aip project grant acme user:ada --take-back
@@ -226,9 +227,10 @@ def _unit(name: str) -> str:
 @click.argument("role", required=False)
 @click.option("--take-back", is_flag=True, help="Revoke it.")
 def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
-    """Make a person a member of a project, or allow its plans to use a resource of this platform.
+    """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
-    WHAT is user:NAME with a ROLE (viewer, operator, admin), for people who log in with a token; or secret:NAME, cloud:NAME,
+    WHAT is user:NAME with a ROLE (user, viewer, operator, admin), for people who log in with a token; chat:SERVICE.AGENT, an
+    agent with which the role user may chat; or secret:NAME, cloud:NAME,
     connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
     """
     from ..projects import ProjectStore, Role
@@ -260,6 +262,7 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
     "key",
     examples="""
     aip project key acme --role operator --for user:ada --expires 720h
+    aip project key acme --role user --for user:bob
     aip project key acme --role viewer --scope runs
     aip project key acme --may historian.ask --may 'tools.git.*'
     aip project key acme --revoke 3f2a9c01d2e4
@@ -268,10 +271,10 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
 @click.argument("name")
 @click.option(
     "--role",
-    type=click.Choice(["viewer", "operator", "admin"]),
+    type=click.Choice(["user", "viewer", "operator", "admin"]),
     default="operator",
     show_default=True,
-    help="The role of its owner.",
+    help="The role of its owner; a user may only chat.",
 )
 @click.option("--for", "whom", default="", metavar="PERSON", help="The key's owner (default: you).")
 @click.option("--expires", type=DURATION, help="The key expires after this long (default: 90 days).")
@@ -303,6 +306,11 @@ def key(
     if revoke:
         _revoke(session, name, revoke)
         return
+    if role == "user" and not whom:
+        raise UsageError(
+            "an end user's key needs a person, or it would open your own conversations",
+            hint="add --for user:NAME",
+        )
     whom = check_member(whom or person())
     if may:
         condition(CALL, may)  # Raises for an invalid capability.
@@ -317,11 +325,14 @@ def key(
     )
     with ProjectStore(session.home).changed(recorder(session)) as page:
         page.add_key(record)
+        uses = page.project(name).uses
     result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
     show_value(session, result, lambda: session.write(shown))
     session.say(
         f"copy it now: it is not shown again. It expires {text.moment(record.expires_at)}; next  aip login URL --key KEY"
     )
+    if role == "user" and not any(use.startswith("chat:") for use in uses):
+        session.say(f"{name} offers no agent to end users yet: aip project grant {name} chat:SERVICE.AGENT")
 
 
 def _known(scopes: tuple[str, ...]) -> tuple[str, ...]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Annotated, Any
 
 from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..client.approvals import is_of_message
+from ..client.approvals import is_of_message, not_waiting, waiting
 from ..projects import Role
+from ..runtime.conversations import is_of
 from .openapi import Operation, Parameter
 from .requests import (
     LIMIT,
@@ -33,7 +35,10 @@ class Decision(RequestBody):
 async def approvals(request: Request) -> Response:
     """`AIP-Total` counts all that fit."""
     scope = "agents" if "agents" in request.state.caller.scopes else "runs"
-    found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER))
+    if request.state.caller.role is Role.USER:
+        found = await _of_end_user(request)
+    else:
+        found = await service_of(request).approvals(caller_of(request, scope, Role.VIEWER))
     if not bool_parameter(request, "all"):
         found = [row for row in found if row["mine"]]
     response = json_response(found[: int_parameter(request, "limit", LISTED_MAX)])
@@ -43,9 +48,21 @@ async def approvals(request: Request) -> Response:
 
 async def decide(request: Request) -> Response:
     service, id = service_of(request), "{work}/{approval}".format(**request.path_params)
-    caller = caller_of(request, "agents" if is_of_message(id) else "runs", Role.OPERATOR)
+    caller = request.state.caller
+    if caller.role is not Role.USER:
+        caller.may("agents" if is_of_message(id) else "runs", Role.OPERATOR)
+    elif not any(row["id"] == id for row in await _of_end_user(request)):
+        raise not_waiting(id)
     body = await read_body(request, Decision, service.limits.request_bytes)
     return json_response(await service.decide(caller, id, body.approve, body.comment, body.answer))
+
+
+async def _of_end_user(request: Request) -> list[dict[str, Any]]:
+    """The approvals and questions that wait in the caller's own conversations."""
+    service, caller = service_of(request), caller_of(request, "agents", Role.USER)
+    who = caller.person, str(caller.role)
+    held = await asyncio.to_thread(service.platform.waiting_messages, *who, caller.project.tenant)
+    return waiting(service.home, (), [one for one in held if is_of(one["recipient"], caller.person)], *who)
 
 
 APPROVAL_ROUTES = [

@@ -19,6 +19,9 @@ While the keys cannot be read, a token that needs them gets 503 and not 401, on 
 **Certificates** were verified by the TLS handshake before a request is read. The first of these names counts: the subject's
 common name, an email address, a URI or a DNS name of its alternative names (RFC 5280, 4.1.2.6 and 4.2.1.6).
 
+**End users** reach only the paths that `end_users.py` lists. An issuer with `role: user` makes an end user of each person who is
+no member.
+
 **Rates** are counted here (`rate_limits.py`). **Refusals** go to the audit log, summed up so that a client that tries on and on
 does not fill it: refusals of the same kind to the same client become one entry every `TELL_EVERY_S`, with their number; of more
 than `NAMED_MAX` different ones the rest share an entry, which counts them by person. So a replica adds about one entry a second
@@ -47,7 +50,8 @@ from aip.actors.runs.spec import Submitter
 
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role
-from ..projects.project import id_of, is_key, proven
+from ..projects.project import MEMBER, id_of, is_key, proven
+from . import end_users
 from .listen import CLIENT_CERTIFICATE
 from .problem import problem_response
 from .rate_limits import CallerLimits, PublicLimits, UnauthenticatedLimits, client_address
@@ -109,9 +113,10 @@ class Caller:
         """Raises `Denied`."""
         if self.scopes and scope not in self.scopes:
             raise NotAllowed(f"this key is limited to {', '.join(self.scopes)}, and does not cover {scope}")
-        if self.role < role:
+        if not self.role.covers(role):
+            needed = "user or operator" if role is Role.USER else role
             raise NotAllowed(
-                f"this needs the role {role} in the project {self.project.name}; yours is {self.role}",
+                f"this needs the role {needed} in the project {self.project.name}; yours is {self.role}",
                 hint="ask the platform's owner: `aip project grant` or `aip project key`",
             )
 
@@ -168,6 +173,7 @@ class AuthMiddleware:
                     state["caller"] = await self._admit(
                         headers, client_address(scope), certified_person(scope)
                     )
+                    self._check_path(scope, state["caller"])
             except AIPError as error:
                 if scope["type"] == "websocket":
                     await send({"type": "websocket.close", "code": 1008, "reason": error.code})
@@ -175,6 +181,16 @@ class AuthMiddleware:
                     await self._respond(scope, error)(scope, receive, send)
                 return
         await self._app(scope, receive, send)
+
+    def _check_path(self, scope: Scope, caller: Caller) -> None:
+        """Raises `NotAllowed` for an end user's request that is not for a chat."""
+        if caller.role is Role.USER and not end_users.is_allowed(scope.get("method", ""), scope["path"]):
+            who = caller.name, caller.project.name, caller.person
+            self._refusals.add(Refusal(NotAllowed.code, client_address(scope), *who))
+            raise NotAllowed(
+                f"the role user may only chat with the agents that the project {caller.project.name} offers",
+                hint="`aip chat` lists them; for more, ask the platform's owner for another role",
+            )
 
     def _stranger(self, address: str) -> Stranger:
         """Count a request that may be paid for. Raises `TooOften`."""
@@ -227,14 +243,20 @@ class AuthMiddleware:
             return Caller(key.person, project, key.role, key.scopes, key.id, key.attributes, key.may)
         person = await self._tokens.person(credential)
         self._remember(credential)
-        return self._member(person, headers, self._tokens.attributes(credential))
+        return self._member(
+            person, headers, self._tokens.attributes(credential), self._tokens.open_project(credential)
+        )
 
-    def _member(self, person: str, headers: Headers, attributes: Mapping[str, Any]) -> Caller:
-        """A person as the member of the project that the request names, or of the only one."""
+    def _member(
+        self, person: str, headers: Headers, attributes: Mapping[str, Any], open_project: str = ""
+    ) -> Caller:
+        """A person as a member of the request's project, or of the only one; else an end user of `open_project`."""
         found = [one for one in self._projects.page().all() if person in one.members]
         wanted = headers.get("aip-project")
         if wanted:
             found = [one for one in found if one.name == wanted]
+        if not found and open_project and wanted in (None, "", open_project) and MEMBER.match(person):
+            found = [one for one in self._projects.page().all() if one.name == open_project]
         if not found:
             raise NotAllowed(
                 f"{person} is no member of {wanted or 'any project'}",
@@ -247,7 +269,7 @@ class AuthMiddleware:
                 hint=f"send AIP-Project: {found[0].name}",
                 person=person,
             )
-        return Caller(person, found[0], found[0].members[person], attributes=attributes)
+        return Caller(person, found[0], found[0].members.get(person, Role.USER), attributes=attributes)
 
     def _accepted_before(self, token: str) -> str:
         """The signature of a token that was accepted before; "" of any other."""
@@ -326,6 +348,11 @@ class Tokens:
         """The person's attributes: the claims that gateway.yaml names for the issuer. Call it after `person`, which verifies."""
         claims = jwt.decode(text, options={"verify_signature": False})
         return plain_claims(claims, self._issuers[claims["iss"]].issuer.attributes)
+
+    def open_project(self, text: str) -> str:
+        """The project whose end users are all people of the token's issuer; "" for none. Call it after `person`."""
+        issuer = self._issuers[jwt.decode(text, options={"verify_signature": False})["iss"]].issuer
+        return (issuer.project or DEFAULT) if issuer.role else ""
 
 
 def plain_claims(claims: Mapping[str, Any], named: Mapping[str, str]) -> dict[str, Any]:

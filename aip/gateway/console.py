@@ -29,7 +29,7 @@ from .auth import Refusal
 from .mount import check_host
 from .openapi import Operation
 from .rate_limits import client_address
-from .requests import RequestBody, caller_of, json_response, read_body, service_of
+from .requests import RequestBody, json_response, read_body, service_of
 
 PATH = "/console"
 FOLDER = Path(__file__).with_name("static")
@@ -85,7 +85,8 @@ async def static(request: Request) -> Response:
 
 
 async def code(request: Request) -> Response:
-    service, caller = service_of(request), caller_of(request, "runs", Role.VIEWER)
+    service, caller = service_of(request), request.state.caller
+    caller.may(*(("agents", Role.USER) if caller.role is Role.USER else ("runs", Role.VIEWER)))
 
     def enter() -> str:
         with service.projects.changed(service.record) as page:

@@ -151,9 +151,7 @@ async def card(request: Request) -> Response:
 
 async def erase_conversations(request: Request) -> Response:
     person = check_member(request.path_params["person"])
-    caller = caller_of(
-        request, "agents", Role.OPERATOR if person == request.state.caller.person else Role.ADMIN
-    )
+    caller = caller_of(request, "agents", Role.USER if person == request.state.caller.person else Role.ADMIN)
     return json_response(await service_of(request).erase_conversations(caller, person))
 
 

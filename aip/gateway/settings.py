@@ -75,6 +75,15 @@ class Issuer(_Section):
 
     # Attributes of a token's person for policies (`input.principal.attributes`): the attribute's name, then the claim's.
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}
+    # With it, each of the issuer's people who is no member is an end user of `project`, or of `default`.
+    role: Literal["user"] | None = None
+    project: Annotated[str, Field(min_length=1)] | None = None
+
+    @model_validator(mode="after")
+    def _project_with_role(self) -> Issuer:
+        if self.project and not self.role:
+            raise ValueError("project needs `role: user`, which makes all people of the issuer its end users")
+        return self
 
     @model_validator(mode="after")
     def _one_place(self) -> Issuer:
@@ -90,7 +99,7 @@ class CredentialIssuer(_Section):
     # Where it says what it has revoked: its gateway. Plain http only on this machine: an old list could be sent instead.
     url: Annotated[str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|$))[^/?#\s]*$")]
     project: Annotated[str, Field(min_length=1)]
-    role: Literal["viewer", "operator"] = "operator"
+    role: Literal["user", "viewer", "operator"] = "operator"
     may: tuple[
         str, ...
     ] = ()  # Capabilities of agents, as for `aip project key --may`; none: all that the policy allows.
@@ -103,7 +112,7 @@ class DidRule(_Section):
     # An agent, or a host: `did:wba:agents.partner.example` stands for all DIDs below it, too.
     did: Annotated[str, Field(pattern=r"^did:(wba|web|key):[A-Za-z0-9._%:-]{1,300}$")]
     project: Annotated[str, Field(min_length=1)]
-    role: Literal["viewer", "operator"] = "operator"
+    role: Literal["user", "viewer", "operator"] = "operator"
     may: tuple[str, ...] = ()  # As for issuers of credentials.
     # Ranges beside public addresses where the host of the DID may be. Plain http only to this machine itself.
     private: tuple[Annotated[str, AfterValidator(_network)], ...] = ()

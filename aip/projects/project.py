@@ -6,6 +6,9 @@ Each role has the rights of those before it:
     operator   also submits, steers and approves runs, and calls agents
     admin      also sees the platform's own parts, where the project is `default`
 
+The role `user` stands apart: an end user chats with the agents that are offered, and does nothing else
+(`aip/gateway/end_users.py`). Operators and admins chat too, viewers do not.
+
 `default` is the home's own project and always there. Runs that are submitted on the control node without a project belong to it.
 
 `uses` are things of the platform's owner that plans of this project may name. A plan that comes over HTTP has none of them unless
@@ -17,6 +20,7 @@ the owner granted them:
     origin:URL         a scheme, host and port where models and tool servers are called
     agent:module:Name  an agent that is installed beside AIP, in processes without a sandbox
     image:NAME@DIGEST  an image on the platform's machine, with all that is in it
+    chat:AGENT         no right of plans: the project's end users may chat with this agent
 
 **Access keys** are `aip_ID_SECRET`: shown once, kept as a hash. The id is public: it finds the record and names the key in
 lists and logs. The secret has 256 random bits, which nobody can guess, so one SHA-256 is as good a hash as any. A key has a
@@ -49,12 +53,15 @@ USES_MAX = 1_000
 OFFERS_MAX = 1_000
 PENALTY_TIMES = 10  # The price, for a broken promise of an offer with a stake.
 MEMBER = re.compile(r"user:[^\s/]{1,128}\Z")
-USE = re.compile(r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock))\Z")
+USE = re.compile(
+    r"((secret|connector|origin|agent|image):\S{1,300}|cloud:(azure|vertex|bedrock)|chat:[a-z0-9_.-]{1,200})\Z"
+)
 
 
 class Role(IntEnum):
-    """A member's role. Each has the rights of those before it."""
+    """A member's role. From the viewer on, each has the rights of those before it. The numbers are stored."""
 
+    USER = 0
     VIEWER = 1
     OPERATOR = 2
     ADMIN = 3
@@ -64,7 +71,9 @@ class Role(IntEnum):
         try:
             return cls[name.upper()]
         except KeyError:
-            raise UsageError(f"there is no role {name!r}", hint="it is viewer, operator or admin") from None
+            raise UsageError(
+                f"there is no role {name!r}", hint="it is user, viewer, operator or admin"
+            ) from None
 
     def __str__(self) -> str:
         return self.name.lower()
@@ -74,9 +83,17 @@ class Role(IntEnum):
         """The names of this role and of those whose rights it includes, for policies."""
         return _INCLUDED[self]
 
+    def covers(self, needed: Role) -> bool:
+        """Whether this role may do what another one may."""
+        return self is not Role.VIEWER if needed is Role.USER else self >= needed
 
+
+# No other role includes `user`: a policy or an approval may have had a role of that name before.
 _INCLUDED = {
-    role: tuple(str(lower) for lower in sorted(Role, reverse=True) if lower <= role) for role in Role
+    Role.USER: ("user",),
+    Role.VIEWER: ("viewer",),
+    Role.OPERATOR: ("operator", "viewer"),
+    Role.ADMIN: ("admin", "operator", "viewer"),
 }
 
 
@@ -136,8 +153,8 @@ def check_use(use: str) -> str:
     if not USE.match(use):
         raise UsageError(
             f"not something that can be granted: {use!r}",
-            hint="write secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, origin:https://HOST, agent:module:Name "
-            "or image:NAME@sha256:DIGEST",
+            hint="write chat:SERVICE.AGENT, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, origin:https://HOST, "
+            "agent:module:Name or image:NAME@sha256:DIGEST",
         )
     kind, _, what = use.partition(":")
     return f"origin:{origin_of(what)}" if kind == "origin" else use

@@ -23,6 +23,9 @@ from .project_store import Page
 CODE_S = 60.0  # From the command to the page that the browser opens.
 KEY_S = 12 * 3_600.0  # A working day.
 CODE_CHARS_MAX = 200
+OF_END_USER_MAX = (
+    10  # Browsers of one end user, who must not use up the platform's keys. The oldest is signed out.
+)
 
 
 def new_code(
@@ -38,6 +41,14 @@ def new_code(
     attributes: Mapping[str, Any] = MappingProxyType({}),
 ) -> str:
     _forget_ended(page, now)
+    if role is Role.USER:
+        own = [
+            key.id
+            for key in page.keys.values()
+            if _is_of_console(key) and (key.project, key.person, key.role) == (project, person, role)
+        ]
+        for name in own[: 1 - OF_END_USER_MAX]:
+            del page.keys[name]
     record, shown = mint(
         project, role, person, now, lasts_s=CODE_S, scopes=scopes, may=may, attributes=attributes
     )

@@ -168,7 +168,7 @@ def _whole_input(vocabulary: Vocabulary, rng: random.Random) -> schema.Input:
         run=rng.choice(("", "r-1")),
         principal=schema.Principal(
             id=text("principal"),
-            roles=some("roles"),
+            roles=some("roles") or some("roles"),  # Few without a role, which a strict policy denies at once.
             attributes={text("attributes"): text("attributes") for _ in range(rng.randrange(3))},
         ),
         tags={text("tags"): text("tags") for _ in range(rng.randrange(2))},

@@ -1,0 +1,40 @@
+"""End users: people with the role `user`, who chat with the agents that their project offers, and do nothing else.
+
+    aip project grant acme chat:desk.support          offers an agent
+    aip project key acme --for user:bob --role user   lets a person in
+
+`AuthMiddleware` refuses them every request that `ALLOWED` does not list, so a new route or mount is closed until it is entered
+here. The routes in it know only the caller's own conversations, and the agents for which `is_offered` holds.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from starlette.routing import compile_path
+
+from ..ids import base_type, plain_type
+from ..projects import Role
+
+if TYPE_CHECKING:
+    from .auth import Caller
+
+ALLOWED = (
+    ("GET", "/v1/about"),
+    ("GET", "/v1/approvals"),
+    ("POST", "/v1/approvals/{work}/{approval}"),
+    ("POST", "/v1/console/codes"),
+    ("DELETE", "/v1/conversations/{person}"),
+)
+_PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
+
+
+def is_allowed(method: str, path: str) -> bool:
+    """Whether an end user may send this request."""
+    return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS)
+
+
+def is_offered(caller: Caller, agent: str) -> bool:
+    """Whether the caller may chat with an agent of their project, given by its type or its address."""
+    names = base_type(agent), plain_type(agent)
+    return caller.role is not Role.USER or any(caller.project.allows(f"chat:{name}") for name in names)

@@ -1,0 +1,197 @@
+"""The role `user`: an end user chats with the agents that are offered, and does nothing else."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx2
+import jwt
+import msgspec
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ed25519
+from fastapi import FastAPI
+from starlette.routing import Mount
+
+from aip.actors.runs.people import roles_of
+from aip.gateway import end_users
+from aip.gateway.app import application
+from aip.gateway.auth import Caller
+from aip.projects import DEFAULT, AccessKey, Project, ProjectStore, Role
+from aip.projects.project import check_use, mint
+from aip.projects.sign_in import OF_END_USER_MAX
+from aip.runtime.conversations import conversation_key
+from aip.settings import Home
+
+METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
+SIGNER = ed25519.Ed25519PrivateKey.generate()
+SETTINGS = """
+limits: {requests_per_s: 100000, burst: 100000}
+issuers:
+  - {issuer: staff, audience: aip, jwks_file: KEYS}
+  - {issuer: customers, audience: aip, jwks_file: KEYS, role: user}
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    home = Home(tmp_path)
+    home.make()
+    public = jwt.algorithms.OKPAlgorithm.to_jwk(SIGNER.public_key(), as_dict=True)
+    (tmp_path / "keys.json").write_text(json.dumps({"keys": [public]}))
+    (tmp_path / "gateway.yaml").write_text(SETTINGS.replace("KEYS", str(tmp_path / "keys.json")))
+    return home
+
+
+@pytest.fixture
+def app(home: Home) -> FastAPI:
+    made = application(home)
+    made.state.service.platform = SimpleNamespace(record=SimpleNamespace(platform_id="p"))
+    made.state.service.record = lambda changes: None
+    return made
+
+
+def key(home: Home, role: Role = Role.USER) -> dict[str, str]:
+    record, shown = mint(DEFAULT, role, "user:bob", time.time())
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.add_key(record)
+    return {"Authorization": f"Bearer {shown}"}
+
+
+@pytest.fixture
+async def http(app: FastAPI) -> AsyncIterator[httpx2.AsyncClient]:
+    transport = httpx2.ASGITransport(app=app, raise_app_exceptions=False)
+    async with httpx2.AsyncClient(transport=transport, base_url="http://127.0.0.1:8700") as made:
+        yield made
+
+
+def paths(routes: Any, prefix: str = "") -> Iterator[str]:
+    for route in routes:
+        if isinstance(route, Mount):
+            yield from paths(route.routes, prefix + route.path)
+        else:
+            yield prefix + route.path
+
+
+async def test_every_route_and_mount_refuses_an_end_user_unless_it_is_listed(
+    app: FastAPI, home: Home, http: httpx2.AsyncClient
+) -> None:
+    headers, refused = key(home), set()
+    for template in {*paths(app.routes), "/v1/a-later-route", "/a-later-mount"}:
+        path = re.sub(r"\{[^}]*\}", "x", template)
+        for method in METHODS:
+            if (method, template) in end_users.ALLOWED:
+                continue
+            answer = await http.request(method, path, headers=headers)
+            if answer.status_code == 403:
+                assert "may only chat" in answer.text, (method, path)
+                refused.add(template)
+            else:  # Only a path that needs no key answers, and it does so to anybody.
+                assert "authentication required" not in (await http.request(method, path)).text, (
+                    method,
+                    path,
+                )
+    assert {"/v1/runs", "/v1/messages", "/v1/transcripts", "/mcp", "/a2a", "/acp", "/anp"} <= refused
+    assert {"/v1/a-later-route", "/a-later-mount"} <= refused
+    assert any(one.person == "user:bob" for one in app.state.service.refusals._counts)
+
+
+@pytest.mark.parametrize("path", ["/v1/about/../runs", "/v1/about%0A", "/v1/approvals/a/b/c", "//v1/about"])
+def test_only_the_listed_spelling_of_a_path_is_open(path: str) -> None:
+    assert end_users.is_allowed("GET", "/v1/about/")
+    assert not end_users.is_allowed("GET", path.replace("%0A", "\n"))
+
+
+async def test_an_end_user_erases_no_conversations_of_others(home: Home, http: httpx2.AsyncClient) -> None:
+    assert (await http.delete("/v1/conversations/user:ada", headers=key(home))).status_code == 403
+
+
+async def test_an_end_user_sees_and_decides_approvals_of_their_own_conversations_only(
+    app: FastAPI, home: Home, http: httpx2.AsyncClient
+) -> None:
+    def held(message: str, person: str) -> dict[str, Any]:
+        return {
+            "message": message,
+            "project": "",
+            "sender": f"client/{person}",
+            "recipient": f"desk.support@0123456789ab/{conversation_key(person, 'one')}",
+            "kind": "approval",
+            "approval": "d",
+            "question": "May this be done?",
+            "approvers": ["role:user"],
+            "asked_at": 1.0,
+            "expires_at": 2.0,
+            "mine": True,
+        }
+
+    decided, platform = [], app.state.service.platform
+    platform.waiting_messages = lambda *who: [held("m-1", "user:ada"), held("m-2", "user:bob")]
+    platform.decide_message = lambda id, *_, by, role, comment: decided.append((id, by, role))
+    headers = key(home)
+    assert [row["id"] for row in (await http.get("/v1/approvals?all=true", headers=headers)).json()] == [
+        "m-2/d"
+    ]
+    for id, status in (("m-1/d", 404), ("r-01mad50knaeq2819wb/gate", 404), ("m-2/d", 200)):
+        answer = await http.post(f"/v1/approvals/{id}", json={"approve": True}, headers=headers)
+        assert answer.status_code == status
+    assert decided == [("m-2", "user:bob", "user")]
+
+
+def test_an_end_user_has_no_role_of_an_approver_even_under_the_name_of_the_owner(home: Home) -> None:
+    for person in ("user:bob", "user:owner"):
+        assert roles_of(ProjectStore(home), "", "user:owner", {}, person, "user", ["role:editor"]) == {"user"}
+
+
+def test_an_agent_is_offered_by_a_grant() -> None:
+    project = Project("acme", uses=(check_use("chat:desk.support"),))
+    user, operator = Caller("user:bob", project, Role.USER), Caller("user:ada", project, Role.OPERATOR)
+    assert end_users.is_offered(user, "desk.support@acme.0123456789ab/any")
+    for other in ("desk.billing@acme.0123456789ab", "desk.support2", "support"):
+        assert not end_users.is_offered(user, other)
+        assert end_users.is_offered(operator, other)
+
+
+def test_stored_roles_keep_their_numbers_and_their_rights() -> None:
+    assert [str(Role(number)) for number in (1, 2, 3)] == ["viewer", "operator", "admin"]
+    assert Role.ADMIN.included == ("admin", "operator", "viewer")
+    assert [role for role in Role if role.covers(Role.USER)] == [Role.USER, Role.OPERATOR, Role.ADMIN]
+    assert not Role.USER.covers(Role.VIEWER)
+    record, _ = mint(DEFAULT, Role.USER, "user:bob", 0.0)
+    assert msgspec.json.decode(msgspec.json.encode(record), type=AccessKey).role is Role.USER
+
+
+async def test_an_issuer_can_make_end_users_of_all_its_people_who_are_no_members(
+    home: Home, http: httpx2.AsyncClient
+) -> None:
+    async def role(issuer: str, person: str, **headers: str) -> str | int:
+        claims = {"iss": issuer, "aud": "aip", "sub": person, "exp": time.time() + 600}
+        headers["Authorization"] = f"Bearer {jwt.encode(claims, SIGNER, 'EdDSA')}"
+        answer = await http.get("/v1/about", headers=headers)
+        return answer.json()["role"] if answer.is_success else answer.status_code
+
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.create("acme", 0.0)
+        page.put(Project(DEFAULT, members={"user:ada": Role.OPERATOR, "user:cy": Role.USER}))
+    assert await role("customers", "bob") == "user"
+    assert await role("customers", "ada") == "operator"
+    assert await role("customers", "bob", **{"AIP-Project": "acme"}) == 403
+    assert await role("staff", "bob") == 403
+    assert await role("staff", "cy") == "user"
+
+
+async def test_an_end_user_signs_in_a_limited_number_of_browsers(
+    home: Home, http: httpx2.AsyncClient
+) -> None:
+    headers = key(home)
+    for _ in range(OF_END_USER_MAX + 3):
+        code = (await http.post("/v1/console/codes", headers=headers)).json()["code"]
+    assert len(ProjectStore(home).page().keys) == OF_END_USER_MAX + 1
+    shown = (await http.post("/v1/console/keys", json={"code": code})).json()["key"]
+    assert (await http.get("/v1/about", headers={"Authorization": f"Bearer {shown}"})).json()[
+        "role"
+    ] == "user"
