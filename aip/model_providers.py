@@ -88,3 +88,16 @@ def provider_in(model: str) -> str:
 def is_relayed(model: str) -> bool:
     """Whether a local Ollama passes requests for this model on to Ollama's cloud (docs.ollama.com, *Cloud*)."""
     return ":" in model and model.lower().endswith((":cloud", "-cloud"))
+
+
+def how_to_serve(model: str) -> str:
+    """The way to a model on the user's machine, for hints."""
+    return f"start Ollama (ollama.com) and run `ollama pull {model}`"
+
+
+def how_to_get_a_model(key: str) -> str:
+    """The ways to a model whose provider's key is missing, for hints."""
+    return (
+        f"get one from its provider and run `aip secret set {key}`; "
+        f"or {how_to_serve('qwen3')}, then write the model as ollama:qwen3 in the plan"
+    )

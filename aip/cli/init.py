@@ -1,7 +1,9 @@
-"""`aip init`: writes a small plan, its agent and a test, as a starting point."""
+"""`aip init`: writes a small plan, its agents and a test, as a starting point."""
 
 from __future__ import annotations
 
+import re
+import shlex
 from importlib.resources import files
 from pathlib import Path
 
@@ -9,13 +11,17 @@ import click
 
 from ..errors import UsageError
 from .framework.command import Command
-from .framework.session import current_session
+from .framework.session import Session, current_session
 
 FILES = ("plan.yaml", "agents.py", "test_agents.py")
+NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "dev"}  # By template.
+MODELS = ("anthropic:claude-sonnet-5-5", "openai:gpt-6-sol")  # The first whose key is set, else the first.
+MODEL_FORM = re.compile(r"[a-z]+:[\w./:@-]{0,200}\w", re.ASCII)  # Plain in YAML.
+NAME_CHARS_MAX = 30  # Leaves room for the agent's name in a type.
 
 
-def template(name: str) -> str:
-    return (files(__package__) / "templates" / f"{name}.tmpl").read_text(encoding="utf-8")
+def template(name: str, kind: str = "hello") -> str:
+    return (files(__package__) / "templates" / kind / f"{name}.tmpl").read_text(encoding="utf-8")
 
 
 @click.command(
@@ -23,31 +29,89 @@ def template(name: str) -> str:
     cls=Command,
     examples="""
     aip init hello
+    aip init desk --template assistant
+    aip init desk --template assistant --model ollama:qwen3
     aip init
     """,
 )
 @click.argument("folder", metavar="[DIR]", type=click.Path(path_type=Path, file_okay=False), default=".")
-def init(folder: Path) -> None:
+@click.option(
+    "-t",
+    "--template",
+    "kind",
+    type=click.Choice(list(NEXT)),
+    default="hello",
+    show_default=True,
+    help="hello needs no model; assistant chats, with a tool and an approval; pipeline sorts texts; team delegates.",
+)
+@click.option(
+    "--model",
+    metavar="PROVIDER:NAME",
+    help="The template's model (default: Anthropic's, or OpenAI's if only that key is set).",
+)
+def init(folder: Path, kind: str, model: str | None) -> None:
     """Write a small plan, its agent and a test.
 
-    The files plan.yaml, agents.py and test_agents.py work as they are. If one of them exists already, nothing is written.
+    The files plan.yaml, agents.py and test_agents.py work as they are, and the test needs no model. If one of them exists
+    already, nothing is written.
     """
+    session = current_session()
     existing = [name for name in FILES if (folder / name).exists() or (folder / name).is_symlink()]
     if existing:
         raise UsageError(
             f"{folder} has {', '.join(existing)} already; nothing was written",
             hint="name another folder: aip init hello",
         )
+    if kind == "hello" and model is not None:
+        raise UsageError("the template hello has no model", hint="add --template assistant")
+    model = "" if kind == "hello" else _model(session, model)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name in FILES:
-            with (folder / name).open(
-                "x", encoding="utf-8"
-            ) as file:  # x: never overwrites a new file either.
-                file.write(template(name))
+            content = template(name, kind).replace("%NAME%", _plan_name(folder, kind))
+            # x: never overwrites a new file either.
+            with (folder / name).open("x", encoding="utf-8") as file:
+                file.write(content.replace("%MODEL%", model))
     except OSError as error:
         raise UsageError(f"cannot write to {folder}: {error}") from None
-    session = current_session()
     for name in FILES:
         session.write(str(folder / name))
-    session.say(f"next  aip submit {folder / 'plan.yaml'}")
+    if model and (needed := _needed(session, model)):
+        session.say(needed)
+    target = folder if NEXT[kind] == "dev" else folder / "plan.yaml"
+    session.say(f"next  aip {NEXT[kind]} {shlex.quote(str(target))}")
+
+
+def _plan_name(folder: Path, kind: str) -> str:
+    """The folder's name, as far as a plan's name can have it."""
+    name = "-".join(re.findall(r"[a-z][a-z0-9]*", folder.resolve().name.lower()))[:NAME_CHARS_MAX].rstrip("-")
+    return kind if name in ("", "null", "true", "false") else name
+
+
+def _model(session: Session, given: str | None) -> str:
+    from ..model_providers import PROVIDERS, provider_in
+
+    if given is None:
+        return next((one for one in MODELS if not _needed(session, one)), MODELS[0])
+    if not MODEL_FORM.fullmatch(given) or not provider_in(given):
+        raise UsageError(
+            f"not a model's name: {given[:80]!r}",
+            hint=f"write PROVIDER:NAME, with one of {', '.join(PROVIDERS)}",
+        )
+    return given
+
+
+def _needed(session: Session, model: str) -> str:
+    """One line on what the model needs before it answers; "" if its key is set."""
+    from .. import secret
+    from ..errors import NotFound
+    from ..model_providers import PROVIDERS, how_to_get_a_model, how_to_serve
+
+    provider, _, name = model.partition(":")
+    if not (key := PROVIDERS[provider].key):
+        return f"the model needs a local server: {how_to_serve(name)}"
+    try:
+        secret.resolve(f"{secret.PREFIX}{key}", session.home)
+    except NotFound:
+        return f"the model needs a key: {how_to_get_a_model(key)}"
+    return ""

@@ -25,6 +25,7 @@ import msgspec
 
 from .. import secret
 from ..backoff import retry_after_s
+from ..model_providers import how_to_serve
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request
@@ -215,7 +216,10 @@ class Endpoint:
 
         kind, said = type(error).__name__, self._without_key(str(error))
         if kind in _NEVER_LEFT:
-            return Unreachable(f"no connection to {self._config.base_url}: {said or kind}")
+            hint = Unreachable.default_hint
+            if self._config.provider == "ollama":
+                hint = f"{how_to_serve(self._config.model)}; or name a provider's model in the plan, and set its key"
+            return Unreachable(f"no connection to {self._config.base_url}: {said or kind}", hint=hint)
         if isinstance(error, httpx2.LocalProtocolError):  # Its text quotes the header.
             return Rejected(
                 "the request could not be made: a header has a character that HTTP does not allow",

@@ -8,6 +8,7 @@ from typing import Any
 from ...amounts import dollars
 from ...errors import AIPError, NotFound
 from ...model_catalogue import version
+from ...model_providers import how_to_get_a_model
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
@@ -107,6 +108,8 @@ def missing_keys(plan: Plan, home: Home) -> Iterator[Problem]:
         except NotFound:
             message = f"{model.name} needs the key {name}, which is not set here"
             hint = f"run `aip secret set {name}`, or export {name} before the platform starts"
+            if model.config.get("provider"):
+                hint = how_to_get_a_model(name)
         except AIPError as error:
             message, hint = f"{model.name}: {error.message}", error.hint
         yield Problem("plan.secret", at.file, at.line, at.column, message, hint)
