@@ -138,7 +138,7 @@ def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str
 
 
 class RegistryResolver:
-    """`Resolver` over the registry, whose answers are cached for some seconds, and over the runs, whose plans do not change."""
+    """`Resolver` over the registry, whose answers are cached for some seconds, and over the runs, until one is updated."""
 
     def __init__(self, peers: Peers, rng: random.Random) -> None:
         self._peers = peers
@@ -166,7 +166,7 @@ class RegistryResolver:
 
     async def named(self, run: str, name: str) -> str:
         plan = self._plans.get(run)
-        if plan is None:
+        if plan is None or name not in plan:  # An update may have added it just now.
             answer = await ask_run(self._peers, run, "addresses")
             plan = msgspec.msgpack.decode(answer, type=dict[str, list[str]])
             while len(self._plans) >= PLANS_MAX:
@@ -178,6 +178,9 @@ class RegistryResolver:
                 f"the plan of this run has no agent {name!r}", hint=f"it has: {', '.join(sorted(plan))}"
             )
         return addresses[0] if len(addresses) == 1 else self._rng.choice(addresses)
+
+    async def forget_plan(self, run: str) -> None:
+        self._plans.pop(run, None)
 
     async def resource_updated(self, uri: str) -> None:
         await self._peers.request_with_retry(REGISTRY, "resource_updated", _encode({"uri": uri}))
@@ -275,6 +278,7 @@ class CellProcess(Process):
             if project_of_pool(self.pool.pool)
             else None
         )
+        resolver = RegistryResolver(self.peers, self.rng)
         self.cell = Cell(
             self.name,
             self.generation,
@@ -287,7 +291,7 @@ class CellProcess(Process):
             clock=self.clock,
             rng=self.rng,
             executor=executor_of(limits),
-            resolver=RegistryResolver(self.peers, self.rng),
+            resolver=resolver,
             budgets=self.ledger,
             effects=StampedEffects(
                 self.peers,
@@ -324,6 +328,7 @@ class CellProcess(Process):
             agents=rpc(self._agents),
             agent=rpc(self._agent),
             release_run=rpc(self._release_run),
+            forget_plan=rpc(resolver.forget_plan),
             retire=rpc(self._retire),
             count=rpc(self._count),
             types=rpc(self._types),

@@ -252,8 +252,8 @@ class CheckpointShard(Process):
         Returns how many agents continue as the successor, and how many it already had with a state of their own; zeros for a
         repetition.
         """
-        run = successor.partition("/")[2]
-        _only(successor, f"run-{run}" if run else VISITOR.name)
+        run = successor.partition("/")[2].partition(".")[0]
+        _only(successor, *((f"run-{run}",) if run else (VISITOR.name, ROOT)))
         record = self._table.decide_succeed(successor, predecessors, share, seen)
         watching = None
         if watch is not None and self._table.version_beside(successor, predecessors, share):

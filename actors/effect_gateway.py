@@ -53,7 +53,7 @@ from .local_policy import LocalPolicy
 from .peers import Peers
 from .platform_keys import identity_key, platform_key
 from .process import Process, rpc
-from .runs.spec import read_spec
+from .runs.spec import read_spec, spec_version
 
 NAME = "effects"
 RUNS_KEPT_MAX = 256  # Runs whose grants are cached.
@@ -88,7 +88,7 @@ class RunGrants:
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._known: dict[str, asyncio.Future[Granted]] = {}
+        self._known: dict[str, tuple[tuple[int, int], asyncio.Future[Granted]]] = {}
 
     async def check(self, stamp: Stamp) -> None:
         grants = await self._of(stamp.run) if stamp.run else None
@@ -98,12 +98,14 @@ class RunGrants:
         check_granted(stamp, grants)
 
     async def _of(self, run: str) -> Granted:
-        known = self._known.get(run)
-        if known is None:
+        version = spec_version(self._home, run)  # An update may take a grant back.
+        read, known = self._known.get(run, (None, None))
+        if known is None or read != version:
             while len(self._known) >= RUNS_KEPT_MAX:
                 del self._known[next(iter(self._known))]
             # Many agents of a new run ask at once; the plan is read once for all.
-            known = self._known[run] = asyncio.ensure_future(asyncio.to_thread(self._read, run))
+            known = asyncio.ensure_future(asyncio.to_thread(self._read, run))
+            self._known[run] = version, known
         try:
             return known.result() if known.done() else await asyncio.shield(known)
         except AIPError:
@@ -115,7 +117,10 @@ class RunGrants:
             raise NotFound("there is no such run")
         spec = read_spec(self._home, run)
         plan = parse(spec.plan_source, spec.plan_file)
-        return granted(spec.types, {name: agent.effects for name, agent in plan.agents.items()})
+        effects = {name: agent.effects for name, agent in plan.agents.items()}
+        # A turn that began before an update ends under its older type, with the grants of now.
+        before = {name: older[0] for name, older in spec.earlier.items()}
+        return granted(before, effects) | granted(spec.types, effects)
 
 
 class OneFence:

@@ -33,7 +33,7 @@ import msgspec
 import ray
 
 from aip.at_rest.conversion import seal_rest
-from aip.errors import AIPError, NotFound, UsageError, UserError
+from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError, UserError
 from aip.governance.kill import LEVEL_RULES, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.nodes import NodeReports
@@ -59,7 +59,7 @@ from .bank import NAME as BANK
 from .bank import Bank
 from .broker import NAME as BROKER
 from .broker import Broker
-from .cell import CellProcess
+from .cell import SHARD, CellProcess
 from .checkpoint_shard import CheckpointShard
 from .councils.clerk import Clerk
 from .declarations import FORM, Declarations, Kind, RunRecord
@@ -81,6 +81,7 @@ from .registry import Registry
 from .runs.queue import RunQueue
 from .runs.run import RunProcess
 from .runs.service import refuse_taken, service_pool
+from .runs.service_update import edited_tool_servers, keyed_successions, older_types, updated
 from .runs.slot_markets import SlotMarkets
 from .runs.spec import PoolUse, RunSpec, ownership, plan_name, read_spec
 from .schedules import Schedules
@@ -96,6 +97,7 @@ WATCH_EVERY_S = 1.0
 GENERATIONS_PER_TERM = 1 << 20
 ADOPTED_WITHIN_S = 10.0
 OPEN_AGAIN_S = 1.0
+UPDATE_CELLS_S = 80.0  # For the cells of an update to start. Its client waits two minutes in all.
 POLICY_AGAIN_S = 10.0
 SWEEP_EVERY_S = 3_600.0  # Unused artifacts only cost disk space.
 ENDED_WITHIN_S = (
@@ -190,6 +192,7 @@ class Orchestrator(Process):
             revive=rpc(self._continue_run),
             bring_back=rpc(self._bring_back),
             recode=rpc(self._recode),
+            update=rpc(self._update),
             declare_pool=rpc(self._declare_pool),
             declared=rpc(self._list_pools),
             join=rpc(self._join),
@@ -477,7 +480,8 @@ class Orchestrator(Process):
         if merged != pool.spec:
             self._write(Kind.POOL, _encode(merged))
             pool.spec = merged
-            for cell in pool.members:
+            # The process of a service has its types from its specification.
+            for cell in () if merged.run else pool.members:
                 await self._send_types(cell, pool)
         for successor in declared.types.keys() & (predecessors or {}).keys():
             known = self._declarations.predecessors.get(successor, ())
@@ -566,12 +570,7 @@ class Orchestrator(Process):
         if run.idempotency_key and (known := self._declarations.keys.get(run.idempotency_key)):
             await self._journal.durable()
             return known
-        density = self.site.limits.density
-        if any(slot_requests(run, density)):
-            offered = await asyncio.to_thread(
-                node_capacity, self.site.home, (await self.cluster.now()).values()
-            )
-            refuse_unplaceable(run, offered, density)
+        await self._refuse_unplaceable(run)
         if (service := service_pool(run)) is not None:
             await self._refuse_taken_names(service.spec)
         await self.quotas.accept(run, is_bound)
@@ -583,21 +582,43 @@ class Orchestrator(Process):
         await self.run_queue.begin(run.run)
         return run.run
 
-    async def _refuse_taken_names(self, service: PoolSpec) -> None:
-        """Raise `UsageError` if others are called by a name of a new service, or if its plan is one already."""
-        if (same := self._pools.get(service.pool)) is not None and (run := same.spec.run):
+    async def _refuse_unplaceable(self, run: RunSpec) -> None:
+        density = self.site.limits.density
+        if any(slot_requests(run, density)):
+            offered = await asyncio.to_thread(
+                node_capacity, self.site.home, (await self.cluster.now()).values()
+            )
+            refuse_unplaceable(run, offered, density)
+
+    async def _refuse_taken_names(self, service: PoolSpec, own: str = "") -> None:
+        """Raise `UsageError` if others are called by a name of a new service, or if its plan is one already.
+
+        `own` is the run that is to be updated.
+        """
+        if (run := self._run_of(service)) != own:
             raise UsageError(
                 f"this service runs already: {run}",
-                hint=f"end it first: aip cancel {run}; or give the plan another name: metadata.name",
+                hint=f"update it and keep its state: aip submit --update; or end it first: aip cancel {run}; "
+                "or give the plan another name: metadata.name",
             )
         for pool in self._pools.values():
-            if pool.spec.run:
+            if pool.spec.run not in ("", own):
                 refuse_taken(service.types, pool.spec.types, pool.spec.run)
         known = msgspec.msgpack.decode(await self.peers.request_with_retry("registry", "manifests"))
-        refuse_taken(service.types, [one["name"] for one in known if not one["in_plans_only"]])
+        names = (one["name"] for one in known if not one["in_plans_only"])
+        refuse_taken(service.types, [name for name in names if name.partition("@")[2] != service.pool])
+
+    def _run_of(self, service: PoolSpec) -> str:
+        """The run that has the names of this plan's service; "" if there is none."""
+        same = self._pools.get(service.pool)
+        return "" if same is None else same.spec.run
 
     async def _declare_service(self, service: PoolUse) -> None:
         """Make the agents of a service known, which the process of its run hosts."""
+        before = self._pools.get(service.spec.pool)
+        removed = before.spec.types.keys() - service.spec.types.keys() if before else ()
+        for kind in removed:
+            await self.peers.request_with_retry("registry", "retract", _encode({"name": kind}))
         await self._add_pool(msgspec.to_builtins(service.spec), service.manifests)
         self.task(self.membership.publish())
 
@@ -608,6 +629,131 @@ class Orchestrator(Process):
         for kind in ended.types:
             await self.peers.request_with_retry("registry", "retract", _encode({"name": kind}))
         await self.membership.publish()
+
+    # Updates of services (`runs/service_update.py`)
+
+    async def _update(self, spec: dict[str, Any], is_bound: bool = False, of_others: bool = True) -> str:
+        """Let the service of this plan go on as the submission says, or start it if it does not run. Returns its run.
+
+        Without `of_others` it must be of the same person. Raises `UsageError`, `Denied` and `QuotaExceeded`.
+        """
+        new = msgspec.convert(spec, RunSpec)
+        if (service := service_pool(new)) is None:
+            raise UsageError(
+                f"{new.plan} has tasks, and only a service can be updated",
+                hint="submit it as a new run; `aip resume RUN --code current` gives a run new code",
+            )
+        if new.idempotency_key:
+            raise UsageError(
+                "an update takes no idempotency key", hint="leave it out: an update is safe to repeat"
+            )
+        async with self._accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock()):
+            run = self._run_of(service.spec)
+            if not run:
+                return await self._submit(spec, is_bound)
+            known = await asyncio.to_thread(read_spec, self.site.home, run)
+            if not of_others and known.submitted_by != new.submitted_by:
+                raise Denied(
+                    f"the service {new.plan} belongs to {known.submitted_by}",
+                    hint="ask that person or an admin of the project to update it",
+                )
+            fresh, current = updated(known, new), known
+            self._refuse_in_lockdown(f"run/{run}", f"{PLAN}{fresh.plan}")
+            await self._refuse_taken_names(service.spec, run)
+            await self._refuse_unplaceable(fresh)
+            try:
+                await self._start_version(fresh)
+                await self._switch(known, fresh, is_bound)
+                current = fresh
+            finally:
+                self._release_version(current, known if current is fresh else fresh)
+            await self._refresh_cells(known, fresh)
+            return run
+
+    async def _start_version(self, spec: RunSpec) -> None:
+        """Start the cells of an update. Raises `PlatformUnavailable`."""
+        self.colocation.begin(spec.run, spec.pools)
+        await self._add_pools(spec)
+        pools = [self._pools[use.spec.pool] for use in spec.pools]
+        starting = (
+            self._pool_supervisors[pool.spec.pool].started(min(pool.wanted), UPDATE_CELLS_S)
+            for pool in pools
+            if pool.wanted and not pool.members
+        )
+        try:
+            await asyncio.gather(*starting)
+        except TimeoutError:
+            raise PlatformUnavailable(
+                f"the new version of {spec.plan} did not start within {UPDATE_CELLS_S:g} s; the old one goes on",
+                hint="see `aip status`",
+            ) from None
+        await self.membership.publish()
+
+    async def _switch(self, known: RunSpec, fresh: RunSpec, is_bound: bool) -> None:
+        """Put an update in force. It raises only while the old version is."""
+        run, service = fresh.run, service_pool(fresh)
+        assert service is not None
+        keyed = keyed_successions(known, fresh)
+        for kind, older in keyed.items():  # Refuses while a version is on trial.
+            asked = {"successor": kind, "older": older, "share": 100}
+            await self.peers.request_with_retry(SHARD, "versions", _encode(asked))
+        async with self._naming:
+            if self._run_of(service.spec) != run:
+                raise UsageError(f"run {run} has ended meanwhile", hint="submit the plan again")
+            await self._refuse_taken_names(service.spec, run)
+            await self.quotas.accept(fresh, is_bound)
+            for kind, older in keyed.items():
+                asked = {"successor": kind, "predecessors": older, "by": fresh.updated_by}
+                await self.peers.request_with_retry(SHARD, "succeed", _encode(asked))
+            try:
+                if run in self._active:
+                    with contextlib.suppress(
+                        PlatformUnavailable
+                    ):  # Its next process reads the specification.
+                        await self.peers.request_with_retry(
+                            f"run-{run}", "update", timeout_s=ADOPTED_WITHIN_S
+                        )
+            except UsageError:  # It has begun to end.
+                await self.quotas.accept(known, is_bound=False)
+                raise
+            await self._declare_service(service)
+        self.feed.note("run.updated", run, {"by": fresh.updated_by, "from": known.types, "to": fresh.types})
+        with contextlib.suppress(AIPError):  # Then the next call does.
+            await self._bring_back(run)
+
+    def _release_version(self, current: RunSpec, other: RunSpec) -> None:
+        """End the cells that only another version of a service needs, as soon as they are empty."""
+        run, needed = current.run, {use.spec.pool for use in current.pools}
+        self.colocation.end(run)
+        if run in self._active:
+            self.colocation.begin(run, current.pools)
+        for name in needed | {use.spec.pool for use in other.pools}:
+            if (pool := self._pools.get(name)) is not None and (
+                name not in needed or run not in self._active
+            ):
+                pool.is_replaced = name not in needed
+                pool.release(run, time.monotonic(), self._active.__contains__)
+
+    async def _refresh_cells(self, known: RunSpec, fresh: RunSpec) -> None:
+        """Have cells from before an update look up the plan's names again, and end tool servers that were edited."""
+        servers = await asyncio.to_thread(lambda: list(edited_tool_servers(self.site.home, known, fresh)))
+        for cell in [cell for use in fresh.pools for cell in self._pools[use.spec.pool].members]:
+            with contextlib.suppress(NotSent, CellLost, AIPError):  # Its successor knows neither.
+                await self.peers.request(cell, "forget_plan", _encode({"run": fresh.run}))
+                await self.peers.request(cell, "retire", _encode({"agents": servers}))
+        await self.membership.publish()
+
+    async def _add_pools(self, spec: RunSpec) -> None:
+        older = older_types(spec)
+        declared = (
+            self._add_pool(
+                msgspec.to_builtins(use.spec), use.manifests, use.dedicated, use.warm, spec.run, older
+            )
+            for use in spec.pools
+        )
+        await asyncio.gather(*declared)
+
+    # Processes of runs
 
     async def _bring_back(self, run: str) -> None:
         """Start the process of a run that rests. Raises `NotFound` for one that has ended."""
@@ -685,18 +831,9 @@ class Orchestrator(Process):
             # Entered before the process of the run reads the fence.
             self.kill_check.record_spawn(f"{PLAN}{plan}", f"run/{run}")
             self.colocation.begin(run, spec.pools)
-            declared = (
-                self._add_pool(
-                    msgspec.to_builtins(pool.spec),
-                    pool.manifests,
-                    pool.dedicated,
-                    pool.warm,
-                    run,
-                    spec.predecessors,
-                )
-                for pool in spec.pools
-            )
-            await asyncio.gather(*declared)
+            await self._add_pools(spec)
+            if spec.updated_by and (service := service_pool(spec)) and self._run_of(service.spec) == run:
+                await self._declare_service(service)  # The last orchestrator may have ended before it did.
             self.task(
                 self.membership.publish()
             )  # The process of the run asks for the membership when it opens.

@@ -35,6 +35,8 @@ from aip.settings import DEFAULT_LIMITS, Limits
 CELL_START_S = 1_200.0  # Limit of a start: an autoscaler may have to fetch a machine for the cell.
 ARRIVES_WITHIN_S = 5.0  # By then a new cell has its first agent and has reported it.
 SPARE_S = 60.0  # A cell is superfluous for this long before it is drained: more work may follow soon.
+# An update has replaced a pool's code: its cells end after this long without agents. Their heartbeats take a second.
+REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # Draining must leave the other cells at most this full.
 
 
@@ -126,6 +128,7 @@ class Pool:
         self.spec = spec
         self.density = spec.density or limits.density
         self._idle_s = limits.idle_pool_s
+        self.is_replaced = False  # By an update, until the pool is declared again.
         self.wanted: set[str] = set()
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
@@ -153,7 +156,7 @@ class Pool:
 
     def want(self, pins: Iterable[str], warm: Container[str], now: float) -> None:
         """Want the cells that run from the beginning. Other dedicated cells start with their agent's first message."""
-        self.idle_since = now
+        self.idle_since, self.is_replaced = now, False
         own = {address: self.pins.get(address) or self._own_cell(address) for address in pins}
         self.pins |= own
         if self.spec.isolation == "process":
@@ -192,7 +195,8 @@ class Pool:
             self._awaited_at = now
         if not self.is_idle(now):
             self.idle_since = now
-        if self.wanted and now - self.idle_since > self._idle_s:
+        idle_s = min(self._idle_s, REPLACED_IDLE_S) if self.is_replaced else self._idle_s
+        if self.wanted and now - self.idle_since > idle_s:
             self.wanted.clear()
             self.pins.clear()
             self.draining.clear()

@@ -486,9 +486,15 @@ class StepStore:
         return [log.work.id for log in changed], gone
 
 
-@lru_cache(PLANS_MAX)
 def _kept_by_plan(home: Path, run: str) -> Mapping[str, str]:
-    """The label with the `transcripts` of a run's plan, if it has one."""
+    """The label with the `transcripts` of a run's plan, if it has one. The update of a service may change it."""
+    from .runs.spec import spec_version
+
+    return _kept_by_version(home, run, spec_version(Home(home), run))
+
+
+@lru_cache(PLANS_MAX)
+def _kept_by_version(home: Path, run: str, version: tuple[int, int]) -> Mapping[str, str]:
     from aip.orchestration.parse import parse  # Most shards never read a plan.
 
     from .runs.spec import read_spec

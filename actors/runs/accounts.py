@@ -28,8 +28,11 @@ from .budget import RunLedger, cell_of
 class RunAccounts:
     def __init__(self, run: str, plan: Plan, driver: RunDriver) -> None:
         self._id = run
-        self._plan = plan
         self._driver = driver
+        self._take(plan)
+
+    def _take(self, plan: Plan) -> None:
+        self._plan = plan
         tasks = (*plan.tasks.values(), *plan.closing.values())
         self.has_budget = bool(plan.limits.budget) or any(task.budget for task in tasks)
 
@@ -49,6 +52,13 @@ class RunAccounts:
                 self._ledger.begin(account, task.generation, task.budget_left())
             self._ledger.adopt(call.reservation, account, call.amounts)
         return self._ledger
+
+    def update(self, plan: Plan) -> None:
+        """Go on with the updated plan of a service, whose limits the journal has."""
+        self._take(plan)
+        self._ledger.replace_limits(self._run.ledger.statement(self._id).limits)
+        for agent in plan.serves:
+            self._ledger.begin(account_of(self._id, agent), 0, {})
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
         """Amounts that the task's account has spent since the last report. Parallel attempts of the task share the account.

@@ -234,6 +234,11 @@ class RunLedger:
             used = whole.spent.get(unit, 0) + whole.reserved.get(unit, 0)
             self._plan.limit(self._run, unit, max(used, limit - self._spent_before.get(unit, 0)))
 
+    def replace_limits(self, limits: Amounts) -> None:
+        """Take the limits of an updated plan, also those below what is spent."""
+        left = {unit: max(0, limit - self._spent_before.get(unit, 0)) for unit, limit in limits.items()}
+        self._plan.replace_limits(self._run, left)
+
     def split(self, account: str, part: str, limits: Amounts) -> None:
         """Open a part of an account for an agent to which the work is passed on. It ends with the account."""
         self._of(account).part(account, part, limits)

@@ -28,6 +28,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from multiprocessing.util import Finalize, register_after_fork
 from pathlib import Path
 from typing import Any, TextIO
@@ -98,15 +99,19 @@ class RunLogs:
         turn = turn or CURRENT.get()
         if turn is None or not turn.run:
             return False
-        run = turn.run
+        self.append(turn.run, turn.agent, turn.labels.get("task", ""), level, text, callers_of(turn))
+        return True
+
+    def append(self, run: str, agent: str, task: str, level: str, text: str, callers: Iterable[str]) -> None:
+        """Write one line to the log of a run. `callers` are the agents for which the work is done."""
         entry = {
             "at": round(self._clock(), 3),
-            "agent": turn.agent,
-            "task": turn.labels.get("task", ""),
+            "agent": agent,
+            "task": task,
             "level": level,
             "text": text[:LINE_CHARS_MAX],
         }
-        if owner := next(filter(None, map(conversation_owner, callers_of(turn))), ""):
+        if owner := next(filter(None, map(conversation_owner, callers)), ""):
             entry["owner"] = owner  # The line may tell what was said in that person's conversation.
         with self._lock:  # Another thread may reuse the descriptor for another run.
             file = self._open(run)
@@ -115,7 +120,6 @@ class RunLogs:
                 begin_new_log(log_path(self._runs, run))
                 file = self._open(run)
             file.write(json.dumps(entry, ensure_ascii=False).encode("utf-8", "replace") + b"\n")
-        return True
 
     def printed(self, level: str, text: str, turn: Any) -> None:
         """Write the whole lines that a turn prints, and keep the rest."""

@@ -31,7 +31,9 @@ from aip.errors import (
     Cancelled,
     ErrorRecord,
     InputNeeded,
+    NotFound,
     Unavailable,
+    UsageError,
     from_record,
     plain,
     to_record,
@@ -78,10 +80,11 @@ from .accounts import RunAccounts
 from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .history import measured_weights
-from .log import begin_new_log, log_path
+from .log import RunLogs, begin_new_log, log_path
 from .people import RunPeople
 from .service import NoCheckpoints, passed_labels, service_types
-from .spec import Addresses, RunSpec, folder, read_spec
+from .service_update import successions
+from .spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .spending import KILL_SWITCH, SpendReporter, WatchedUnits
 from .sub_run import LentBudgets, answer, child_id, child_spec, outcome, within_budget
 
@@ -111,12 +114,15 @@ class RunProcess(Process):
 
     async def opened(self) -> None:
         home = self.site.home
+        self._spec_version = spec_version(home, self.run)
+        self._updating = asyncio.Lock()
         self._spec = await asyncio.to_thread(read_spec, home, self.run)
         self._plan = within_budget(
             parse(self._spec.plan_source, self._spec.plan_file, DEFAULT_LIMITS), self._spec
         )
         self._agents = Addresses(self._spec, self._plan)
         self._lent = LentBudgets()
+        self._logs = RunLogs(home.runs, time.time)
         self._children: set[str] = set()  # Runs that were started for running tasks.
         self._store = ArtifactStore(home.artifacts)
         self._loaded: dict[ArtifactRef, Any] = {}
@@ -156,6 +162,7 @@ class RunProcess(Process):
             approved=rpc(self._approved),
             add_tasks=rpc(self._add_tasks),
             drain=rpc(self._drain),
+            update=rpc(self._update),
         )
 
     async def _read_history(self) -> None:
@@ -186,9 +193,7 @@ class RunProcess(Process):
         await self.policy.open()
         self.placement.offer(decode(await self.peers.request_with_retry(ROOT, "membership")))
         credentials = self.policy.credentials
-        self.people = RunPeople(
-            self.site.home, self._spec, credentials, self.policy.members, self.kill_check.epoch
-        )
+        self.people = self._people_of(self._spec)
         checks: list[Check] = [PrincipalCheck(credentials, self.kill_check.credential), self.policy.check]
         self.cell = Cell(
             self.name,
@@ -207,14 +212,18 @@ class RunProcess(Process):
         )
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
-        for successor, predecessors in self._spec.predecessors.items():
-            request = {
-                "successor": f"{successor}/{self.run}",
-                "predecessors": [f"{kind}/{self.run}" for kind in predecessors],
-            }
-            await self.peers.request_with_retry(SHARD, "succeed", _encode(request))
+        await self._succeed(self._spec)
         self._resolver = RegistryResolver(self.peers, self.rng)
         self.methods["deliver"] = self.cell.receive
+
+    def _people_of(self, spec: RunSpec) -> RunPeople:
+        policy = self.policy
+        return RunPeople(self.site.home, spec, policy.credentials, policy.members, self.kill_check.epoch)
+
+    async def _succeed(self, spec: RunSpec) -> None:
+        """Let the run's agents continue those of its older code."""
+        requests = (_encode({"successor": new, "predecessors": older}) for new, older in successions(spec))
+        await asyncio.gather(*(self.peers.request_with_retry(SHARD, "succeed", one) for one in requests))
 
     def begin(self) -> None:
         """Accept a new run, or continue one that has a journal."""
@@ -239,6 +248,9 @@ class RunProcess(Process):
         remove_file(self._view_path())  # A run that ended before continues now.
         self._ledger = self._accounts.open(self.generation)
         self._driver.apply(step)
+        if self._spec.updated_by:
+            with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
+                self._journal_update(self._spec, self._plan)
         self.task(self._start_replicas())
 
     async def _start_replicas(self) -> None:
@@ -556,6 +568,8 @@ class RunProcess(Process):
         if state is not RunState.SERVING:
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
             raise Unavailable(f"the service {self._plan.name} is {state} and answers no calls", hint=hint)
+        if agent not in self._plan.serves:
+            raise NotFound(f"an update has removed the agent {agent} from the service {self._plan.name}")
         if unit := self._ledger.used_up():
             raise BudgetExceeded(f"the service {self._plan.name} has spent its budget of {unit_name(unit)}")
         self._sequence += 1
@@ -587,6 +601,44 @@ class RunProcess(Process):
         self._ledger.close_parts(account, PARTS_KEPT_MAX)
         if self._accounts.has_budget and (spent := self._ledger.newly_spent(account)):
             self._driver.submit(msg.Charge(spent))
+
+    def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
+        """Write the error of a call from outside to the log: the service has no task that would show it."""
+        place = f" ({location})" if (location := error.details.get("location")) else ""
+        text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
+        text += f"; {error.hint}" if error.hint else ""
+        with contextlib.suppress(OSError):  # A full disk must not take the place of the caller's error.
+            self._logs.append(self.run, call.recipient, agent, "ERROR", text, (*call.chain, call.recipient))
+
+    # Updates of a service (`service_update.py`)
+
+    async def _update(self) -> None:
+        """Go on with the specification that is on disk, if it is another one. Raises `UsageError` if the run is ending."""
+        async with self._updating:
+            home = self.site.home
+            version = spec_version(home, self.run)
+            if version == self._spec_version:
+                return
+            self.machine.check_update()
+            spec = await asyncio.to_thread(read_spec, home, self.run)
+            plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+            await self._succeed(spec)  # First: an agent of a new type would begin without its state.
+            had_budget = self._accounts.has_budget
+            self._journal_update(spec, plan)
+            self._spec, self._plan, self._spec_version = spec, plan, version
+            self._agents, self.people = Addresses(spec, plan), self._people_of(spec)
+            self.cell.host.types.update(service_types(spec, self))
+            if not had_budget:
+                self.task(self._report_spending())
+            self._busy_at_s, self._driver.over = time.monotonic(), False
+            remove_file(self._view_path())
+            await self._driver.journal.durable()
+
+    def _journal_update(self, spec: RunSpec, plan: Plan) -> None:
+        self._driver.flush()
+        source, inputs = spec.plan_source.decode(), self._store_if_large(spec.inputs)
+        self._driver.apply(self.machine.update(plan, source, inputs, spec.updated_by, time.time()))
+        self._accounts.update(plan)
 
     def _listener(self, dispatch: msg.Dispatch) -> Listener:
         def report_progress(fraction: float | None, text: str) -> None:
@@ -715,6 +767,8 @@ class RunProcess(Process):
                 newest = msgspec.msgpack.decode(await self.peers.request_with_retry(ROOT, "epoch"))
                 if newest > self.placement.epoch:
                     await self._membership(await self.peers.request_with_retry(ROOT, "membership"))
+                if self._spec.serves and not self._driver.over:
+                    await self._update()  # The orchestrator may have ended before it told of one.
                 if held and newest == self.placement.epoch:
                     self._accounts.charge_lost(held, self.placement.membership.cells())
             begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.

@@ -23,7 +23,16 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from aip.agent import Agent, Context
-from aip.errors import BudgetExceeded, UsageError
+from aip.errors import (
+    AIPError,
+    ApprovalNeeded,
+    BudgetExceeded,
+    Cancelled,
+    InputNeeded,
+    Sleeping,
+    Upgraded,
+    UsageError,
+)
 from aip.ids import base_type, plain_type, project_of
 from aip.runtime import codec
 from aip.runtime.activation import AgentType
@@ -32,7 +41,9 @@ from aip.runtime.caller_log import LogReader
 from aip.runtime.cell import Cell
 from aip.runtime.envelope import Envelope, Progress
 from aip.runtime.frame_auth import BROKER
+from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.ports import Activated, EffectGrant
+from aip.runtime.succession import MOVES_MAX
 from aip.runtime.turn import CURRENT
 
 from ..pool import SERVICE, PoolSpec
@@ -107,6 +118,10 @@ class ServedRun(Protocol):
         """Take down what the calls to an agent have spent."""
         ...
 
+    def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
+        """Write the error of a call to the run's log."""
+        ...
+
 
 class ServiceAgent(Agent):
     """Passes calls on to an agent of the run whose process this is."""
@@ -126,9 +141,10 @@ class ServiceAgent(Agent):
 
         reader = LogReader(cause.log_level, log) if cause.log_level else None
         try:
-            answer = await run.cell.dispatch(run.passed_on(cause, agent), report, reader)
-        except BudgetExceeded as spent:
-            raise _with_cure(spent, self.config["run"]) from None
+            answer = await run.cell.follow(run.passed_on(cause, agent), report, reader)
+        except AIPError as error:
+            self._failed(cause, error)
+            raise
         finally:
             run.charge_calls(agent)
         return msgspec.Raw(answer or b"\xc0")
@@ -136,15 +152,34 @@ class ServiceAgent(Agent):
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
     ) -> AsyncGenerator[Any, None]:
-        run, agent = self.run, self.config["agent"]
+        run, agent, cause = self.run, self.config["agent"], _message()
         try:
-            async with aclosing(run.cell.dispatch_stream(run.passed_on(_message(), agent))) as parts:
-                async for part in parts:
-                    yield codec.decode(part)
-        except BudgetExceeded as spent:
-            raise _with_cure(spent, self.config["run"]) from None
+            envelope = run.passed_on(cause, agent)
+            for move in range(MOVES_MAX + 1):
+                try:
+                    async with aclosing(run.cell.dispatch_stream(envelope)) as parts:
+                        async for part in parts:
+                            yield codec.decode(part)
+                    return
+                except Upgraded as moved:  # An update has moved the agent, before its first part.
+                    if move == MOVES_MAX:
+                        raise
+                    envelope = msgspec.structs.replace(
+                        envelope, id=run.cell.new_id(), recipient=moved.details["address"], sequence=PASSED_ON
+                    )
+        except AIPError as error:
+            self._failed(cause, error)
+            raise
         finally:
             run.charge_calls(agent)
+
+    def _failed(self, call: Envelope, error: AIPError) -> None:
+        if isinstance(error, BudgetExceeded):
+            error.hint = (
+                f"its owner can raise the budget: aip resume {self.config['run']} --budget UNIT=AMOUNT"
+            )
+        if not isinstance(error, ApprovalNeeded | InputNeeded | Sleeping | Cancelled):
+            self.run.log_failure(call, self.config["agent"], error)
 
 
 class NoCheckpoints:
@@ -191,8 +226,3 @@ def _message() -> Envelope:
     turn = CURRENT.get()
     assert turn is not None
     return turn.envelope
-
-
-def _with_cure(spent: BudgetExceeded, run: str) -> BudgetExceeded:
-    spent.hint = f"its owner can raise the budget: aip resume {run} --budget UNIT=AMOUNT"
-    return spent

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -61,6 +62,9 @@ class RunSpec(msgspec.Struct, frozen=True):
     predecessors: dict[str, list[str]] = msgspec.field(default_factory=dict, name="elders")
     submitter: Submitter | None = None  # None: a person at the command line.
     serves: tuple[str, ...] = ()  # The plan's agents that are called from outside (`service.py`).
+    # Of a service that was updated: the older types of each agent by its name, newest first; and the person who did it last.
+    earlier: dict[str, list[str]] = {}
+    updated_by: str = ""
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """The manifest of each agent, by its name in the plan."""
@@ -100,6 +104,15 @@ def read_spec(home: Home, run: str) -> RunSpec:
         raise NotFound(f"there is no run {run!r}", hint="see `aip run list`") from None
     except msgspec.DecodeError as error:
         raise Corrupt(f"{folder(home, run) / SPEC_FILE}: {error}") from None
+
+
+def spec_version(home: Home, run: str) -> tuple[int, int]:
+    """A value that changes whenever the specification is written, for those who keep a part of it."""
+    try:
+        found = os.stat(f"{home.runs}/{run}/{SPEC_FILE}")
+    except (OSError, ValueError):
+        return 0, 0  # `read_spec` has the error.
+    return found.st_ino, found.st_mtime_ns
 
 
 class Ownership(msgspec.Struct, frozen=True):

@@ -33,6 +33,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from aip.actors.pool import PoolSpec, is_sandboxed
+from aip.actors.runs.service_update import updated
 from aip.actors.runs.spec import RunSpec, read_spec, renamed
 
 from ..errors import NotFound, PlatformUnavailable, UsageError
@@ -388,13 +389,15 @@ def with_current_code(
         raise invalid(spec.plan_file, problems)
     if _types_of(new) == _types_of(spec):
         return None
+    history = updated(spec, new) if spec.serves else None
     return msgspec.structs.replace(
         spec,
         types=new.types,
         pools=[renamed(use, new.run, spec.run) for use in new.pools],
         plans=new.plans,
         demand=new.demand,
-        predecessors=_older_types(spec, new),
+        predecessors=history.predecessors if history else _older_types(spec, new),
+        earlier=history.earlier if history else {},
     )
 
 
@@ -441,7 +444,9 @@ def _refuse_edits(remaining: Mapping[str, Json], plan: Plan, submitted: bytes, f
         )
         raise UsageError(
             f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
-            hint=f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
+            hint=f"take the plan too: aip submit {file} --update"
+            if plan.serves
+            else f"a run keeps its plan: undo these edits, or submit the plan as it is now{budget}",
         )
 
 

@@ -271,6 +271,11 @@ class Ledger:
             )
         node.limits[unit] = amount
 
+    def replace_limits(self, account: str, limits: Amounts) -> None:
+        """Give an account other limits, whatever it has used. Above one of them it grants no more."""
+        self._admit(limits)
+        self._account(account).limits = dict(limits)
+
     def statement(self, account: str) -> Statement:
         node = self._account(account)
         spent, reserved = positive(node.spent), positive(node.reserved)

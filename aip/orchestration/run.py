@@ -55,7 +55,7 @@ Not guaranteed
     a result's ttl        its artifacts are released, once every task that depends on it has ended
 
 A plan without tasks is a service: its run is SERVING from its first step on, until a person, its deadline or a kill order
-ends it.
+ends it. Meanwhile `update` gives it another plan.
 
 The end of a run. Once no task of the plan is open, the work is over. If it has failed or was cancelled, every task that had
 succeeded and has a `compensate` is undone, the latest first, one after the other, each with its retries; a compensation that
@@ -137,6 +137,7 @@ class RunMachine:
         self.stale_reports = 0
         self.is_draining = False  # The platform stops: nothing starts until the next machine of this run.
         # Everything below is derived from the state, and derived again after a crash.
+        self._load = load
         self._rng = rng
         self._limits = limits
         self._reputation = reputation
@@ -165,6 +166,36 @@ class RunMachine:
         self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, submitted_by))
         self._changed.extend(task for task in self.run.order if not task.needs)
         self._alarms.want(self.run.deadline_at_s)
+        return self._end_step()
+
+    def check_update(self) -> None:
+        """Raise `UsageError` if the service has begun to end."""
+        self._refuse_if_over("updated")
+
+    def update(self, plan: Plan, source: str, inputs: ev.Value, by: str, now_s: float) -> msg.Step:
+        """The step by which a service goes on with another plan or other inputs. Raises as `check_update`.
+
+        A limit that both plans have alike stays as it is, also if a person has raised it. A changed deadline counts from now.
+        """
+        self.check_update()
+        self._begin_step(now_s)
+        run, before, now = self.run, self.plan.limits, plan.limits
+        if (plan.digest, inputs) == (self.plan.digest, run.inputs):
+            return self._step
+        in_force = run.ledger.statement(run.id).limits
+        limits = {
+            unit: in_force.get(unit, amount) if before.budget.get(unit) == amount else amount
+            for unit, amount in now.budget.items()
+        }
+        counted_from_s = run.counted_from_s if now.deadline_s == before.deadline_s else self._now_s
+        event = ev.ServiceUpdated(
+            self._now_s, plan.digest, source, self._inline(inputs), limits, counted_from_s, by
+        )
+        self.plan = run.plan = plan
+        self._scopes = Scopes(run, self._load, self._limits)
+        self._expiry = ResultExpiry(plan)
+        self._emit(event)
+        self._alarms.want(run.deadline_at_s)
         return self._end_step()
 
     def handle(self, input: msg.Input, now_s: float) -> msg.Step:

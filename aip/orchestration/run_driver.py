@@ -24,6 +24,7 @@ from ..runtime.state_journal import StateJournal
 from . import run_events as ev
 from . import run_messages as msg
 from .artifact import ArtifactRef
+from .parse import parse
 from .plan import Plan
 from .run import RunMachine
 from .vote import NO_REPUTATION
@@ -93,8 +94,11 @@ class RunDriver:
             self.machine = RunMachine(self._plan, load=load, rng=rng, weights=weights, reputation=reputation)
             return None
         self._on_events(events)
+        plan = self._plan
+        if plan.serves and (last := ev.last_plan(events)) and last.plan_digest != plan.digest:
+            plan = parse(last.plan_source.encode(), "plan.yaml")  # Its update is yet to be journaled.
         self.machine, step = RunMachine.recover(
-            self._plan, events, self._clock(), load=load, rng=rng, weights=weights, reputation=reputation
+            plan, events, self._clock(), load=load, rng=rng, weights=weights, reputation=reputation
         )
         return step
 

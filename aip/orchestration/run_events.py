@@ -6,7 +6,7 @@ gate, the number of items) is part of the event that it led to.
 
     first       RunAccepted        has the plan's text, so that the journal can be read without any other file
     run         RunMoved RunEnding CompensationBegan ClosingBegan RunFinished RunRetried BudgetRaised
-                BudgetReserved CallsCharged
+                BudgetReserved CallsCharged ServiceUpdated
     task        TaskReady MapExpanded TaskSkipped GateOpened GateDecided VoteTallied TaskEnded OutputExpired TasksAdded
     unit        UnitFailed         no attempt could be made, for example because its arguments could not be evaluated
                 ApprovalAsked      an attempt needs a person's approval, or its agent an answer: a gate asks for it
@@ -25,7 +25,7 @@ default.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -112,6 +112,17 @@ class BudgetRaised(Event, frozen=True, array_like=True, tag="budget_raised"):
     """The plan's limit of each of these units is now this amount."""
 
     amounts: dict[str, int]
+    by: str
+
+
+class ServiceUpdated(Event, frozen=True, array_like=True, tag="service_updated"):
+    """A service goes on with this plan and these inputs. `limits` is its whole budget."""
+
+    plan_digest: str
+    plan_source: str
+    inputs: Value
+    limits: dict[str, int]
+    counted_from_s: float  # Of its deadline.
     by: str
 
 
@@ -264,6 +275,7 @@ AnyEvent = (
     | RunFinished
     | RunRetried
     | BudgetRaised
+    | ServiceUpdated
     | BudgetReserved
     | CallsCharged
     | TaskReady
@@ -283,8 +295,9 @@ AnyEvent = (
     | AttemptFenced
 )
 
-# The format of the journal, by version. Version 2 has `CallsCharged` and version 3 `BudgetReserved`, unknown to an earlier AIP.
-FORM = Form((Lift(), Lift()))
+# The format of the journal, by version. Version 2 has `CallsCharged`, version 3 `BudgetReserved` and version 4 `ServiceUpdated`,
+# unknown to an earlier AIP.
+FORM = Form((Lift(), Lift(), Lift()))
 RECORD = 1  # The kind of those journal records that are events.
 DAY_S = 86_400.0  # In UTC.
 
@@ -311,6 +324,13 @@ def decode(record: bytes) -> AnyEvent:
     return event
 
 
+def last_plan(events: Sequence[AnyEvent]) -> RunAccepted | ServiceUpdated | None:
+    """The event that has the plan in force. A run's machine is made for that plan."""
+    if not events or not isinstance(events[0], RunAccepted):
+        return None
+    return next((one for one in reversed(events) if type(one) is ServiceUpdated), events[0])
+
+
 def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]:
     """The events of a run's journal after an index, each with its index.
 
@@ -332,8 +352,8 @@ def recorded(journal: Journal, after: int = 0) -> Iterator[tuple[int, AnyEvent]]
 class ServiceHistory:
     """The events of a service, shortened: what its calls spent on one day is one event. The journal's snapshots hold this.
 
-    A service answers calls for months, and each one that spends adds events. Of its reservations only the open ones stay.
-    All other events are acts of people.
+    A service answers calls for months, and each one that spends adds events. Of its reservations only the open ones stay,
+    and of its updates the last. All other events are acts of people.
     """
 
     def __init__(self) -> None:
@@ -342,6 +362,8 @@ class ServiceHistory:
     def add(self, index: int, event: AnyEvent) -> None:
         if isinstance(event, CallsCharged) and not event.task:
             event = self._summed(event)
+        elif isinstance(event, ServiceUpdated):
+            self.events[:] = [one for one in self.events if not isinstance(one[1], ServiceUpdated)]
         self.events.append((index, event))
 
     def _summed(self, event: CallsCharged) -> CallsCharged:

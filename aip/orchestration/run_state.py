@@ -325,7 +325,7 @@ class Run:
     # The run
 
     def _run_accepted(self, event: ev.RunAccepted) -> None:
-        if self.state is not None or event.plan_digest != self.plan.digest:
+        if self.state is not None or (event.plan_digest != self.plan.digest and not self.plan.serves):
             raise Corrupt(f"run {event.run_id} was accepted twice, or for another plan")
         self.state = RunState.ACCEPTED
         self.id = event.run_id
@@ -378,8 +378,14 @@ class Run:
         self.error = event.error
 
     def _budget_raised(self, event: ev.BudgetRaised) -> None:
-        for unit, amount in event.amounts.items():
-            self.ledger.limit(self.id, unit, amount)
+        self.ledger.replace_limits(self.id, {**self.ledger.statement(self.id).limits, **event.amounts})
+
+    def _service_updated(self, event: ev.ServiceUpdated) -> None:
+        self.inputs = event.inputs
+        if isinstance(event.inputs, ArtifactRef):
+            self.refs.setdefault(event.inputs, 1)
+        self.counted_from_s = event.counted_from_s
+        self.ledger.replace_limits(self.id, event.limits)
 
     def _budget_reserved(self, event: ev.BudgetReserved) -> None:
         self.calls_in_flight[event.reservation] = event
@@ -858,6 +864,7 @@ _APPLY: dict[type, Any] = {
     ev.RunFinished: Run._run_finished,
     ev.RunRetried: Run._run_retried,
     ev.BudgetRaised: Run._budget_raised,
+    ev.ServiceUpdated: Run._service_updated,
     ev.BudgetReserved: Run._budget_reserved,
     ev.CallsCharged: Run._calls_charged,
     ev.TaskReady: Run._task_ready,

@@ -88,9 +88,9 @@ def _machine(folder: Path, artifacts: Path) -> RunMachine | None:
 def _replayed(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> RunMachine:
     if not events:
         raise NotFound(f"run {folder.name} has no journal yet", hint="wait until it has been accepted")
-    accepted = events[0]
-    assert isinstance(accepted, ev.RunAccepted)
-    plan = _parsed(accepted.plan_source, f"{folder.name}/plan.yaml")
+    last = ev.last_plan(events)
+    assert last is not None
+    plan = _parsed(last.plan_source, f"{folder.name}/plan.yaml")
     machine = RunMachine(plan, load=_loader(artifacts), rng=random.Random(0))
     for event in events:
         machine.run.apply(event)

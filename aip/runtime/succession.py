@@ -5,6 +5,9 @@ whose keys name it, keep the code that the run began with until a person lets it
 successors of their own (`TYPE/RUN`), apart from other runs. A successor has no successor itself: it takes over all types that led
 to it, the newest first. So a return to older code is an upgrade like any other.
 
+The update of a service may give two agents of one type different successors. So there each agent of the plan has its own, by its
+name (`TYPE/RUN.NAME`), and `TYPE/RUN` holds for spawned agents only.
+
 An upgrade may begin with a *share* of the agents. A hash of the agent's key decides, so that the same agents go first in each
 upgrade, and whoever was among the first 10 % is among the first 50 %. All others belong to the version that was in charge before,
 whichever version a message names:
@@ -21,7 +24,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from ..ids import lineage, type_of
+from ..ids import lineage, name_in_plan, type_of
 from .trial import Tally
 
 ALL = 100  # The share of a whole upgrade, in percent.
@@ -101,10 +104,20 @@ class Succession:
             successor: tuple(old for old, new in self.successors.items() if new == successor)
             for successor in self.successors.values()
         }
+        # The runs whose agents have successors by their names.
+        self._by_name = {
+            of_run.partition(".")[0] for one in self._predecessors if "." in (of_run := one.partition("/")[2])
+        }
         # The version that is partly in charge -> the one on trial beside it.
         self._trials = {
             upgrade.before: successor for successor, upgrade in self.upgrades.items() if upgrade.share < ALL
         }
+
+    def _lineage(self, agent: str) -> str:
+        own = lineage(agent)
+        if self._by_name and own.partition("/")[2] in self._by_name and (name := name_in_plan(agent)):
+            return f"{own}.{name}"
+        return own
 
     def older(self, successor: str) -> Sequence[str]:
         """The types whose agents this one continues, newest first."""
@@ -118,7 +131,7 @@ class Succession:
         """The agent that succeeds this one; "" without an upgrade."""
         if not self.successors:
             return ""
-        own = lineage(agent)
+        own = self._lineage(agent)
         successor = self.successors.get(own, own)
         upgrade = self.upgrades.get(successor) if self._trials else None
         if upgrade is not None and not goes_first(_key(agent), upgrade.share):
@@ -129,7 +142,7 @@ class Succession:
         """The agents that this one succeeds, newest first."""
         if not self.successors:
             return ()
-        own = lineage(agent)
+        own = self._lineage(agent)
         older = self._predecessors.get(own, ())
         if trial := self._trials.get(own):
             older = (trial, *(old for old in self._predecessors[trial] if old != own))

@@ -180,6 +180,7 @@ class OneRun:
     def __init__(self) -> None:
         self.sequence = 0
         self.charged: list[str] = []
+        self.logged: list[str] = []
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
         self.sequence += 1
@@ -194,6 +195,9 @@ class OneRun:
 
     def charge_calls(self, agent: str) -> None:
         self.charged.append(agent)
+
+    def log_failure(self, call: Envelope, agent: str, error: aip.errors.AIPError) -> None:
+        self.logged.append(f"{agent}.{call.capability} {error.code}")
 
 
 @asynccontextmanager
@@ -237,3 +241,11 @@ async def test_a_spent_budget_names_the_cure() -> None:
         with pytest.raises(BudgetExceeded) as spent:
             await p.call("desk.clerk/ada", "overspend")
         assert f"aip resume {RUN} --budget" in spent.value.hint
+
+
+async def test_failed_calls_are_logged_and_those_that_wait_are_not() -> None:
+    async with served() as (p, run):
+        for capability, error in (("colour", InputNeeded), ("overspend", BudgetExceeded)):
+            with pytest.raises(error):
+                await p.call("desk.clerk/ada", capability)
+        assert run.logged == ["clerk.overspend refused.budget"]

@@ -78,7 +78,8 @@ def test_each_kind_has_a_journal_of_each_version(kind: str) -> None:
 def test_a_run(folder: Path) -> None:
     events = [event for _, event in ev.recorded(open_copy(folder, ev.FORM))]
     if folder.name == f"run-{ev.FORM.version}":
-        assert {type(event) for event in events} == set(get_args(ev.AnyEvent)), "each kind of event is in it"
+        kinds = {*map(type, events), ev.ServiceUpdated}  # That one is in the journal of a service.
+        assert kinds == set(get_args(ev.AnyEvent)), "each kind of event is in it"
     accepted = events[0]
     assert isinstance(accepted, ev.RunAccepted)
     plan = parse(accepted.plan_source.encode(), "plan.yaml")
@@ -129,17 +130,15 @@ def test_the_replica_of_a_home(folder: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("folder", of("service"))
 def test_a_service_whose_journal_was_shortened(folder: Path) -> None:
     events = list(ev.recorded(open_copy(folder, ev.FORM)))
-    assert [(index, type(event)) for index, event in events[-2:]] == [
-        (6, ev.CallsCharged),
-        (7, ev.CallsCharged),
-    ]
-    accepted = events[0][1]
-    assert isinstance(accepted, ev.RunAccepted)
-    plan = parse(accepted.plan_source.encode(), "plan.yaml")
+    assert [index for index, event in events if isinstance(event, ev.CallsCharged)] == [6, 7]
     found = [event for _, event in events]
+    last = ev.last_plan(found)
+    assert last is not None
+    plan = parse(last.plan_source.encode(), "plan.yaml")
     machine, _ = RunMachine.recover(plan, found, 10_000.0, load=lambda _: None, rng=random.Random(0))
     shown = view(machine)
     assert (shown["state"], shown["spend"]["spent"]) == ("serving", {"tokens": 65})
+    assert shown["spend"]["limits"] == {"tokens": 100 if folder.name in ("service-2", "service-3") else 300}
 
 
 @pytest.mark.parametrize("folder", of("root"))

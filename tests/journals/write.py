@@ -352,6 +352,10 @@ agents: {clerk: {use: "office:Clerk"}}
     replay(journal, history)
     journal.compact(history.snapshot())
     journal.append(ev.RECORD, ev.encode(ev.CallsCharged(140.0, {"tokens": 5})))
+    source = source.replace("100", "300")
+    step = world.machine.update(parse(source.encode(), "plan.yaml"), source, encode({}), "user:bob", 150.0)
+    for event in step.events:
+        journal.append(ev.RECORD, ev.encode(event))
 
 
 def member(folder: Path) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 from run_kit import World
 
-from aip.errors import PlanInvalid
+from aip.errors import PlanInvalid, UsageError
+from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_view import view
+from aip.runtime import codec
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\n"
 HELPER = 'agents: {helper: {use: "agents:Helper"}}\n'
@@ -93,3 +95,59 @@ models: {writer: {base_url: "http://127.0.0.1:1/v1", model: small}}
 )
 def test_what_a_plan_without_tasks_cannot_have_is_a_problem(text: str, said: str) -> None:
     assert any(said in one for one in problems(text)), problems(text)
+
+
+def update(world: World, more: str = "", agents: str = HELPER) -> None:
+    plan = service(more, agents)
+    world.take(world.machine.update(plan, HEAD + agents + more, codec.encode({}), "bob", world.now_s))
+    world.plan = plan
+
+
+@pytest.mark.parametrize(
+    ("budget", "limits"),
+    [
+        ("{tokens: 100, messages: 9}", {"tokens": 200, "messages": 9}),
+        ("{tokens: 1000}", {"tokens": 1000}),
+        ("{tokens: 10}", {"tokens": 10}),
+        ("{messages: 9}", {"messages": 9}),
+    ],
+)
+def test_an_update_keeps_the_spending_and_a_raised_limit_that_the_plan_does_not_change(
+    budget: str, limits: dict[str, int]
+) -> None:
+    world = World(service("limits: {budget: {tokens: 100}}\n"))
+    world.tell(inp.Charge({"tokens": 250}), inp.Resume("ada", {"tokens": 200}))
+    update(world, f"limits: {{budget: {budget}}}\n", 'agents: {other: {use: "agents:Other"}}\n')
+    for _ in ("as it runs", "from its journal"):
+        shown = view(world.machine)
+        assert (shown["state"], shown["serves"]) == ("serving", ["desk.other"])
+        assert (shown["spend"]["limits"], shown["spend"]["spent"]) == (limits, {"tokens": 250})
+        world.crash()
+
+
+def test_a_deadline_that_an_update_changes_counts_from_the_update() -> None:
+    world = World(service("limits: {deadline: 2h}\n"))
+    world.wait(7_000.0)
+    update(world, "limits: {deadline: 1h}\nfinally: {close: {agent: helper, capability: close}}\n")
+    world.wait(3_000.0)
+    update(world, "limits: {deadline: 1h}\nfinally: {sweep: {agent: helper, capability: close}}\n")
+    world.crash()
+    world.wait(599.0)
+    assert world.state == "serving"
+    world.wait(2.0)
+    assert [one.task for one in world.dispatched] == ["sweep"]
+    with pytest.raises(UsageError, match="cannot be updated"):
+        update(world)
+
+
+def test_a_paused_service_stays_paused_and_its_history_keeps_the_last_update() -> None:
+    world = World(service())
+    world.tell(inp.Pause("ada"))
+    for tokens in (1, 2, 2):
+        update(world, f"limits: {{budget: {{tokens: {tokens}}}}}\n")
+    assert world.state == "paused"
+    history, events = ev.ServiceHistory(), [*map(ev.decode, world.journal)]
+    for index, event in enumerate(events):
+        history.add(index, event)
+    assert sum(isinstance(one, ev.ServiceUpdated) for one in events) == 2
+    assert [one.limits for _, one in history.events if isinstance(one, ev.ServiceUpdated)] == [{"tokens": 2}]

@@ -86,13 +86,18 @@ def read_side(session: Session, typed: str) -> Side:
 
 
 def plan_of_run(known: RunReader, run: str) -> Plan:
-    """The plan in a run's journal."""
+    """The plan in a run's journal; of a service, the one after its last update."""
     from ...orchestration.parse import parse
 
+    plan = None
     for event in known.events(run):
-        if event["event"] == "run_accepted":
-            return parse(str(event["plan_source"]).encode(), f"{run}/plan.yaml")
-    raise NotFound(f"run {run} has not started yet", hint="wait until it has been accepted")
+        if event["event"] in ("run_accepted", "service_updated"):
+            plan = parse(str(event["plan_source"]).encode(), f"{run}/plan.yaml")
+            if not plan.serves:
+                break
+    if plan is None:
+        raise NotFound(f"run {run} has not started yet", hint="wait until it has been accepted")
+    return plan
 
 
 def difference_lines(found: Difference) -> Iterator[str]:

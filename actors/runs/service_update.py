@@ -1,0 +1,107 @@
+"""Updates of a service: its run goes on with another plan and other code (semantics R14).
+
+    1  the cells of the new version start                      the old version serves; a failure up to here changes nothing
+    2  the run's specification is replaced, in one write       from here on every process of the run has the new version
+    3  the checkpoint shard journals the successors            agents move with their states, each after its current turn
+    4  the run journals the new plan, and passes calls to it   its process stays, and so do the calls in flight
+    5  the names of the service are declared anew              the cells of the old version end when they are empty
+
+The orchestrator takes these steps. After a crash behind step 2 the run's process completes 3 and 4, and its next start 5.
+
+An agent is the same across updates by its name in the plan, whatever its class and its configuration become.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from aip.ids import is_well_known
+from aip.settings import Home
+
+from .spec import RunSpec, address_of, renamed
+
+# Of each agent. The checkpoint shard knows all older ones; these are for updates that it has missed.
+VERSIONS_KEPT = 3
+
+
+def updated(known: RunSpec, new: RunSpec) -> RunSpec:
+    """The specification with which the run of `known` goes on as the submission `new`."""
+    earlier = dict(known.earlier)
+    for name, last in known.types.items():
+        older = dict.fromkeys((last, *earlier.get(name, known.predecessors.get(last, ()))))
+        earlier[name] = [kind for kind in older if kind != new.types.get(name)][:VERSIONS_KEPT]
+    # For spawned agents, which have no name. A type that is still in use keeps them, and any other has one successor.
+    successors = {old: new.types[name] for name, old in reversed(known.types.items()) if name in new.types}
+    predecessors: dict[str, list[str]] = {}
+    for old, kind in successors.items():
+        if old not in new.types.values():
+            predecessors.setdefault(kind, []).append(old)
+    usd_micro = new.demand.usd_micro
+    if usd_micro is not None:  # A person may have raised it.
+        usd_micro = max(usd_micro, known.demand.usd_micro or 0)
+    return msgspec.structs.replace(
+        new,
+        run=known.run,
+        pools=[renamed(use, new.run, known.run) for use in new.pools],
+        submitted_by=known.submitted_by,
+        submitted_at=known.submitted_at,
+        idempotency_key=known.idempotency_key,
+        demand=msgspec.structs.replace(new.demand, usd_micro=usd_micro),
+        predecessors=predecessors,
+        earlier={name: older for name, older in earlier.items() if older},
+        updated_by=new.submitted_by,
+    )
+
+
+def successions(spec: RunSpec) -> Iterator[tuple[str, list[str]]]:
+    """Each lineage of the run's agents that continues older ones, with these (`aip/runtime/succession.py`)."""
+    for name, older in spec.earlier.items():
+        if name in spec.types:
+            yield f"{spec.types[name]}/{spec.run}.{name}", [f"{kind}/{spec.run}.{name}" for kind in older]
+    for kind, older in spec.predecessors.items():
+        yield f"{kind}/{spec.run}", [f"{one}/{spec.run}" for one in older]
+
+
+def older_types(spec: RunSpec) -> dict[str, list[str]]:
+    """By type, the older ones whose cells may pass messages on to it."""
+    found = {kind: list(older) for kind, older in spec.predecessors.items()}
+    for name, kind in spec.types.items():
+        if older := spec.earlier.get(name):
+            found[kind] = list(dict.fromkeys([*found.get(kind, ()), *older]))
+    return found
+
+
+def keyed_successions(known: RunSpec, fresh: RunSpec) -> dict[str, list[str]]:
+    """The new types of agents with a `key`, which belong to no run, each with the type that it continues."""
+    found = {}
+    for name in _keyed(fresh):
+        old = known.types.get(name)
+        if name in _keyed(known) and old and old not in fresh.types.values() and not is_well_known(old):
+            found[fresh.types[name]] = [old]
+    return found
+
+
+def _keyed(spec: RunSpec) -> list[str]:
+    return [
+        name for name in spec.types if name not in spec.serves and not name.startswith(("models.", "tools."))
+    ]
+
+
+def edited_tool_servers(home: Home, known: RunSpec, fresh: RunSpec) -> Iterator[str]:
+    """The addresses of tool servers whose command names a file that was edited. Their type does not change with it."""
+    before, now = ({k: c for use in one.pools for k, c in use.spec.configs.items()} for one in (known, fresh))
+    for name, kind in fresh.types.items():
+        if name.startswith("tools.") and "packed" in now.get(kind, ()) and kind in before:
+            old, new = (home.code / configs[kind].get("packed", "") for configs in (before, now))
+            if any(_content(old / word) != _content(new / word) for word in now[kind]["command"]):
+                yield address_of(kind, fresh.run, name, 0)
+
+
+def _content(file: Path) -> bytes | None:
+    try:
+        return file.read_bytes() if file.is_file() else None
+    except (OSError, ValueError):  # Most words of a command are no paths.
+        return None
