@@ -212,10 +212,17 @@ class CheckpointShard(Process):
             self._keep(*pending.values())
             pending.clear()
 
-    async def _erase_conversations(self, person: str, tenant: str, by: str) -> tuple[int, int]:
-        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy."""
+    async def _erase_conversations(
+        self, person: str, tenant: str, by: str, mark: str = ""
+    ) -> tuple[int, int]:
+        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy.
+
+        With a `mark`, the hash in a conversation's key, only those of that one.
+        """
         _only(person, VISITOR.name)
-        erased = self._table.erase(lambda agent: is_of(agent, person) and project_of(agent) == tenant)
+        erased = self._table.erase(
+            lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant
+        )
         self._outdated.set()
         await self._journal.compact()
         self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})
@@ -224,10 +231,12 @@ class CheckpointShard(Process):
             await asyncio.sleep(RETIRE_EVERY_S)
         return len(erased), busy
 
-    async def _erase_transcripts(self, person: str, tenant: str | None, by: str) -> int:
+    async def _erase_transcripts(
+        self, person: str, tenant: str | None, by: str, messages: list[str] | None = None
+    ) -> int:
         """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
         _only("the transcripts of a person", VISITOR.name)
-        count = await self._steps.erase(person, tenant)
+        count = await self._steps.erase(person, tenant, None if messages is None else set(messages))
         if count:
             project = "all" if tenant is None else tenant or "default"
             self.feed.note("transcripts.erased", project, {"transcripts": count, "by": by})

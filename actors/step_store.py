@@ -415,14 +415,21 @@ class StepStore:
         if not kept:
             self.files.forget_run(run)
 
-    async def erase(self, person: str, tenant: str | None) -> int:
-        """Remove a person's transcripts from files and journal, in one project or in all. Returns their number."""
+    async def erase(self, person: str, tenant: str | None, messages: set[str] | None = None) -> int:
+        """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.
+
+        With `messages`, only those of the work for these.
+        """
         if self._journal is None:
             return 0
         now, kept, erased = self._clock(), set(), set()
 
+        def is_meant(log: Log) -> bool:
+            is_for = messages is None or log.work.labels.get("message") in messages
+            return is_for and lifetime.is_of_person(log.work, person, tenant)
+
         def after(log: Log) -> Log | None:
-            if not lifetime.is_of_person(log.work, person, tenant):
+            if not is_meant(log):
                 if log.work.person:
                     kept.add(log.work.id)
                 return log
@@ -433,10 +440,10 @@ class StepStore:
         async with self._filing:
             filed = await asyncio.to_thread(self.files.index.ids, person_key(person))
             logs = self.table.logs
-            at_hand = {id for id, log in logs.items() if lifetime.is_of_person(log.work, person, tenant)}
+            at_hand = {id for id, log in logs.items() if is_meant(log)}
             with _needing_room("the marks of erased work"):
                 await self._change([*filed, *at_hand], after)
-                if self.table.spending.knows(person, tenant):
+                if messages is None and self.table.spending.knows(person, tenant):
                     self._keep([UnnamedRecord(person, tenant)])
                 await self._compact()
                 await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
