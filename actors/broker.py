@@ -3,7 +3,8 @@
     accept     content → capability and arguments → guard, as the sender → journal → fsync → the message's id
     deliver    guard, as the sender → call by a client cell, on behalf of the sender's person → journal
 
-`broker_guard.py` has the checks, `broker_requests.py` what people and protocols ask of it, `broker_approvals.py` their decisions.
+`broker_guard.py` has the checks, `broker_requests.py` what people and protocols ask of it, `broker_approvals.py` their decisions,
+`broker_chat.py` their conversations.
 
 Each project has a journal of its own in `state/broker`, so that one cannot fill the other's, and its size is the project's. The
 process lives from its first use on. Its client cell, which keeps a platform up, leaves when no message waits in a line or for a
@@ -48,6 +49,7 @@ from aip.stored_runs import last_view
 from aip.telemetry.metrics import Measure
 
 from .broker_approvals import BrokerApprovals
+from .broker_chat import BrokerChat, LiveTurns
 from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
@@ -104,6 +106,7 @@ class ProjectMessages:
             note=broker.feed.note,
             has_ended=lambda run: has_ended(broker.site.home, run),
         )
+        self.turns = LiveTurns(self)
 
     def _append(self, *written: tuple[int, bytes]) -> None:
         self.journal.append(*written)
@@ -176,7 +179,8 @@ class Broker(Process):
         root.mkdir(parents=True, exist_ok=True)
         self.projects = {path.name: ProjectMessages(self, path) for path in root.iterdir() if path.is_dir()}
         self.methods.update(BrokerRequests(self).methods, send=self._send, drain=rpc(self._drain))
-        self.methods.update(BrokerApprovals(self).methods)
+        approvals = BrokerApprovals(self)
+        self.methods.update(approvals.methods, **BrokerChat(self, approvals).methods)
         self._kept_effects = KeptEffects(self, self.project, self.projects, self.keep)
 
     def measures(self) -> Iterable[Measure]:
@@ -317,9 +321,13 @@ class Broker(Process):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
+            project, payload = self.project(message.tenant), message.payload
+            if is_turn := message.id in project.messages.chats:
+                await self.types.read([message.recipient])
+                payload = project.turns.arguments(message, self.types.manifest(type_of(message.recipient)))
             if approved:
-                labels.append((APPROVED, label(_as_sent_by(cell.address, message, approved))))
-            updates = self.project(message.tenant).updates
+                labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
+            updates = project.updates
             fields: dict[str, Any] = {
                 "idempotency_key": message.work or message.id,
                 "credential": credential,
@@ -328,7 +336,9 @@ class Broker(Process):
                 "budget": message.budget,
                 "labels": tuple(labels),
             }
-            what = message.recipient, message.capability, msgspec.Raw(message.payload), ATTEMPT_S
+            what = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
+            if is_turn:
+                return await project.turns.gather(message.id, cell.stream(*what, answers=answers, **fields))
             if await self.types.streams(message):
                 parts = cell.stream(*what, answers=answers, **fields)
                 return await self._gather(message.id, updates, parts)
@@ -426,11 +436,11 @@ def _tenant_of(checked: Message | AIPError) -> str | None:
     return checked.tenant if type(checked) is Message else None
 
 
-def _as_sent_by(client: str, message: Message, approved: Sequence[Grant]) -> list[Grant]:
+def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequence[Grant]) -> list[Grant]:
     """The approvals of a message. One of the message itself also covers the call by which it is delivered."""
     own, call = (
-        digest(message.run, sender, message.recipient, message.capability, message.payload)
-        for sender in (message.sender, client)
+        digest(message.run, sender, message.recipient, message.capability, sent)
+        for sender, sent in ((message.sender, message.payload), (client, payload))
     )
     return [*approved, *(Grant(call, one.by) for one in approved if one.digest == own != call)]
 

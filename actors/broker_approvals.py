@@ -14,6 +14,7 @@ import msgspec
 
 from aip.errors import AIPError, ErrorRecord, NotFound, from_record
 from aip.messaging import Message, NewMessage, State, approvals, views
+from aip.messaging.messages import Progress
 from aip.projects import ProjectStore
 from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
 from aip.runtime.frame_auth import SenderNotAllowed
@@ -38,13 +39,13 @@ class BrokerApprovals:
         self.methods = {
             "take_over": rpc(self._take_over),
             "waiting": rpc(self._waiting),
-            "decide": rpc(self._decide),
+            "decide": rpc(self.decide),
             "approved": rpc(self._approved),
         }
 
     async def _take_over(self, error: Any, answers: bytes, **call: Any) -> dict[str, Any]:
         """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
-        _only_clients("hand a call over")
+        only_clients("hand a call over")
         broker, record = self._broker, msgspec.convert(error, ErrorRecord)
         (message,) = await broker.admitted([NewMessage(**call)])
         if isinstance(message, AIPError):
@@ -72,14 +73,17 @@ class BrokerApprovals:
         for project in self._broker.projects_of(tenant):
             for id in (*project.messages.held, *project.messages.asking):
                 message, progress = project.messages.get(id)
-                if asked := approvals.awaited(progress):
-                    is_mine = bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
-                else:
-                    is_mine = message.sender == sender_of(by)
+                is_mine = self.is_asked(message, progress, by, role)
                 found.append({**views.waiting(message, progress), "mine": is_mine})
         return sorted(found, key=lambda one: one["asked_at"])
 
-    async def _decide(
+    def is_asked(self, message: Message, progress: Progress, by: str, role: str) -> bool:
+        """Whether a person may decide the approval, or answer the question, for which a message waits."""
+        if asked := approvals.awaited(progress):
+            return bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
+        return message.sender == sender_of(by)
+
+    async def decide(
         self,
         id: str,
         approval: str,
@@ -90,7 +94,7 @@ class BrokerApprovals:
         tenant: str | None = None,
     ) -> dict[str, Any]:
         """Approve or deny what a message is held for. `role` is that of the person's access key."""
-        _only_clients("decide an approval")
+        only_clients("decide an approval")
         broker, decision = self._broker, "approve" if approve else "deny"
         async with self._deciding:
             project = self._find(id, tenant)
@@ -139,7 +143,7 @@ class BrokerApprovals:
         )
 
 
-def _only_clients(what: str) -> None:
+def only_clients(what: str) -> None:
     """Raises `SenderNotAllowed` for a process of the platform, such as a cell."""
     peer = PEER.get()
     if peer is not None and peer != VISITOR:

@@ -6,6 +6,7 @@ that needs an approval is accepted, and held at its first attempt.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,8 +32,9 @@ from aip.runtime.guard import Guard
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership, Placement
 
-from .deployed_types import TypeRecord
+from .deployed_types import TypeRecord, current_types
 from .local_policy import LocalPolicy
+from .name_resolution import unknown
 from .peers import Peers
 from .principal import PrincipalCheck
 from .process import Process
@@ -54,6 +56,8 @@ class TypeCache:
         self._peers = peers
         self._types: dict[str, TypeRecord] = {}
         self._read_at = float("-inf")  # Without an answer of the registry.
+        self._tried_at = float("-inf")
+        self._reading = asyncio.Lock()
 
     async def read(self, recipients: Iterable[str]) -> None:
         """Read the descriptions of the deployed types again, if they are old or lack that of one of these agents.
@@ -61,8 +65,31 @@ class TypeCache:
         Without the registry the known ones stay: the description of a type never changes.
         """
         wanted = {described_type(one) for one in recipients} - {""}
-        is_old = time.monotonic() - self._read_at > TYPES_FOR_S
-        if wanted and (is_old or not wanted <= self._types.keys()):
+        if wanted and (self._is_old() or not wanted <= self._types.keys()):
+            await self._read()
+
+    def _is_old(self) -> bool:
+        return time.monotonic() - self._read_at > TYPES_FOR_S
+
+    async def current(self, project: str, name: str) -> TypeRecord:
+        """The newest version of a type by the name that people use for it. Raises `NotFound`."""
+        found = None if self._is_old() else current_types(self._types.values(), project).get(name)
+        if found is None:
+            await self._read()
+            found = current_types(self._types.values(), project).get(name)
+        if found is None:
+            if self._read_at < 0:
+                raise PlatformUnavailable(f"the registry does not say whether {name[:80]!r} is deployed")
+            raise unknown(name[:80])
+        return found
+
+    async def _read(self) -> None:
+        """Requests that come during one read share the next."""
+        asked_at = time.monotonic()
+        async with self._reading:
+            if self._tried_at > asked_at:
+                return
+            self._tried_at = time.monotonic()
             try:
                 found = _decode_types(await self._peers.request_with_retry(REGISTRY, "manifests"))
             except PlatformUnavailable:

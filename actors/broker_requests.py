@@ -22,6 +22,7 @@ from aip.runtime.conversations import is_of
 from aip.runtime.question import encode_answers
 
 from .broker_guard import LOOK_EVERY_S
+from .client_cell import sender_of
 from .process import rpc
 
 if TYPE_CHECKING:
@@ -203,6 +204,8 @@ class BrokerRequests:
             for message, _ in project.messages.listed()
             if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
         ]
+        chats = project.messages.chats
+        project.delivery.write(*map(chats.delete, chats.of(sender_of(person))))
         await project.delivery.erase(ids)
         await project.journal.compact()
         return len(ids)

@@ -274,11 +274,11 @@ class ClientCell:
                 target = moved.details["address"]
 
     def send(self, target: str, message: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
-        """Have the broker accept a message (`_new_message` has its fields): done with its id.
+        """Have the broker accept a message (`new_message` has its fields): done with its id.
 
         Messages that are sent without waiting in between go together, in their order.
         """
-        return self._broker.send(self._new_message(target, message, **fields))
+        return self._broker.send(self.new_message(target, message, **fields))
 
     async def send_all(self, messages: Iterable[Mapping[str, Any] | AIPError]) -> list[str | AIPError]:
         """Send messages together, each with the arguments of `send`: their ids, or the errors that refuse them.
@@ -291,7 +291,7 @@ class ClientCell:
                 if isinstance(message, AIPError):
                     sent.append(message)
                 else:
-                    sent.append(self._broker.send(self._new_message(**message)))
+                    sent.append(self._broker.send(self.new_message(**message)))
             except AIPError as refusal:
                 sent.append(refusal)
         answers: list[str | AIPError] = []
@@ -311,9 +311,9 @@ class ClientCell:
         self, target: str, message: str | Mapping[str, Any], options: Mapping[str, Any], **fields: Any
     ) -> Any:
         """Send a message and get it as it is then. `options` are those of the broker's method of this name."""
-        return await self._broker.ask("exchange", **options, **self._new_message(target, message, **fields))
+        return await self._broker.ask("exchange", **options, **self.new_message(target, message, **fields))
 
-    def _new_message(
+    def new_message(
         self,
         target: str,
         message: str | Mapping[str, Any],

@@ -24,12 +24,14 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, TypeVar
 
+import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..agent import Agent, Context, capability
 from ..amounts import money_limit, per_million
 from ..errors import UsageError
 from ..model_tools import Reference, offered
+from ..runtime.chat_history import alternating, without_chat
 from ..runtime.tool_list import ToolList
 from .errors import Table, Unpriced, translated
 from .turn_limits import TurnLimits
@@ -75,6 +77,10 @@ class OwnModel(BaseModel):
 
     def usd_micro(self, input_tokens: int, output_tokens: int) -> int:
         return per_million(input_tokens * (self.input_price or 0) + output_tokens * (self.output_price or 0))
+
+    def usage(self, input_tokens: int, output_tokens: int) -> dict[str, int]:
+        tokens = {"input_tokens": input_tokens, "output_tokens": output_tokens}
+        return {**tokens, "tokens": sum(tokens.values()), "usd_micro": self.usd_micro(**tokens)}
 
     def amounts(self) -> dict[str, int]:
         """The most: every token at the dearer price."""
@@ -127,12 +133,28 @@ class AdaptedAgent(Agent):
             return await self.answer(prompt, turn, report)
 
     @capability(durable=True)
-    async def ask_stream(self, prompt: str, ctx: Context) -> AsyncGenerator[dict[str, Any], None]:
+    async def ask_stream(
+        self, prompt: str, ctx: Context, history: list[dict[str, Any]] | None = None
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage"}` last."""
-        async with self.working(ctx) as (turn, report), aclosing(self.parts(prompt, turn, report)) as parts:
-            async for part in parts:
-                turn.check()
-                yield {**part, "usage": dict(turn.used)} if "answer" in part else part
+        earlier, prompt = alternating(history or (), prompt)
+        async with self.working(ctx) as (turn, report):
+            if history is not None:
+                turn.go_on_from(earlier)
+            told = 0  # Requests to the model.
+            async with aclosing(self.parts(prompt, turn, report)) as parts:
+                async for given in parts:
+                    turn.check()
+                    part = given
+                    if "answer" in part:
+                        part = {**part, "usage": dict(turn.used), "extra": turn.extra_of(part["answer"])}
+                    if history is not None and told < turn.used["requests"]:
+                        told = turn.used["requests"]
+                        yield {"spent": {**turn.used, **turn.tokens}}
+                    if part := without_chat(part) if history is None else part:
+                        yield part
+        if history is not None and report.tokens is not None and self.own_model and not self._model:
+            yield {"spent": self.own_model.usage(*report.tokens)}
 
     @abstractmethod
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
@@ -140,7 +162,7 @@ class AdaptedAgent(Agent):
 
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
-        """Ask it and give `{"delta"}`, `{"tool", "result"}`, and `{"answer"}` last."""
+        """Ask it after `turn.earlier`, and give `{"delta"}`, `{"call"}`, `{"tool", "result", "id"}`, and `{"answer"}` last."""
 
     def failures(self) -> Table:
         """The framework's exceptions that have an error class of their own here."""
@@ -188,6 +210,16 @@ async def _charged(ctx: Context, own: OwnModel) -> AsyncIterator[Report]:
                 if own.priced:
                     spent["usd_micro"] = own.usd_micro(*report.tokens)
                 held.settle(**spent)
+
+
+def call_part(id: str, name: str, arguments: Any) -> dict[str, Any]:
+    """The part that tells of a tool call. Its `arguments` may be the model's text, and that no JSON."""
+    if isinstance(arguments, str):
+        try:
+            arguments = msgspec.json.decode(arguments)
+        except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+            arguments = None
+    return {"call": {"id": id, "name": name, "arguments": arguments if isinstance(arguments, dict) else {}}}
 
 
 def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, **options: Any) -> type[Kind]:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..agent import Context, capability, turn_of
 from ..errors import UsageError
+from ..runtime.chat_history import messages_of
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
 from .errors import Misbehaved, StepsExhausted, Table, missing
 from .turn_limits import TurnLimits
@@ -84,12 +85,17 @@ class LangGraphAgent(AdaptedAgent):
     async def parts(
         self, prompt: str, turn: TurnLimits, report: Report
     ) -> AsyncGenerator[dict[str, Any], None]:
-        from .langgraph_model import final_answer, question
+        from .langgraph_model import chat_parts, final_answer, question
 
-        async with aclosing(self._run(turn, report, question(prompt), "", streamed=True)) as parts:
+        asked, told = question(prompt, messages_of(turn.earlier)), set[tuple[str, str]]()
+        async with aclosing(self._run(turn, report, asked, "", streamed=True, retells=turn.is_chat)) as parts:
             async for part in parts:
                 if "delta" in part:
                     yield part
+                elif turn.is_chat and ("update" in part or "before" in part):
+                    values = part.get("update") or part.get("before")
+                    for one in chat_parts(values, told, with_text="before" in part):
+                        yield one
                 elif "output" in part:
                     yield {"answer": final_answer(part)}
 
@@ -107,9 +113,19 @@ class LangGraphAgent(AdaptedAgent):
         return outcome
 
     async def _run(
-        self, turn: TurnLimits, report: Report, given: Any, thread: str, *, streamed: bool
+        self,
+        turn: TurnLimits,
+        report: Report,
+        given: Any,
+        thread: str,
+        *,
+        streamed: bool,
+        retells: bool = False,
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Run one turn of the graph: give its events where `streamed`, and its outcome last."""
+        """Run one turn of the graph: give its events where `streamed`, and its outcome last.
+
+        A repeated attempt goes on from the thread's checkpoint. With `retells` it first gives the values from `before`.
+        """
         from langchain_core.callbacks import UsageMetadataCallbackHandler
         from langgraph.types import Command
 
@@ -133,6 +149,8 @@ class LangGraphAgent(AdaptedAgent):
         over = begun and (not before.tasks or bool(before.interrupts))
         if begun:
             given = None  # The thread goes on from its last step.
+            if retells:
+                yield {"before": plain_values(before.values)}
         try:
             if not over:
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]

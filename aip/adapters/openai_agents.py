@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import UsageError
-from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class
+from ..runtime.chat_history import messages_of
+from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
 from .chat_completions import openai_client
 from .errors import GuardrailTripped, Misbehaved, StepsExhausted, Table, expected, missing
 from .turn_limits import NotRun, TurnLimits
@@ -51,17 +52,20 @@ class OpenAIAgentsAgent(AdaptedAgent):
     async def parts(
         self, prompt: str, turn: TurnLimits, report: Report
     ) -> AsyncGenerator[dict[str, Any], None]:
-        result = sdk().Runner.run_streamed(self._agent(turn), prompt, **self._run_options(turn))
+        asked = [*messages_of(turn.earlier), {"role": "user", "content": prompt}] if turn.earlier else prompt
+        result = sdk().Runner.run_streamed(self._agent(turn), asked, **self._run_options(turn))
         names: dict[str, str] = {}
         try:
             async for event in result.stream_events():
                 if event.type == "raw_response_event" and event.data.type == "response.output_text.delta":
                     yield {"delta": event.data.delta}
                 elif event.type == "run_item_stream_event" and event.name == "tool_called":
-                    names[event.item.raw_item.call_id] = event.item.raw_item.name
+                    call = event.item.raw_item
+                    names[call.call_id] = call.name
+                    yield call_part(call.call_id, call.name, getattr(call, "arguments", None))
                 elif event.type == "run_item_stream_event" and event.name == "tool_output":
-                    name = names.get(event.item.raw_item["call_id"], "")
-                    yield {"tool": name, "result": str(event.item.output)}
+                    id = event.item.raw_item["call_id"]
+                    yield {"tool": names.get(id, ""), "result": str(event.item.output), "id": id}
             yield {"answer": result.final_output}
         finally:
             result.cancel()  # Else the run would go on after its reader has left.

@@ -18,7 +18,7 @@ from typing import Any
 
 from ..agent import Context
 from ..errors import UsageError
-from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class
+from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
 from .chat_completions import openai_client
 from .errors import Misbehaved, StepsExhausted, Table, expected, missing
 from .turn_limits import NotRun, TurnLimits
@@ -53,8 +53,14 @@ class PydanticAIAgent(AdaptedAgent):
                             yield {"delta": text}
                         case messages.PartDeltaEvent(delta=messages.TextPartDelta(content_delta=text)):
                             yield {"delta": text}
+                        case messages.FunctionToolCallEvent(part=call):
+                            yield call_part(call.tool_call_id, call.tool_name, call.args)
                         case messages.FunctionToolResultEvent(part=part):
-                            yield {"tool": part.tool_name, "result": str(part.content)}
+                            yield {
+                                "tool": part.tool_name,
+                                "result": str(part.content),
+                                "id": part.tool_call_id,
+                            }
                         case AgentRunResultEvent(result=result):
                             yield {"answer": result.output}
         finally:
@@ -80,6 +86,13 @@ class PydanticAIAgent(AdaptedAgent):
             "toolsets": [FunctionToolset([_tool(turn, name) for name in turn.tools])],
             "capabilities": [_guard(turn)],
         }
+        if turn.earlier:
+            from pydantic_ai.capabilities import ReinjectSystemPrompt
+
+            given["message_history"] = _history(turn)
+            given["capabilities"].append(
+                ReinjectSystemPrompt()
+            )  # With a history, `system_prompt` is left out.
         return {**given, "model": _model(turn)} if turn.model else given
 
 
@@ -116,6 +129,16 @@ def agent_of(
     # As a static method: a function in a class body would become a method.
     bound = {"deps": None if deps is None else staticmethod(deps)}
     return adapted_class(PydanticAIAgent, agent, agent.name or "pydantic-ai-agent", "", **options, **bound)
+
+
+def _history(turn: TurnLimits) -> list[Any]:
+    from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
+
+    return [
+        message
+        for one in turn.earlier
+        for message in (ModelRequest([UserPromptPart(one.prompt)]), ModelResponse([TextPart(one.answer)]))
+    ]
 
 
 def _model(turn: TurnLimits) -> Any:

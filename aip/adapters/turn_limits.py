@@ -32,6 +32,7 @@ from ..errors import AIPError, InvalidPayload, UsageError
 from ..ids import capability_name
 from ..model_tools import Pictures, Tool, digest, error_text
 from ..runtime import codec
+from ..runtime.chat_history import Exchange
 from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.tool_list import ends_the_ask
 from ..runtime.turn import CURRENT
@@ -111,6 +112,9 @@ class TurnLimits:
         self.extra_fields = ExtraFields()
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's model.
+        self.tokens: Counter[str] = Counter(input_tokens=0, output_tokens=0)
+        self.is_chat = False
+        self.earlier: list[Exchange] = []  # The turns of a chat before this one.
         self._budget = dict(budget or {})
         self._keys = turn_of(ctx).keys
         self._loop = asyncio.get_running_loop()
@@ -119,6 +123,18 @@ class TurnLimits:
     def activate(self) -> None:
         """Apply these limits from here on, in this task and in each that it starts."""
         _LIMITS.set(self)
+
+    def go_on_from(self, earlier: list[Exchange]) -> None:
+        """Make this the turn of a chat, after these."""
+        self.is_chat, self.earlier = True, earlier
+        for one in earlier:
+            if one.extra:
+                self.extra_fields.add({**one.extra, "role": "assistant", "content": one.answer})
+
+    def extra_of(self, answer: Any) -> dict[str, Any]:
+        """The fields that the endpoint wants back beside this answer in later turns."""
+        kept = self.extra_fields.of({"text": answer, "tool_calls": []}) if isinstance(answer, str) else None
+        return {name: value for name, value in (kept or {}).items() if name not in ("role", "content")}
 
     def close(self) -> None:
         """End the turn: cancel what threads still wait for. The threads themselves cannot be cancelled."""
@@ -259,6 +275,8 @@ class TurnLimits:
     def _answered(self, answer: dict[str, Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
         for unit in self.used:
             self.used[unit] += answer["usage"][unit]
+        for unit in self.tokens:
+            self.tokens[unit] += answer["usage"].get(unit, 0)
         answer = distinct(answer, arguments["messages"])
         self.extra_fields.keep(answer)
         return answer

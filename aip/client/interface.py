@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from ..governance.kill.reset import SignedReset
     from ..runtime.question import Question
+    from .chat import ChatAPI
 
 Json = dict[str, Any]
 OnQuestion = Callable[["Question"], Any]
@@ -120,6 +121,11 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     `by` names the person who acts. A gateway ignores it: there, the person is the owner of the key.
     """
+
+    @property
+    def chat(self) -> ChatAPI:
+        """This person's conversations with agents (docs/chat.md)."""
+        ...
 
     def close(self) -> None: ...
 

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from ..runtime.credential import Claims
     from ..runtime.transcript_reader import TranscriptReader
     from ..telemetry.metrics import Measure
+    from .chat import ChatAPI
 
 T = TypeVar("T")
 
@@ -818,6 +819,12 @@ class Platform(PlatformAPI):
             return self._cell
 
     # Messages -------------------------------------------------------------------------------------------------------
+
+    @property
+    def chat(self) -> ChatAPI:
+        from .chat_client import LocalChat
+
+        return LocalChat(self._wait(self._joined()), whoami(), self._wait, self._each)
 
     def send(
         self,

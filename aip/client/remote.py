@@ -27,7 +27,9 @@ from ..deployment.build import read_plan
 from ..errors import AIPError, ErrorRecord, Unavailable, Undelivered, from_record
 from ..governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from ..runtime.batcher import REQUESTS_MAX
+from .chat import ChatAPI
 from .interface import Json, OnQuestion, Place, PlatformAPI, Sent, answering, answering_parts
+from .remote_chat import RemoteChat
 
 CONNECT_S = 10.0
 ANSWER_S = 150.0  # Before a submission is answered, the plan's code is imported in a sandbox.
@@ -97,8 +99,8 @@ class RemotePlatform(PlatformAPI):
         wanted = {key: value for key, value in parameters.items() if value not in (None, "", False)}
         return self._request("GET", path, params=wanted)
 
-    def _stream(self, path: str, after: int = 0, **parameters: Any) -> Iterator[Json]:
-        """The events of a stream until its end; reconnects if the connection breaks. `after`: the index to continue behind."""
+    def _stream(self, path: str, after: int | str = 0, **parameters: Any) -> Iterator[Json]:
+        """The events of a stream until its end; reconnects if the connection breaks. `after`: the id to continue behind."""
         broken_at = None
         while True:
             wanted = {**parameters, **({"after": after} if after else {})}
@@ -114,7 +116,7 @@ class RemotePlatform(PlatformAPI):
                         value = msgspec.json.decode(event.data)
                         if event.event == "problem":
                             raise _error(value)
-                        after = int(event.id) if event.id else after
+                        after = event.id or after
                         yield value
             except httpx2.TransportError as error:
                 broken_at = broken_at or time.monotonic()
@@ -123,6 +125,10 @@ class RemotePlatform(PlatformAPI):
             time.sleep(PAUSE_S)
 
     # State ----------------------------------------------------------------------------------------------------------
+
+    @property
+    def chat(self) -> ChatAPI:
+        return RemoteChat(self._request, self._stream)
 
     def about(self) -> Json:
         """The versions of the platform, and the person, role and project of this key."""
@@ -566,6 +572,8 @@ def _path(address: str) -> str:
 
 def _value(answer: httpx2.Response) -> Any:
     """The decoded answer. Raises the error that the platform raised."""
+    if answer.status_code == 204:
+        return None
     try:
         value = msgspec.json.decode(answer.content)
     except msgspec.DecodeError:

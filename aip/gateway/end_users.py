@@ -25,6 +25,13 @@ ALLOWED = (
     ("POST", "/v1/approvals/{work}/{approval}"),
     ("POST", "/v1/console/codes"),
     ("DELETE", "/v1/conversations/{person}"),
+    ("GET", "/v1/chat/agents"),
+    ("POST", "/v1/chat/turns"),
+    ("GET", "/v1/chat/conversations"),
+    *((method, "/v1/chat/conversations/{conversation}") for method in ("GET", "PATCH", "DELETE")),
+    ("GET", "/v1/chat/conversations/{conversation}/turns/{turn}/events"),
+    ("POST", "/v1/chat/conversations/{conversation}/resume"),
+    ("POST", "/v1/chat/conversations/{conversation}/stop"),
 )
 _PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
 

@@ -159,10 +159,12 @@ class PartStream(Response):
         parts: AsyncGenerator[Any, None],
         end: bytes = END,
         problem: Callable[[AIPError], bytes] = _problem_event,
+        id_key: str = "",
     ) -> None:
-        """`end` and `problem` are the last event after the parts, and after an error."""
+        """`end` and `problem` are the last event after the parts, and after an error. `id_key` names a part's `id`."""
         super().__init__()
         self._parts = parts
+        self._id_key = id_key
         self._end = end
         self._problem = problem
         self._has_begun = False
@@ -193,7 +195,9 @@ class PartStream(Response):
                         await asyncio.wait({coming})  # A generator cannot be closed while it runs.
                 if isinstance(coming.exception(), StopAsyncIteration):
                     return
-                await self._write(send, b"data: %s\n\n" % _encode(coming.result()))
+                part = coming.result()
+                id = f"id: {part[self._id_key]}\n".encode() if self._id_key else b""
+                await self._write(send, b"%sdata: %s\n\n" % (id, _encode(part)))
 
     async def _write(self, send: Send, event: bytes, *, more: bool = True) -> None:
         if not self._has_begun:

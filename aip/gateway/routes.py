@@ -30,6 +30,7 @@ from . import paid_calls
 from .approval_routes import APPROVAL_ROUTES
 from .auth import DISCOVERY, KEY_SET, Refusal
 from .body import read_bytes
+from .chat_routes import CHAT_ROUTES
 from .council_routes import COUNCIL_ROUTES
 from .disconnect import while_connected
 from .message_routes import MESSAGE_ROUTES
@@ -391,6 +392,7 @@ ROUTES = [
     Operation("/credentials/status", revoked, "Credentials that this platform has revoked", needs_key=False),
     *RUN_ROUTES,
     *MESSAGE_ROUTES,
+    *CHAT_ROUTES,
     *APPROVAL_ROUTES,
     *TRANSCRIPT_ROUTES,
     *COUNCIL_ROUTES,

@@ -37,6 +37,7 @@ from aip.actors.resource_updates import Updates
 from aip.actors.runs.spec import RunSpec, ownership
 
 from ..client import Platform, approvals, connect
+from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
@@ -60,6 +61,7 @@ from ..stored_runs import last_logs
 from ..stored_task import stored_drawing, stored_values
 from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
+from .chat import Chat
 from .credentials import CredentialExchange, give_once
 from .replicas import Replicas
 from .settings import GatewaySettings
@@ -103,6 +105,9 @@ class Service:
         self._offered_at = -1
         self.refusals = Refusals()
         self.replicas = Replicas()
+        self.chat = Chat(
+            self, lambda caller: ChatClient(self._cell, role=str(caller.role), **_sender(caller))
+        )
 
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)
@@ -177,7 +182,7 @@ class Service:
         kind = type_of(await self._address(caller.project.tenant, target))
         await self._read_records()
         if kind not in self._records:  # It may have been deployed within the last second.
-            self._revision = (float("-inf"), 0)
+            self.forget_revision()
             await self._read_records()
         said = self._records[kind].manifest["capabilities"] if kind in self._records else {}
         return bool(said.get(capability, {}).get("kind") == "stream")
@@ -339,6 +344,10 @@ class Service:
             self._revision = (time.monotonic(), revision)
         return revision
 
+    def forget_revision(self) -> None:
+        """Have the next request read the deployed types again."""
+        self._revision = (float("-inf"), 0)
+
     async def updated(self, after: int) -> Updates:
         """The present revision, and what agents have said to have changed after this update."""
         found = _decode_updates(await self._cell.ask("registry", "updates", after=after))
@@ -352,6 +361,13 @@ class Service:
         Raises `NotFound`.
         """
         return await self._offered_in(caller.project.tenant, name)
+
+    async def offered_for(self, caller: Caller, capability: str) -> Mapping[str, TypeRecord]:
+        """The offered types with this capability, as far as the caller's key may call it."""
+        found = await self.offered(caller)
+        return {
+            name: one for name, one in found.items() if capability in allowed(caller, one)["capabilities"]
+        }
 
     async def public_types(self) -> Mapping[str, TypeRecord]:
         """The public types of gateway.yaml that are deployed, in its order: what strangers may know of."""

@@ -1,5 +1,6 @@
 """Messages that AIP has promised to deliver: `messages.py` has their states and limits, `delivery.py` sends them,
-`updates.py` tells of them, and `views.py` has the form in which clients see them."""
+`updates.py` tells of them, `chats.py` has those that are turns of conversations, and `views.py` has the form in which
+clients see them."""
 
 from .content import addressed
 from .delivery import Delivery

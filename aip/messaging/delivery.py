@@ -120,6 +120,8 @@ class Delivery:
         self.write(*self._messages.cancel(id, self._clock()))
         if (pending := self._pending.get(id)) is not None:
             pending.cancel()
+        if id in self._messages.chats:  # The next turn may have waited for it.
+            self.serve(self._messages.get(id)[0].line)
 
     def hold(self) -> None:
         """Begin no further attempt, and record the outcomes of those in progress."""

@@ -25,6 +25,7 @@ A message to a URL is tried for a day, as a webhook is. No attempt comes earlier
 **Order.** Messages of one sender to one recipient form a *line*. The first of a line is delivered, and tried again, before the
 next. A message that asks, is held or is scheduled is outside its line, and joins it at the end. All versions of an agent's code
 share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
+The turns of a chat wait for each other also outside their line (`chats.py`).
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from ..runtime.journal_format import Form, Lift, Record
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import is_url, unversioned
+from .chats import CHAT, Chat, Chats
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -64,8 +66,8 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart o
 KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
-# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers.
-FORM = Form((Lift(), Lift()))
+# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats.
+FORM = Form((Lift(), Lift(), Lift()))
 
 Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
@@ -224,6 +226,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     order: list[str]  # Ended messages, and those in each line.
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
     subscriptions: list[Subscription] = []
+    chats: list[Chat] = []
 
 
 _snapshot = msgspec.msgpack.Decoder(_Snapshot)
@@ -250,6 +253,7 @@ class Messages:
         self.webhooks = Webhooks(lambda id: without_answer(self._progress[id]))
         self._by_sender: dict[str, dict[str, None]] = {}
         self.topics = Topics()
+        self.chats = Chats()
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
@@ -292,8 +296,14 @@ class Messages:
 
     def head(self, line: Line) -> tuple[Message, Progress] | None:
         """The next message of a line, whether or not it is due."""
-        id = next(iter(self._lines.get(line, ())), None)
-        return None if id is None else self.get(id)
+        for id in self._lines.get(line, ()):
+            if not self.chats.is_behind(id):
+                return self.get(id)
+        return None
+
+    def with_key(self, key: str) -> str:
+        """The id of the message with this idempotency key; "" where there is none."""
+        return self._by_key.get(key, "")
 
     def next_due(self) -> tuple[float, str] | None:
         """Time and id of the held or scheduled message that is due first."""
@@ -483,7 +493,7 @@ class Messages:
 
     def outdated(self, now: float) -> list[Written]:
         """Expire messages that wait for too long, and forget those that ended long ago."""
-        written: list[Written] = []
+        written = self.chats.outdated(now)
         for id in self._ended:
             if now - self._progress[id].at < KEPT_S:
                 break
@@ -527,6 +537,8 @@ class Messages:
             self.size_bytes += sum(map(len, said))
         elif record.kind in (topics.SUBSCRIBED, topics.UNSUBSCRIBED):
             self.topics.apply(record)
+        elif record.kind == CHAT:
+            self.chats.apply(record.payload)
         else:
             self.webhooks.apply(record)
 
@@ -534,7 +546,7 @@ class Messages:
         # Both maps get and lose each id together, so they have one order.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
         order = list(chain(self._ended, *self._lines.values(), self.held, self.asking, self.scheduled))
-        return _encode(_Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all()))
+        return _encode(_Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all(), self.chats.all()))
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshot.decode(snapshot)
@@ -549,6 +561,8 @@ class Messages:
         self.webhooks.restore(found.webhooks)
         for subscription in found.subscriptions:
             self.topics.add(subscription)
+        for chat in found.chats:
+            self.chats.add(chat)
 
     def _enter(self, alike: list[Message]) -> None:
         """Add a series of new messages. They share the record of their progress, which is immutable."""
@@ -581,6 +595,7 @@ class Messages:
         self._progress[id] = progress
         self._place(message, progress)
         self.webhooks.changed(id, progress.at)
+        self.chats.changed(id, progress.state.value, progress.error)
         self.on_change(id, progress)
 
     def _place(self, message: Message, progress: Progress) -> None:

@@ -33,6 +33,9 @@ An ask is durable: after a crash, a question or an approval it gets the recorded
 behind them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
 (`runtime/tool_list.py`).
 
+In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/chat.md). An agent with
+`memory.turns_max` keeps it by itself instead, and begins from that history.
+
 A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
 reads. `AskLimits` checks each of its tool calls before anything is called:
 
@@ -76,12 +79,13 @@ from ..model_tools import (
     offered,
     result_text,
 )
+from ..runtime.chat_history import History, alternating, without_chat
 from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.tool_list import ToolList, ends_the_ask
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
 from .chat import ToolCall
-from .conversation import Conversation
+from .conversation import Conversation, Turn
 from .errors import PromptTooLong
 from .summary import summarised
 from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
@@ -192,6 +196,7 @@ class LLMAgent(Agent):
         self._is_child = levels_below(ctx.agent) is not None
         self._memory = self._new_conversation()
         self._memory.restore(ctx.restored)
+        self._has_talked = ctx.restored is not None
 
     def _new_conversation(self) -> Conversation:
         memory = self.config.memory
@@ -209,11 +214,16 @@ class LLMAgent(Agent):
         raise AssertionError("an ask ends in an answer or an error")
 
     @capability(durable=True)
-    async def ask_stream(self, prompt: str, ctx: Context) -> AsyncGenerator[dict[str, Any], None]:
+    async def ask_stream(
+        self, prompt: str, ctx: Context, history: list[dict[str, Any]] | None = None
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage", "steps"}` last."""
-        async with aclosing(self._ask(prompt, ctx, streamed=True)) as parts:
+        async with aclosing(self._ask(prompt, ctx, streamed=True, history=history)) as parts:
             async for part in parts:
-                yield part
+                if history is not None:
+                    yield part
+                elif plain := without_chat(part):
+                    yield plain
 
     @capability
     async def clear_conversation(self, ctx: Context) -> int:
@@ -222,17 +232,19 @@ class LLMAgent(Agent):
         if self.config.memory.turns_max:  # Else the checkpoint is the author's.
             empty = self._new_conversation()
             await ctx.checkpoint(empty.to_state())
-            self._memory = empty
+            self._memory, self._has_talked = empty, True
         return turns
 
     async def _ask(
-        self, prompt: str, ctx: Context, *, streamed: bool
+        self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None
     ) -> AsyncGenerator[dict[str, Any], None]:
         tools, spent = await self._tools(ctx), _Spent(self.config.budget)
         children = await Children.open(self._team, ctx, self.config.budget)
         try:
             with children.within_budget():
-                async with aclosing(self._loop(prompt, ctx, tools, children, spent, streamed)) as parts:
+                async with aclosing(
+                    self._loop(prompt, ctx, tools, children, spent, streamed, history)
+                ) as parts:
                     async for part in parts:
                         if "answer" in part:
                             await self._report(ctx, spent)
@@ -258,15 +270,17 @@ class LLMAgent(Agent):
         children: Children,
         spent: _Spent,
         streamed: bool,
+        history: History | None,
     ) -> AsyncGenerator[dict[str, Any], None]:
         limits, pictures = AskLimits(tools, self.config.steps_max), Pictures()
+        earlier, prompt = self._earlier(history, prompt)
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
         offer = [tool.as_json() for tool in tools.values()]
         request: dict[str, Any] = {"tools": offer} if tools else {"schema": self._schema}
         memory = self.config.memory
         summary = self._memory.summary if memory.summary else ""
-        window = Window(self._opening(), summary, self._memory, prompt, asked, size_bytes(offer))
-        if memory.summary:
+        window = Window(self._opening(), summary, earlier, prompt, asked, size_bytes(offer))
+        if memory.summary and earlier is self._memory:
             window.bound_turns(memory.turns_max, memory.bytes_max)
         while True:
             limits.begin_step()
@@ -280,10 +294,15 @@ class LLMAgent(Agent):
                         yield part
                     else:
                         answer = part
+            yield {"spent": spent.in_detail()}
             calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
                 break
             checked = limits.check(calls)
+            for call in calls:
+                yield {
+                    "call": {"id": call.id, "name": call.name, "arguments": _arguments(call.arguments) or {}}
+                }
             results = await self._act(ctx, children, limits, checked, pictures)
             made = list(zip(calls, results, strict=True))
             window.add_round(
@@ -291,18 +310,38 @@ class LLMAgent(Agent):
                 ({"role": "tool", "tool_call_id": call.id, "content": result} for call, result in made),
             )
             for call, result in made:
-                yield {"tool": call.name, "result": result}
+                yield {"tool": call.name, "result": result, "id": call.id}
         value = answer["parsed"] if self._schema is not None and not tools else answer["text"]
         if self._schema is not None and tools:
             value = await self._structured(children.ctx, window, answer, spent, pictures)
+            yield {"spent": spent.in_detail()}
         if answer["finish"] == "length":
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
-        await self._remember(
-            ctx, window, prompt, value, chat.extra_fields(answer["message"]) if tools else {}
-        )
+        extra = chat.extra_fields(answer["message"]) if tools else {}
+        await self._remember(ctx, window, prompt, value, extra)
         last = {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
+        last |= {"extra": extra} if extra else {}
         yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
+
+    def _earlier(self, history: History | None, prompt: str) -> tuple[Iterable[Turn], str]:
+        """The turns before this ask, and its prompt with those that had no answer."""
+        memory, has_talked = self.config.memory, self._has_talked
+        self._has_talked = True
+        is_own = bool(memory.turns_max) or "turns_max" in memory.model_fields_set
+        if history is None or (is_own and has_talked):
+            return self._memory, prompt
+        given, with_unanswered = alternating(history, prompt)
+        if is_own:
+            for turn in given:
+                self._memory.add(*turn)
+            return self._memory, prompt
+        if "bytes_max" in memory.model_fields_set:
+            bounded = Conversation(TURNS_MAX, memory.bytes_max)
+            for turn in given:
+                bounded.add(*turn)
+            return bounded, with_unanswered
+        return given, with_unanswered
 
     def _opening(self) -> list[dict[str, Any]]:
         words = [self._instructions] if self._instructions else []
@@ -579,16 +618,22 @@ class _Spent:
     def __init__(self, budget: AskBudget) -> None:
         self._limits = budget.amounts()
         self._used = {"tokens": 0, "usd_micro": 0, "requests": 0}
+        self._tokens = {"input_tokens": 0, "output_tokens": 0}
 
     def add(self, usage: dict[str, Any]) -> None:
         for unit in self._used:
             self._used[unit] += usage[unit]
+        for unit in self._tokens:
+            self._tokens[unit] += usage.get(unit, 0)
 
     def left(self) -> dict[str, int] | None:
         return {unit: max(0, limit - self._used[unit]) for unit, limit in self._limits.items()} or None
 
     def as_json(self) -> dict[str, int]:
         return dict(self._used)
+
+    def in_detail(self) -> dict[str, int]:
+        return self._used | self._tokens
 
 
 def _schema_of(output: Any) -> dict[str, Any] | None:

@@ -28,7 +28,7 @@ async def test_every_route_is_described(http: httpx2.AsyncClient) -> None:
         (method,) = (route.methods or set()) - {"HEAD"}
         entry = document["paths"][f"/v1{route.path}"][method.lower()]
         assert entry["summary"]
-        assert ("requestBody" in entry) is (method == "POST")
+        assert ("requestBody" in entry) is (method in ("POST", "PATCH"))
         named = {one["name"] for one in entry["parameters"] if one["in"] == "path"}
         assert named == set(re.findall(r"{(\w+)}", route.path))
         assert ("401" in entry["responses"]) is (

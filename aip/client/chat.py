@@ -1,0 +1,78 @@
+"""Conversations for programs: `platform.chat`, on this machine or behind a gateway (docs/chat.md).
+
+turn = platform.chat.send("Where is my order?", agent="desk.support")
+for event in platform.chat.events(turn["conversation"], turn["turn"]):
+    print(event.get("text", ""), end="")
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, Protocol
+
+from ..errors import AIPError, ErrorRecord, from_record
+
+Json = dict[str, Any]
+Maps = Sequence[Mapping[str, Any]]
+
+LISTED = 100
+TURNS = 1_000
+
+
+class ChatAPI(Protocol):
+    """The conversations of one person. That of another person raises `NotFound`."""
+
+    def agents(self) -> list[Json]:
+        """The agents that can be chatted with."""
+        ...
+
+    def send(
+        self,
+        text: str,
+        *,
+        agent: str = "",
+        conversation: str = "",
+        history: Maps | None = None,
+        key: str = "",
+        temporary: bool = False,
+    ) -> Json:
+        """Add a turn to a conversation, or begin one with an `agent`. The turn is on disk when this returns it.
+
+        Without a `conversation`, a `history` goes on with the conversation that has it, or else begins one. The same `key` is the
+        same turn.
+        """
+        ...
+
+    def events(
+        self, conversation: str, turn: str, *, after: str = "", wait: bool = False
+    ) -> Generator[Json, None, None]:
+        """The events of a turn behind a cursor, until it has ended or, without `wait`, waits for a person."""
+        ...
+
+    def resume(self, conversation: str, answers: Maps) -> Json:
+        """Answer interrupts, each with `id`, `approve`, and perhaps `answer` and `comment`. It is safe to repeat."""
+        ...
+
+    def stop(self, conversation: str, turn: str = "") -> Json:
+        """Cancel one turn, or all that have not ended."""
+        ...
+
+    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[Json]:
+        """The conversation that was used last first. `before` is the last one of the page before."""
+        ...
+
+    def conversation(self, conversation: str, *, last: int = TURNS) -> Json:
+        """A conversation with its last turns."""
+        ...
+
+    def rename(self, conversation: str, title: str) -> Json: ...
+
+    def delete(self, conversation: str) -> None:
+        """Remove a conversation from the disk, with its transcripts and its agent's state."""
+        ...
+
+
+def error_of(event: Mapping[str, Any]) -> AIPError | None:
+    """The error of a turn, or of an event `end` or `retry`, as its own class."""
+    error = event.get("error")
+    return from_record(ErrorRecord(**error)) if error else None

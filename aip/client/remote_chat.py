@@ -1,0 +1,80 @@
+"""`RemotePlatform.chat`: conversations over HTTP. Each request can be repeated, so a gateway that restarts loses none."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Generator, Iterator
+from typing import Any, cast
+from urllib.parse import quote
+
+import msgspec
+
+from ..errors import InvalidPayload
+from .chat import LISTED, TURNS, ChatAPI, Json, Maps
+
+CONVERSATIONS = "/chat/conversations"
+
+
+class RemoteChat(ChatAPI):
+    """`request` and `stream` are those of `RemotePlatform`."""
+
+    def __init__(self, request: Callable[..., Any], stream: Callable[..., Iterator[Json]]) -> None:
+        self._request = request
+        self._stream = stream
+
+    def _post(self, path: str, body: Json, method: str = "POST", **more: Any) -> Json:
+        try:
+            content = msgspec.json.encode(body)
+        except (TypeError, UnicodeEncodeError) as error:
+            raise InvalidPayload(f"this cannot be sent as JSON: {error}") from None
+        return cast(Json, self._request(method, path, again=True, content=content, **more))
+
+    def agents(self) -> list[Json]:
+        return cast(list[Json], self._request("GET", "/chat/agents"))
+
+    def send(
+        self,
+        text: str,
+        *,
+        agent: str = "",
+        conversation: str = "",
+        history: Maps | None = None,
+        key: str = "",
+        temporary: bool = False,
+    ) -> Json:
+        body = {"text": text, "agent": agent, "conversation": conversation, "temporary": temporary}
+        headers = {"Idempotency-Key": key or secrets.token_hex(16)}
+        return self._post("/chat/turns", {**body, "history": history or []}, headers=headers)
+
+    def events(
+        self, conversation: str, turn: str, *, after: str = "", wait: bool = False
+    ) -> Generator[Json, None, None]:
+        path = f"{_path(conversation)}/turns/{quote(turn, safe='')}/events"
+        for event in self._stream(path, after, wait=wait):
+            is_last = event["type"] == "end"
+            yield event
+            if is_last:
+                return
+
+    def resume(self, conversation: str, answers: Maps) -> Json:
+        return self._post(f"{_path(conversation)}/resume", {"answers": answers})
+
+    def stop(self, conversation: str, turn: str = "") -> Json:
+        return self._post(f"{_path(conversation)}/stop", {"turn": turn})
+
+    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[Json]:
+        wanted = {"agent": agent, "limit": limit, "before": before}
+        return cast(list[Json], self._request("GET", CONVERSATIONS, params=wanted))
+
+    def conversation(self, conversation: str, *, last: int = TURNS) -> Json:
+        return cast(Json, self._request("GET", _path(conversation), params={"last": last}))
+
+    def rename(self, conversation: str, title: str) -> Json:
+        return self._post(_path(conversation), {"title": title}, "PATCH")
+
+    def delete(self, conversation: str) -> None:
+        self._request("DELETE", _path(conversation))
+
+
+def _path(conversation: str) -> str:
+    return f"{CONVERSATIONS}/{quote(conversation or ' ', safe='')}"

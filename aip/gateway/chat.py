@@ -1,0 +1,134 @@
+"""Chat for the gateway's routes and mounts: the methods of `aip.client.chat.ChatAPI` as coroutines, each for a caller.
+
+A stream holds no thread. It asks the broker for the next events when its reader has taken the last ones, so a slow reader
+buffers nothing and delays no turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
+from typing import TYPE_CHECKING
+
+from aip.actors.deployed_types import TypeRecord
+
+from ..client.chat import LISTED, TURNS, Json, Maps
+from ..client.chat_client import ChatClient, chat_agents
+from ..errors import BulkheadFull, NotFound
+from ..messaging.chats import is_for_chat
+from ..projects import Role
+from .auth import Caller
+from .end_users import is_offered
+
+if TYPE_CHECKING:
+    from .service import Service
+
+RETRY_AFTER_S = 1.0
+
+
+class Chat:
+    def __init__(self, service: Service, client_of: Callable[[Caller], ChatClient]) -> None:
+        self._service = service
+        self._client_of = client_of
+        self._streams: Counter[tuple[str, str]] = Counter()  # By project and person.
+        self._streams_count = 0
+        self._deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
+
+    def _check(self, caller: Caller) -> ChatClient:
+        """The client of a caller who may chat. Routes and mounts check the scopes of keys. Raises `NotAllowed`."""
+        caller.may(caller.scopes[0] if caller.scopes else "", Role.USER)
+        return self._client_of(caller)
+
+    async def _offered(self, caller: Caller) -> Mapping[str, TypeRecord]:
+        """The types that the caller may ask, by name."""
+        found = await self._service.offered_for(caller, "ask_stream")
+        return {
+            name: one
+            for name, one in found.items()
+            if is_for_chat(one.manifest) and is_offered(caller, one.name)
+        }
+
+    async def agents(self, caller: Caller) -> list[Json]:
+        self._check(caller)
+        return chat_agents(await self._offered(caller))
+
+    async def send(
+        self,
+        caller: Caller,
+        text: str,
+        *,
+        agent: str = "",
+        conversation: str = "",
+        history: Maps | None = None,
+        key: str = "",
+        temporary: bool = False,
+    ) -> Json:
+        client = self._check(caller)
+        if conversation and not agent:
+            agent = (await client.conversation(conversation, 0))["agent"]
+        if agent and agent not in await self._offered(caller):
+            self._service.forget_revision()  # It may have been deployed within the last second.
+            if agent not in await self._offered(caller):
+                raise NotFound(
+                    f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"
+                )
+        await self._service.check_stored(caller)
+        return await client.send(text, agent, conversation, history, key, temporary)
+
+    async def events(
+        self, caller: Caller, conversation: str, turn: str, *, after: str = "", wait: bool = False
+    ) -> AsyncGenerator[Json, None]:
+        client = self._check(caller)
+        with self._stream(caller):
+            async with aclosing(client.events(conversation, turn, after, wait)) as events:
+                async for event in events:
+                    yield event
+
+    @contextmanager
+    def _stream(self, caller: Caller) -> Iterator[None]:
+        """Count a stream while it lasts. Raises `BulkheadFull`."""
+        limits, whose = self._service.limits, (caller.project.name, caller.person)
+        for count, most, what in (
+            (self._streams[whose], limits.chat_streams_per_person, "you have"),
+            (self._streams_count, limits.chat_streams, "the gateway has"),
+        ):
+            if count >= most:
+                raise BulkheadFull(
+                    f"{what} {most} open streams of conversations, the limit",
+                    hint="the turn goes on: ask for its events again later",
+                    retry_after_s=RETRY_AFTER_S,
+                )
+        self._streams[whose] += 1
+        self._streams_count += 1
+        try:
+            yield
+        finally:
+            self._streams_count -= 1
+            self._streams[whose] -= 1
+            if not self._streams[whose]:
+                del self._streams[whose]
+
+    async def resume(self, caller: Caller, conversation: str, answers: Maps) -> Json:
+        return await self._check(caller).resume(conversation, answers)
+
+    async def stop(self, caller: Caller, conversation: str, turn: str = "") -> Json:
+        return await self._check(caller).stop(conversation, turn)
+
+    async def conversations(
+        self, caller: Caller, *, agent: str = "", limit: int = LISTED, before: str = ""
+    ) -> list[Json]:
+        return await self._check(caller).conversations(agent, limit, before)
+
+    async def conversation(self, caller: Caller, conversation: str, *, last: int = TURNS) -> Json:
+        return await self._check(caller).conversation(conversation, last)
+
+    async def rename(self, caller: Caller, conversation: str, title: str) -> Json:
+        return await self._check(caller).rename(conversation, title)
+
+    async def delete(self, caller: Caller, conversation: str) -> None:
+        client = self._check(caller)
+        await client.stop(conversation, "")
+        async with self._deleting:
+            await client.delete(conversation)

@@ -1,0 +1,195 @@
+"""Chat over HTTP: a person's conversations, their turns, and the events of a turn as Server-Sent Events (docs/chat.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+
+from ..client.chat import LISTED, TURNS
+from ..projects import Role
+from .auth import Caller
+from .chat import Chat
+from .openapi import Operation, Parameter
+from .requests import (
+    EVENTS,
+    IDEMPOTENCY_KEY,
+    PartStream,
+    RequestBody,
+    bool_parameter,
+    caller_of,
+    idempotency_key,
+    int_parameter,
+    json_response,
+    read_body,
+    service_of,
+)
+
+ONE = "/chat/conversations/{conversation}"
+Name = Annotated[str, Field(max_length=300)]
+
+
+class HistoryMessage(RequestBody):
+    role: Literal["user", "assistant"]
+    content: str
+
+
+class TurnBody(RequestBody):
+    text: str
+    agent: Name = ""
+    conversation: Name = ""
+    history: list[HistoryMessage] | None = None
+    temporary: bool = False
+
+
+class InterruptAnswer(RequestBody):
+    id: Name
+    approve: bool  # Without a default, so that a forgotten field approves nothing.
+    answer: Any = None
+    comment: Annotated[str, Field(max_length=10_000)] = ""
+
+
+class ResumeBody(RequestBody):
+    answers: Annotated[list[InterruptAnswer], Field(max_length=100)]
+
+
+class StopBody(RequestBody):
+    turn: Name = ""
+
+
+class TitleBody(RequestBody):
+    title: str
+
+
+def _chat(request: Request) -> tuple[Chat, Caller]:
+    return service_of(request).chat, caller_of(request, "agents", Role.USER)
+
+
+def _size_bytes_max(request: Request) -> int:
+    return service_of(request).limits.request_bytes
+
+
+async def agents(request: Request) -> Response:
+    chat, caller = _chat(request)
+    return json_response(await chat.agents(caller))
+
+
+async def send(request: Request) -> Response:
+    chat, caller = _chat(request)
+    body = await read_body(request, TurnBody, _size_bytes_max(request))
+    return json_response(await chat.send(caller, **body.model_dump(), key=idempotency_key(request)), 202)
+
+
+async def events(request: Request) -> Response:
+    (chat, caller), path = _chat(request), request.path_params
+    if request.method == "HEAD":
+        await chat.conversation(caller, path["conversation"], last=0)
+        return Response(None, 200, media_type=EVENTS)
+    after = request.headers.get("last-event-id") or request.query_params.get("after", "")
+    found = chat.events(
+        caller, path["conversation"], path["turn"], after=after, wait=bool_parameter(request, "wait")
+    )
+    return PartStream(found, id_key="cursor")
+
+
+async def resume(request: Request) -> Response:
+    chat, caller = _chat(request)
+    body = await read_body(request, ResumeBody, _size_bytes_max(request))
+    return json_response(await chat.resume(caller, request.path_params["conversation"], **body.model_dump()))
+
+
+async def stop(request: Request) -> Response:
+    chat, caller = _chat(request)
+    body = await read_body(request, StopBody, _size_bytes_max(request))
+    return json_response(await chat.stop(caller, request.path_params["conversation"], body.turn))
+
+
+async def conversations(request: Request) -> Response:
+    (chat, caller), query = _chat(request), request.query_params
+    limit = int_parameter(request, "limit", LISTED)
+    return json_response(
+        await chat.conversations(
+            caller, agent=query.get("agent", ""), limit=limit, before=query.get("before", "")
+        )
+    )
+
+
+async def conversation(request: Request) -> Response:
+    chat, caller = _chat(request)
+    last = int_parameter(request, "last", TURNS)
+    return json_response(await chat.conversation(caller, request.path_params["conversation"], last=last))
+
+
+async def rename(request: Request) -> Response:
+    chat, caller = _chat(request)
+    body = await read_body(request, TitleBody, _size_bytes_max(request))
+    return json_response(await chat.rename(caller, request.path_params["conversation"], body.title))
+
+
+async def delete(request: Request) -> Response:
+    chat, caller = _chat(request)
+    await chat.delete(caller, request.path_params["conversation"])
+    return Response(status_code=204)
+
+
+CHAT_ROUTES = [
+    Operation("/chat/agents", agents, "The agents that you may chat with"),
+    Operation(
+        "/chat/turns",
+        send,
+        "Add a turn to a conversation of yours, or begin one",
+        methods=["POST"],
+        body=TurnBody,
+        parameters=[IDEMPOTENCY_KEY],
+        problems=[
+            "user.not_found",
+            "payload.invalid",
+            "refused",
+            "refused.chat_limit",
+            "refused.queue_full",
+            "refused.quota",
+        ],
+        status=202,
+    ),
+    Operation(
+        "/chat/conversations",
+        conversations,
+        "Your conversations, the one that was used last first",
+        parameters=[
+            Parameter("agent", "Only those with this agent"),
+            Parameter("limit", f"The most entries to return; {LISTED} without it", "integer"),
+            Parameter("before", "The last conversation of the page before"),
+        ],
+    ),
+    Operation(
+        ONE,
+        conversation,
+        "One conversation, with its turns",
+        parameters=[Parameter("last", "Only so many of its last turns", "integer")],
+    ),
+    Operation(ONE, rename, "Give a conversation another title", methods=["PATCH"], body=TitleBody),
+    Operation(ONE, delete, "Erase a conversation with its transcripts", methods=["DELETE"], status=204),
+    Operation(
+        f"{ONE}/turns/{{turn}}/events",
+        events,
+        "The events of a turn, until it has ended or waits for a person",
+        parameters=[
+            Parameter("after", "The cursor of the last event that you have"),
+            Parameter("Last-Event-ID", "The same", place="header"),
+            Parameter("wait", "`true`: go on while the turn waits for a person", "boolean"),
+        ],
+        problems=["refused.bulkhead_full"],
+        media_type=EVENTS,
+    ),
+    Operation(
+        f"{ONE}/resume",
+        resume,
+        "Decide the approval, or answer the questions, for which a turn waits",
+        methods=["POST"],
+        body=ResumeBody,
+        problems=["refused"],
+    ),
+    Operation(f"{ONE}/stop", stop, "Cancel one turn, or all that are open", methods=["POST"], body=StopBody),
+]

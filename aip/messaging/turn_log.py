@@ -1,0 +1,165 @@
+"""The events of one turn of a conversation, and the cursors by which readers get each of them once. Pure.
+
+A cursor is a position and the checksum of all before it. Each character counts one, and so does each tool call and result. So a
+cursor does not depend on how the text was cut into pieces, and no reader is known here.
+
+A repeated attempt, after an approval or a crash, answers from its beginning:
+
+    the attempt says                  then
+    what the log has                  the log stays as it is
+    more                              it is added
+    something else, or less           the log is cut there. Readers beyond the cut have another checksum, and get a reset
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from ..errors import UsageError
+
+EVENT_BYTES = 50  # Of a stored event beside its text.
+
+_CURSOR = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,8})")
+
+
+class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """`text` is a piece of the answer, the arguments of a call as JSON, or its result."""
+
+    kind: Literal["text", "tool_call", "tool_result"]
+    text: str
+    id: str = ""
+    name: str = ""
+
+
+class Cursor(NamedTuple):
+    position: int = 0
+    checksum: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.position}-{self.checksum:x}"
+
+    @classmethod
+    def parse(cls, text: str) -> Cursor:
+        """The cursor of this text; for "" the beginning. Raises `UsageError`."""
+        if not text:
+            return cls()
+        if (found := _CURSOR.fullmatch(text)) is None:
+            raise UsageError(f"{text[:50]!r} is no cursor", hint="give the `cursor` of an event, or none")
+        return cls(int(found[1]), int(found[2], 16))
+
+    def behind(self, event: Event) -> Cursor:
+        if event.kind == "text":
+            return Cursor(self.position + len(event.text), zlib.crc32(event.text.encode(), self.checksum))
+        return Cursor(self.position + 1, zlib.crc32(msgspec.msgpack.encode(event), self.checksum))
+
+
+class TurnLog:
+    """The `add_…` methods and `finish` are those of one attempt, which finds the `events` of those before it."""
+
+    def __init__(self, events: Iterable[Event] = ()) -> None:
+        self._fill(events)
+        self._earlier_text = text_of(self._events)
+        self._repeated_chars = 0
+        self._unrepeated = {one.id: one for one in self._events if one.kind == "tool_call"}
+        self._calls: Counter[str] = Counter()  # Of this attempt, by the model's id.
+        self._open: dict[str, list[str]] = {}  # Their ids here, until they have a result.
+
+    def _fill(self, events: Iterable[Event]) -> None:
+        self._events: list[Event] = []
+        self._cursors = [Cursor()]  # Before each event, and behind the last.
+        self._results: set[str] = set()
+        self.size_bytes = 0
+        for event in events:
+            self._append(event)
+
+    def _append(self, event: Event) -> None:
+        self._events.append(event)
+        self._cursors.append(self.end.behind(event))
+        self.size_bytes += len(event.text.encode()) + (0 if event.kind == "text" else EVENT_BYTES)
+        if event.kind == "tool_result":
+            self._results.add(event.id)
+
+    @property
+    def end(self) -> Cursor:
+        return self._cursors[-1]
+
+    def events(self) -> tuple[Event, ...]:
+        return tuple(_merged(self._events))
+
+    def after(self, cursor: Cursor) -> list[tuple[Event, Cursor]] | None:
+        """The events behind a cursor, each with the cursor behind it; None if the reader has something else before it."""
+        place = bisect_right(self._cursors, cursor.position, key=lambda one: one.position) - 1
+        before, rest = self._cursors[place], self._events[place:]
+        if rest and (chars := cursor.position - before.position):
+            before = before.behind(Event("text", rest[0].text[:chars]))
+            rest[0] = Event("text", rest[0].text[chars:])
+        if before != cursor:
+            return None
+        return [(event, cursor := cursor.behind(event)) for event in _merged(rest)]
+
+    # An attempt -----------------------------------------------------------------------------------------------------
+
+    def add_text(self, text: str) -> None:
+        if expected := self._earlier_text[self._repeated_chars : self._repeated_chars + len(text)]:
+            differing = (place for place, char in enumerate(expected) if char != text[place])
+            same = len(expected) if text.startswith(expected) else next(differing)
+            self._repeated_chars += same
+            text = text[same:]
+        if text:
+            self.finish()
+            self._append(Event("text", text))
+
+    def add_call(self, id: str, name: str, arguments: str) -> None:
+        """Some endpoints count ids from nought in each answer, so a repeated one gets a number."""
+        unique = id or "call"
+        while self._calls[unique]:
+            self._calls[unique] += 1
+            unique = f"{unique}-{self._calls[unique]}"
+        self._calls[unique] = 1
+        self._open.setdefault(id, []).append(unique)
+        event = Event("tool_call", arguments, unique, name)
+        if self._unrepeated.get(unique) == event:
+            del self._unrepeated[unique]
+        else:
+            self.finish()
+            self._append(event)
+
+    def add_result(self, id: str, name: str, result: str) -> None:
+        """A result of a call that was not told comes with one."""
+        if not self._open.get(id):
+            self.add_call(id, name, "{}")
+        unique = self._open[id].pop(0)
+        if unique not in self._results:
+            self._append(Event("tool_result", result, unique, name))
+
+    def finish(self) -> None:
+        """Drop all of earlier attempts that this one has not repeated."""
+        if not self._unrepeated and self._repeated_chars == len(self._earlier_text):
+            return
+        kept, chars = [], self._repeated_chars
+        for event in self._events:
+            if event.kind != "text":
+                kept += [] if event.id in self._unrepeated else [event]
+            elif chars > 0:
+                kept.append(Event("text", event.text[:chars]))
+                chars -= len(event.text)
+        self._fill(kept)
+        self._earlier_text, self._repeated_chars, self._unrepeated = "", 0, {}
+
+
+def text_of(events: Iterable[Event]) -> str:
+    return "".join(one.text for one in events if one.kind == "text")
+
+
+def _merged(events: Iterable[Event]) -> Iterator[Event]:
+    for is_text, alike in groupby(events, lambda one: one.kind == "text"):
+        found = list(alike)
+        yield from [Event("text", text_of(found))] if is_text else found
