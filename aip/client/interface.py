@@ -143,8 +143,12 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         idempotency_key: str = "",
         by: str = "",
         rank_by: str = "measured",
+        update: bool = False,
     ) -> str:
-        """Check a plan, ship its code and start it; the run's id. Raises `PlanInvalid`, `UsageError`, `KeyReused`."""
+        """Check a plan, ship its code and start it; the run's id. Raises `PlanInvalid`, `UsageError`, `KeyReused`.
+
+        With `update` a service that runs already goes on with this plan and code, and keeps its state.
+        """
         ...
 
     def pause(self, run_id: str, by: str = "") -> None:

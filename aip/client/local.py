@@ -371,6 +371,7 @@ class Platform(PlatformAPI):
         idempotency_key: str = "",
         by: str = "",
         rank_by: str = "measured",
+        update: bool = False,
     ) -> str:
         from ..deployment.build import prepare, read_plan
         from ..deployment.idempotency import first_run
@@ -388,15 +389,19 @@ class Platform(PlatformAPI):
             rank_by=rank_by,
             density=self.record.in_force.density,
         )
+        if update:
+            return self.submit_spec(spec, update=True)
         return first_run(self.home, spec, self.submit_spec(spec))
 
-    def submit_spec(self, spec: RunSpec) -> str:
+    def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
+        """Without `of_others` only a service of the same person is updated."""
         if spec.plans or any(not use.spec.code_root for use in spec.pools):
             from ..deployment.own_agents import continue_own_agents
 
             continue_own_agents(self, spec)
         plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
-        run: str = self.ask("orchestrator", "submit", spec=plain, is_bound=self.is_bound)
+        method, more = ("update", {"of_others": of_others}) if update else ("submit", {})
+        run: str = self.ask("orchestrator", method, spec=plain, is_bound=self.is_bound, **more)
         return run
 
     def run(self, run_id: str) -> dict[str, Any]:

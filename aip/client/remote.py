@@ -374,6 +374,7 @@ class RemotePlatform(PlatformAPI):
         idempotency_key: str = "",
         by: str = "",
         rank_by: str = "measured",
+        update: bool = False,
     ) -> str:
         """Send the plan with the files beside it."""
         body = {
@@ -382,14 +383,15 @@ class RemotePlatform(PlatformAPI):
             "inputs": inputs,
             "bundle": b64encode(packed(plan_path.resolve().parent)).decode(),
             "rank_by": rank_by,
+            **({"update": True} if update else {}),
         }
-        key = idempotency_key or secrets.token_hex(16)
+        key = idempotency_key or ("" if update else secrets.token_hex(16))  # An update is safe to repeat.
         made = self._request(
             "POST",
             "/runs",
             again=True,
             content=msgspec.json.encode(body),
-            headers={"Idempotency-Key": key},
+            headers={"Idempotency-Key": key} if key else {},
         )
         return str(made["run"])
 

@@ -564,12 +564,28 @@ class Service:
             )
 
     async def submit(
-        self, caller: Caller, plan: bytes, file: str, inputs: Json, bundle: bytes, key: str, rank_by: str
+        self,
+        caller: Caller,
+        plan: bytes,
+        file: str,
+        inputs: Json,
+        bundle: bytes,
+        key: str,
+        rank_by: str,
+        *,
+        update: bool = False,
     ) -> str:
         """The run's id. Idempotency keys are separate for each project. Raises `KeyReused`."""
         if key:
             key = f"{caller.project.name}/{key}"
-        return await self._in_thread(self._submit, caller, plan, file, inputs, bundle, key, rank_by)
+        submit = self._update if update else self._submit
+        return await self._in_thread(submit, caller, plan, file, inputs, bundle, key, rank_by)
+
+    def _update(self, caller: Caller, *given: Any) -> str:
+        """New code reads the state of the old, so only an admin updates the service of another person."""
+        spec = self._prepared(caller, *given)
+        self._check_stored(caller)
+        return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN)
 
     def _submit(self, caller: Caller, *given: Any) -> str:
         spec = self._prepared(caller, *given)
