@@ -146,6 +146,7 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
             idempotency_key=submission["idempotency_key"],
             by=submission["by"],
             rank_by=submission["rank_by"],
+            **({"update": True} if submission.get("update") else {}),
         )
         send({"run": run_id})
         if submission["detach"]:
@@ -153,6 +154,8 @@ def submit(session: Session, submission: dict[str, Any]) -> None:
         try:
             follow(platform, run_id, submission["files"])
         except KeyboardInterrupt:
+            if submission.get("update"):
+                raise  # The service may have run before.
             platform.cancel(run_id, "Ctrl-C")
             follow(platform, run_id, submission["files"])
 

@@ -50,6 +50,7 @@ CHAOS_POLL_S = 0.05
     aip submit plan.yaml
     aip submit plan.yaml -i topic=bees -i sources=5
     aip submit plan.yaml --detach -o json
+    aip submit desk.yaml --update
     aip submit plan.yaml --address http://head.example.com:8265 --files report
     """,
 )
@@ -63,6 +64,11 @@ CHAOS_POLL_S = 0.05
     help="An input of the plan; @FILE for a file's content; repeatable.",
 )
 @click.option("-d", "--detach", is_flag=True, help="Print the run's id and do not follow it.")
+@click.option(
+    "--update",
+    is_flag=True,
+    help="If this service runs already, give it this plan and code, and keep its state.",
+)
 @click.option(
     "-f", is_flag=True, expose_value=False, hidden=True, help="Ignored; kubectl has it before a file."
 )
@@ -98,6 +104,7 @@ def submit(
     plan: Path,
     inputs: tuple[tuple[str, str], ...],
     detach: bool,
+    update: bool,
     idempotency_key: str,
     rank_by: str,
     address: str,
@@ -108,6 +115,9 @@ def submit(
 
     Starts a platform if none is running. The first Ctrl-C cancels the run and waits until it has ended; the second one leaves at
     once.
+
+    A plan without tasks is a service. With --update one that runs keeps its conversations, checkpoints, approvals, timers and
+    spending; if the update fails, the old version goes on.
     """
     from ..governance.audit import log_path
     from ..orchestration.parse import resolve_inputs
@@ -119,11 +129,18 @@ def submit(
             "--detach and --files exclude each other: the run has no files yet",
             hint="write them later: aip run files RUN --to DIR",
         )
+    if update and (folder is not None or chaos is not None):
+        raise UsageError("--update is for a service, whose run is not followed", hint="leave out --files")
     if chaos is not None and (detach or address):
         raise UsageError(
             "--chaos needs a run that is followed on this machine", hint="leave out --detach and --address"
         )
     parsed = parse_file(plan)
+    if update and parsed.tasks:
+        raise UsageError(
+            f"{plan} has tasks, and only a service can be updated",
+            hint="leave out --update; `aip resume RUN --code current` gives a run new code",
+        )
     if warnings := [*unused_keys(parsed), *model_warnings(session, parsed, runs_here=not address)]:
         session.say(
             "\n".join(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}" for one in warnings)
@@ -131,12 +148,14 @@ def submit(
     resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
     values = {name: value for name, value in resolved.items() if value is not None}  # None: use the default.
     options: Json = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
+    if update:
+        options["update"] = True
     if address:
         submission = {"inputs": values, **options, "detach": detach, "files": folder is not None}
         click.get_current_context().exit(submit_job(session, address, plan, submission, folder))
     with session.started_platform(lambda: check_file(plan, session.client)) as platform:
         from .audit.log import LogReader
-        from .run.follow import StartFailureWatch, follow
+        from .run.follow import StartFailureWatch, follow, show_outcome
 
         log = LogReader.from_end(log_path(session.home.audit))
         run_id = platform.submit(plan.absolute(), values, **options)
@@ -144,6 +163,9 @@ def submit(
             show_run_id(session, run_id)
             return
         session.say(f"run {run_id}")
+        if update:  # Not followed: Ctrl-C would cancel a service that ran before.
+            *_, view = platform.watch(run_id)
+            click.get_current_context().exit(show_outcome(session, platform, view))
         disturbance = contextlib.nullcontext() if chaos is None else Chaos(session, platform, run_id, chaos)
         with disturbance, StartFailureWatch(session, run_id, log):
             code = follow(session, platform, run_id)

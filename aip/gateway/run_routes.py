@@ -47,6 +47,9 @@ class PlanBody(RequestBody):
 class RunBody(PlanBody):
     inputs: dict[str, Any] = Field(default_factory=dict)
     rank_by: Literal["measured", "hops"] = "measured"
+    update: bool = (
+        False  # A service of this plan that runs already gets the plan and the code, and keeps its state.
+    )
 
 
 class RunAction(RequestBody):
@@ -116,7 +119,7 @@ async def submit(request: Request) -> Response:
     body = await read_body(request, RunBody, SUBMISSION_BYTES_MAX)
     key = idempotency_key(request)
     run = await service_of(request).submit(
-        caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
+        caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by, update=body.update
     )
     return json_response({"run": run}, 201)
 

@@ -151,10 +151,11 @@ class Double:
         idempotency_key: str = "",
         by: str = "",
         rank_by: str = "measured",
+        update: bool = False,
     ) -> str:
         if self.error:
             raise self.error
-        self.acts.append(("submit", plan_path.name, inputs, idempotency_key))
+        self.acts.append(("update" if update else "submit", plan_path.name, inputs, idempotency_key))
         run_id = str(self.next_views[0]["run"])
         self.views[run_id] = self.next_views
         return run_id

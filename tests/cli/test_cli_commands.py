@@ -860,3 +860,15 @@ def test_a_latin_1_terminal_does_not_break_a_command(platform: Double, home: Hom
     assert b"??" in typed_in_latin_1("run", "list").stdout_bytes
     assert typed_in_latin_1("run", "show", "last").exit_code == 0
     assert "日本".encode() in typed_in_latin_1("run", "list", "-o", "json").stdout_bytes
+
+
+def test_submit_updates_a_service_and_refuses_that_for_a_plan_with_tasks(
+    hello: Path, typed: Type, platform: Double
+) -> None:
+    refused = typed("submit", str(hello), "--update")
+    assert (refused.exit_code, "only a service can be updated" in refused.stderr) == (2, True)
+    hello.write_text("apiVersion: aip/v1\nkind: Plan\nmetadata: {name: desk}\nagents: {a: {use: 'agents:A'}}")
+    platform.next_views = [run_view("r-old", "serving", serves=["desk.a"])]
+    result = typed("submit", str(hello), "--update")
+    assert (result.exit_code, "serving: desk.a/KEY" in result.stderr) == (0, True)
+    assert ("update", "plan.yaml", {}, "") in platform.acts
