@@ -79,6 +79,7 @@ def completion(shell: str) -> None:
 SECTIONS = {
     "Start here": {
         "init": Listed("init:init", "Write a small plan, its agent and a test."),
+        "dev": Listed("dev:dev", "Serve the plan of a folder, and take each edit that you save."),
         "submit": Listed("submit:submit", "Run a plan and follow it."),
         "agents": Listed(
             "agents:agents",

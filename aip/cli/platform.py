@@ -161,10 +161,13 @@ def down(drain: float | None) -> None:
     Other Ray clusters are not touched, including one that the platform joined with `aip up --address`. Records of runs are
     kept, and unfinished runs continue when the platform starts again.
     """
+    end_platform(current_session(), drain)
+
+
+def end_platform(session: Session, drain: float | None = None) -> None:
     from aip.actors.launch import launcher
     from aip.actors.launch.drain import DRAIN_S
 
-    session = current_session()
     stopped = launcher.stop(
         session.home, on_progress=session.say, drain_s=DRAIN_S if drain is None else drain
     )

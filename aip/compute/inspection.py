@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,8 @@ FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 # Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.
 VERSION = 2
 TIMEOUT_S = 60.0  # Importing a large framework takes ten seconds on a slow disk; this is a hang.
+# Runs `main` with these arguments in a child of `inspection_server.py`, which starts sooner than an interpreter.
+SERVER: ContextVar[Callable[[Sequence[str]], None] | None] = ContextVar("aip_inspection_server", default=None)
 
 
 def inspect_code(
@@ -78,32 +81,38 @@ def _inspected(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]
     broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
     if broken:
         problems = [f"{entry}: {error['message']}" for entry, error in sorted(broken.items())]
-        raise PlanInvalid("; ".join(problems), hint=next(iter(broken.values()))["hint"], entries=broken)
+        first = next(iter(broken.values()))
+        where = {"location": first["location"]} if "location" in first else {}
+        raise PlanInvalid("; ".join(problems), hint=first["hint"], entries=broken, **where)
     return found
+
+
+def environment() -> dict[str, str]:
+    """The environment of an inspecting process."""
+    path = os.pathsep.join(p for p in sys.path if p)
+    return {**os.environ, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": path}
 
 
 def _run(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         answer = Path(scratch) / "manifests.json"
+        arguments = [str(folder.resolve()), str(answer), *entries]
         command = [
             sys.executable,
             "-P",  # A `types.py` beside the plan is not Python's own.
             "-m",
             "aip.compute.inspection",
-            str(folder.resolve()),
-            str(answer),
-            *entries,
+            *arguments,
         ]
-        environment = {
-            **os.environ,
-            "PYTHONDONTWRITEBYTECODE": "1",
-            "PYTHONPATH": os.pathsep.join(p for p in sys.path if p),
-        }
         try:
+            if (server := SERVER.get()) is not None:
+                server(arguments)
+                if answer.exists():
+                    return dict(json.loads(answer.read_text()))
             done = subprocess.run(  # noqa: S603 - our own interpreter and module; entries are arguments, never a shell's
                 command,
                 cwd=folder,
-                env=environment,
+                env=environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
@@ -133,6 +142,14 @@ def _manifest(folder: Path, entry: str) -> Mapping[str, Any]:
     return manifest(AgentType(entry, entry, str(folder)).load())
 
 
+def _location(error: Exception, folder: str) -> dict[str, str]:
+    """The line of the folder's code that raised, if one did."""
+    from ..runtime.agent_error import own_line
+
+    line = own_line(error.__cause__ or error, folder)
+    return {"location": line} if line else {}
+
+
 def main() -> None:
     """Entry of the inspecting process."""
     gc.disable()  # Imports leave little garbage, and to look for it takes a fifth of this short life.
@@ -146,6 +163,7 @@ def main() -> None:
             record: ErrorRecord = to_record(error)
             text = from_record(record)
             found[entry] = {"error": {"code": record.code, "message": text.message, "hint": record.hint}}
+            found[entry]["error"] |= _location(error, folder)
     Path(answer).write_text(json.dumps(found))
     gc.freeze()  # The interpreter collects once more when it ends.
 

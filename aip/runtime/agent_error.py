@@ -139,13 +139,13 @@ def _shown(value: V) -> V:
 
 def _place(error: BaseException, code_root: str) -> str:
     """ " (file:line)", to follow an error's text; "" where no line of the author's is known."""
-    place = _line(error, code_root) or ("" if code_root else os.path.basename(_innermost(error)))
+    place = own_line(error, code_root) or ("" if code_root else os.path.basename(_innermost(error)))
     return place and f" ({place})"
 
 
 def _location(error: BaseException, code_root: str) -> str:
     """file:line of the innermost frame of the author's own code, of a cause if need be; failing that, of the innermost frame."""
-    lines = (_line(raised, code_root) for raised in (error, *_raised_from(error)))
+    lines = (own_line(raised, code_root) for raised in (error, *_raised_from(error)))
     return next(filter(None, lines), "") or _innermost(error)
 
 
@@ -154,7 +154,8 @@ def _innermost(error: BaseException) -> str:
     return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
 
 
-def _line(error: BaseException, code_root: str) -> str:
+def own_line(error: BaseException, code_root: str) -> str:
+    """file:line of the innermost frame of the author's own code; "" if the error has none."""
     frame = _own_frame(error, code_root)
     if frame is None:
         return ""

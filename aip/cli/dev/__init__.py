@@ -1,0 +1,236 @@
+"""`aip dev`: platform, gateway and the plan of a folder in one command, which takes each saved edit.
+
+edits      finds saved edits
+loop       makes versions of them, and prints the run's log
+gateway    the gateway and its key
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import signal
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+from urllib.parse import urlencode
+
+import click
+
+from ...errors import NotFound, PlatformUnavailable, UsageError
+from ..framework import text
+from ..framework.arguments import KEY_VALUE, collect_inputs
+from ..framework.command import Command
+from ..framework.session import Format, Session, current_session
+
+if TYPE_CHECKING:
+    from ...client import Platform
+
+LOCK_FILE = (
+    "dev.lock"  # Each `aip dev` of a home holds it shared, so that one does not end the platform of another.
+)
+PLAN_HEAD_BYTES = 65_536
+_KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
+
+
+@click.command(
+    "dev",
+    cls=Command,
+    examples="""
+    aip dev desk
+    aip dev desk --port 8800 --no-open
+    aip dev report/plan.yaml -i topic=bees
+    """,
+)
+@click.argument("path", metavar="[FOLDER|PLAN]", type=click.Path(path_type=Path), default=".")
+@click.option(
+    "-i",
+    "--input",
+    "inputs",
+    type=KEY_VALUE,
+    multiple=True,
+    help="An input of the plan; @FILE for a file's content; repeatable.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=None,
+    help="The gateway's port (default: that of an open gateway, else 8700, else any free one).",
+)
+@click.option("--no-open", is_flag=True, help="Do not open the console in a browser.")
+def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_open: bool) -> None:
+    """Serve the plan of a folder, and take each edit that you save.
+
+    Starts the platform and a gateway, prints their addresses with a key, and then the agents' log lines and errors. An edit of
+    code, prompt or plan updates a service, which keeps its state; a plan with tasks runs again. After a broken edit the last good
+    version goes on serving. Ctrl-C ends what this command has started.
+    """
+    from ...compute.inspection_server import serving
+
+    session, file = current_session(), plan_file(path)
+    collect_inputs(inputs)  # Raises before anything starts.
+    with contextlib.suppress(KeyboardInterrupt), _ended_by_signals(), contextlib.ExitStack() as stack:
+        stack.enter_context(serving())
+        own = stack.enter_context(_OwnPlatform(session))
+        from .gateway import access_key, gateway
+        from .loop import Loop
+
+        url = stack.enter_context(gateway(session, port))
+        addresses = _Addresses(session, url, stack.enter_context(access_key(session)), opens=not no_open)
+        loop = Loop(session, own.platform, file, lambda: collect_inputs(inputs), addresses.show)
+        try:
+            loop.run()
+        except KeyboardInterrupt:
+            # A service ends with the platform, and goes on at its next start.
+            loop.end("Ctrl-C", services=not own.decide_end(loop.run_id))
+
+
+def plan_file(path: Path) -> Path:
+    """The plan that a path means: itself, the folder's plan.yaml, or its only plan."""
+    if path.is_file():
+        return path.absolute()
+    if not path.is_dir():
+        raise NotFound(
+            f"there is no folder or plan {path}", hint=f"write one: aip init {path} --template assistant"
+        )
+    if (path / "plan.yaml").is_file():
+        return (path / "plan.yaml").absolute()
+    found = [one for one in sorted(path.iterdir()) if one.suffix in (".yaml", ".yml") and _is_plan(one)]
+    if not found:
+        raise NotFound(f"there is no plan in {path}", hint="write one: aip init desk --template assistant")
+    if len(found) > 1:
+        raise UsageError(
+            f"{path} has several plans: {', '.join(one.name for one in found)}",
+            hint=f"name one: aip dev {found[0]}",
+        )
+    return found[0].absolute()
+
+
+def _is_plan(file: Path) -> bool:
+    if not file.is_file():
+        return False
+    with contextlib.suppress(PermissionError), file.open("rb") as opened:
+        return _KIND_PLAN.search(opened.read(PLAN_HEAD_BYTES)) is not None
+    return False
+
+
+@contextlib.contextmanager
+def _ended_by_signals() -> Iterator[None]:
+    """Take `kill`, and a terminal that closes, as Ctrl-C. Under `nohup` the latter stays ignored."""
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    numbers += [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []
+    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+class _OwnPlatform:
+    """The platform of the home. One that this command has started ends with it, unless others use it by then."""
+
+    platform: Platform
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._stack = contextlib.ExitStack()
+        self._ends = False
+
+    def __enter__(self) -> _OwnPlatform:
+        session = self._session
+        session.home.make()
+        session.home.platform.mkdir(mode=0o700, exist_ok=True)
+        with contextlib.ExitStack() as stack:
+            self._lock = stack.enter_context((session.home.platform / LOCK_FILE).open("a"))
+            fcntl.flock(self._lock, fcntl.LOCK_SH)
+            stack.callback(self._end)
+            try:
+                platform = session.client.connect(session.home)
+            except PlatformUnavailable:
+                session.say("no platform is running: starting one")
+                self._ends = True
+                platform = session.client.connect(session.home, start=True, on_progress=session.say)
+            self.platform = stack.enter_context(cast("Platform", platform))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def decide_end(self, run: str) -> bool:
+        """Whether the platform ends with this command, whose run this is."""
+        from aip.actors import gateway as serving
+        from aip.actors.runs.spec import read_spec
+
+        if self._ends:
+            home = self._session.home
+            active = self.platform.ask("orchestrator", "status")["active_runs"]
+            specs = [read_spec(home, one) for one in active if one != run]
+            has_work = any(not one.serves and not one.submitted_by.startswith("run/") for one in specs)
+            if has_work or serving.read(home) is not None or not self._is_alone():
+                self._ends = False
+                self._session.say("the platform stays up for other work; end it with: aip down")
+        return self._ends
+
+    def _is_alone(self) -> bool:
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    def _end(self) -> None:
+        from aip.actors.launch.running import find
+
+        from ..platform import end_platform
+
+        record, platform = find(self._session.home), getattr(self, "platform", None)
+        is_same = platform is None or (
+            record is not None and record.platform_id == platform.record.platform_id
+        )
+        if self._ends and is_same and self._is_alone():
+            try:
+                self._session.say("ending the platform")
+            except OSError:  # The terminal or the pipe has closed, which must not keep the platform up.
+                os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+            self._session.format = Format.TABLE  # Its report is no event.
+            end_platform(self._session)
+
+
+class _Addresses:
+    def __init__(self, session: Session, url: str, key: str, *, opens: bool) -> None:
+        self._session, self._url, self._key, self._opens = session, url.rstrip("/"), key, opens
+
+    def show(self, run: str, agents: Sequence[str], chats: Sequence[str]) -> None:
+        """Print where the agents are reached, and open the console the first time. `chats` are those that people can talk to."""
+        from ..console import _browse, _has_screen, _local_code
+
+        session, url = self._session, self._url
+        page = f"{url}/console" + (f"?{urlencode({'chat': chats[0]})}" if chats else "")
+        link = f"{page}#code={_local_code(session)}"
+        opens, self._opens = self._opens, False
+        is_open = opens and _has_screen() and _browse(link)
+        found = {"console": page if is_open else link, "api": f"{url}/v1"}
+        if chats:
+            found |= {"openai": f"{url}/openai/v1", "ag_ui": f"{url}/ag-ui/{chats[0]}"}
+        if session.machine:
+            event = {"event": "ready", "run": run, "agents": agents, "url": url, **found, "key": self._key}
+            session.write(text.compact_json(event))
+            return
+        rows = [("console", found["console"]), ("REST", found["api"])]
+        if chats:
+            rows += [("OpenAI's API", f"{found['openai']}   model {', '.join(chats)}")]
+            rows += [("AG-UI", f"{url}/ag-ui/{one}") for one in chats]
+        rows += [("key", self._key)]
+        rows += [
+            ("terminal", f"aip chat {one}" if one in chats else f"aip agents call {one}/any.CAPABILITY")
+            for one in agents
+        ]
+        session.write(f"serving {', '.join(agents)} as run {run}" if agents else f"run {run}")
+        session.write("\n".join(f"  {name:<13} {value}" for name, value in rows))
+        if not is_open:
+            session.say("the console's link signs you in within a minute; `aip console` makes another")
+        session.say(f"save a file to {'update it' if agents else 'run it again'}; Ctrl-C ends")

@@ -1,0 +1,67 @@
+"""The gateway of `aip dev` and its key, for as long as the command runs."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import msgspec
+
+from ...errors import PlatformUnavailable, UsageError
+from ..console import PORT, SHUTDOWN_S, _gateway_url
+from ..framework.server import LOOPBACK, http_server, listen, url_of
+from ..framework.session import Session, person
+
+KEY_LIFE_S = 7 * 86_400.0  # For a command that was killed, and could not revoke it.
+START_POLL_S = 0.02
+END_S = 10.0
+
+
+@contextmanager
+def gateway(session: Session, port: int | None) -> Iterator[str]:
+    """The address of the gateway that is open, or of one in a thread of this process: Ray Serve takes much longer to start."""
+    if port is None and (url := _gateway_url(session)):
+        yield url
+        return
+    try:
+        socket = listen(LOOPBACK, PORT if port is None else port)
+    except UsageError:
+        if port is not None:
+            raise
+        socket = listen(LOOPBACK, 0)
+    with socket:
+        from ...gateway.app import application
+
+        server = http_server(application(session.home), SHUTDOWN_S, lifespan="on")
+        thread = threading.Thread(target=server.run, args=([socket],), name="aip-gateway", daemon=True)
+        thread.start()
+        try:
+            while not server.started:
+                if not thread.is_alive():
+                    raise PlatformUnavailable("the gateway did not start", hint="see `aip doctor`")
+                time.sleep(START_POLL_S)
+            yield url_of(socket)
+        finally:
+            server.should_exit = True
+            thread.join(END_S)
+
+
+@contextmanager
+def access_key(session: Session) -> Iterator[str]:
+    """A key of this person as an operator, which is revoked at the end."""
+    from ...projects import DEFAULT, ProjectStore, Role
+    from ...projects.project import mint
+    from ..audit.log import recorder
+
+    store = ProjectStore(session.home)
+    record, shown = mint(DEFAULT, Role.OPERATOR, person(), session.clock(), lasts_s=KEY_LIFE_S)
+    with store.changed(recorder(session)) as page:
+        page.add_key(record)
+    try:
+        yield shown
+    finally:
+        with store.changed(recorder(session)) as page:
+            if (known := page.keys.get(record.id)) is not None and not known.revoked_at:
+                page.keys[record.id] = msgspec.structs.replace(known, revoked_at=session.clock())

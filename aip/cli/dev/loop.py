@@ -1,0 +1,245 @@
+"""The loop of `aip dev`: each edit becomes a version, and the run's log and changes are printed meanwhile."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.actors.launch.running import find
+from aip.actors.pool import PoolSpec
+from aip.actors.runs.spec import read_spec
+
+from ...errors import AIPError, PlatformUnavailable, UsageError
+from ...ids import project_of_pool
+from ...orchestration.run_lifecycle import ENDED
+from ...stored_runs import LogPlace, log_lines
+from ..framework import text
+from ..framework.output import report_error
+from ..framework.session import Json, Session, person
+from ..plan.check import model_warnings, parse_file
+from ..run.follow import changes, show_outcome
+from ..run.view import RunView, log_line, read
+from .edits import Edits
+
+if TYPE_CHECKING:
+    from ...client import Platform
+    from ...orchestration.plan import Plan
+
+FILES_NAMED_MAX = 3  # In the line of an edit.
+VIEW_EVERY_S = 0.3
+SERVICE_VIEW_EVERY_S = 2.0
+ENDING_S = 30.0  # For a cancelled run, whose `finally` still runs.
+CHAT = "ask_stream"  # The capability of an agent that people can chat with.
+
+
+class Loop:
+    """`announce` gets the run, the agents that it serves, and those of them that people can chat with."""
+
+    def __init__(
+        self,
+        session: Session,
+        platform: Platform,
+        file: Path,
+        inputs: Callable[[], Mapping[str, Any]],
+        announce: Callable[[str, Sequence[str], Sequence[str]], None],
+    ) -> None:
+        self._session, self._platform, self._file = session, platform, file
+        self._inputs, self._announce = inputs, announce
+        self.run_id = ""  # Of the last good version.
+        self._is_service = False
+        self._is_own = False  # This command has started or resumed the run.
+        self._announced: tuple[list[str], list[str]] | None = None
+        self._warnings: list[str] = []
+        self._view: RunView | None = None
+        self._viewed_at_s = 0.0
+        self._place: LogPlace | None = None
+
+    def run(self) -> None:
+        """Take edits until Ctrl-C. Raises `PlatformUnavailable` when the platform has ended."""
+        edits = Edits(self._file.parent)
+        self._take([])
+        was_working = self._is_working
+        while True:
+            is_working = self._is_working
+            edited = edits.poll()
+            if was_working or is_working:  # The run may write its results into the folder.
+                edited = [name for name in edited if name.endswith(".py") or name == self._file.name]
+            was_working = is_working
+            if edited:
+                self._take(edited)
+            self._show_log()
+            self._show_changes()
+
+    @property
+    def _is_working(self) -> bool:
+        """Whether the run of a plan with tasks may be at work."""
+        return bool(self.run_id) and not self._is_service and not (self._view and self._view.at_rest)
+
+    # Versions
+
+    def _take(self, edited: Sequence[str]) -> None:
+        began_s = time.monotonic()
+        more = f" and {len(edited) - FILES_NAMED_MAX} more" if len(edited) > FILES_NAMED_MAX else ""
+        files = ", ".join(edited[:FILES_NAMED_MAX]) + more
+        try:
+            plan = parse_file(self._file)
+            self._warn(plan)
+            if plan.serves:
+                self._serve(plan)
+            else:
+                self._run_again()
+        except (AIPError, OSError) as error:
+            self._check_platform()
+            report_error(self._session, error if isinstance(error, AIPError) else UsageError(str(error)))
+            serves = self._is_service and not (self._view and self._view.terminal)
+            then = "the last good version goes on serving" if serves else "waiting for the next edit"
+            self._say({"event": "failed", "files": edited}, f"{files}: not taken; {then}" if files else then)
+            return
+        took_s = time.monotonic() - began_s
+        if edited:
+            event = {"event": "updated", "run": self.run_id, "files": edited, "took_s": round(took_s, 3)}
+            done = f"updated in {text.duration(took_s)}" if plan.serves else "running again"
+            self._say(event, f"{files}: {done}")
+        manifests = read_spec(self._platform.home, self.run_id).manifests()
+        agents = [f"{plan.name}.{name}" for name in plan.serves]
+        chats = [f"{plan.name}.{name}" for name in plan.serves if CHAT in manifests[name]["capabilities"]]
+        if (agents, chats) != self._announced:
+            self._announced = agents, chats
+            self._announce(self.run_id, agents, chats)
+
+    def _warn(self, plan: Plan) -> None:
+        from ...orchestration.parse.check import unused_keys
+
+        found = [*unused_keys(plan), *model_warnings(self._session, plan)]
+        for one in found:
+            if one.message not in self._warnings:
+                self._session.say(f"{one.file}:{one.line}: warning: {one.message}; {one.suggestion}")
+        self._warnings = [one.message for one in found]
+
+    def _serve(self, plan: Plan) -> None:
+        running = self._service_named(plan.name)
+        if running and running != self.run_id:
+            spec = read_spec(self._platform.home, running)
+            folder = "a gateway" if spec.submitter else spec.code_from
+            has_moved = spec.submitter is None and not Path(folder).exists()
+            if folder != str(self._file.parent.resolve()) and not has_moved:
+                raise UsageError(
+                    f"the service {plan.name} runs already, from {folder}",
+                    hint=f"give this plan another name: metadata.name; or end that service: aip cancel {running}",
+                )
+        place = self._end_of_log(running) if running and running != self.run_id else None
+        run = self._platform.submit(self._file, dict(self._inputs()), by=person(), update=True)
+        if run != self.run_id:
+            is_paused = run == running and self._platform.run(run)["state"] == "paused"
+            self._switch(run, is_service=True, is_own=is_paused or run != running)
+            self._place = place
+            if is_paused:
+                self._platform.resume(run, by=person())
+
+    def _service_named(self, plan: str) -> str:
+        """The run of the service of this name in the home's own project; "" if there is none."""
+        for pool in msgspec.convert(self._platform.ask("orchestrator", "declared"), list[PoolSpec]):
+            if pool.run and not project_of_pool(pool.pool):
+                kind, config = next(iter(pool.configs.items()))
+                if kind.partition("@")[0] == f"{plan}.{config['agent']}":
+                    return pool.run
+        return ""
+
+    def _run_again(self) -> None:
+        from ...deployment.build import prepare, read_plan
+
+        platform, file = self._platform, self._file
+        density = platform.record.in_force.density
+        # Checked before the last run ends, and submitted after that: two runs would do the same work.
+        spec = prepare(
+            platform.home,
+            read_plan(file),
+            str(file),
+            file.parent,
+            self._inputs(),
+            by=person(),
+            density=density,
+        )
+        self.end("edited")
+        self._switch(platform.submit_spec(spec), is_service=False, is_own=True)
+
+    def _switch(self, run: str, *, is_service: bool, is_own: bool) -> None:
+        self.end("edited")
+        self.run_id, self._is_service, self._is_own = run, is_service, is_own
+        self._view, self._place, self._viewed_at_s = None, None, 0.0
+
+    def end(self, reason: str, *, services: bool = True) -> None:
+        """Cancel a run with tasks, or pause a service, which keeps its state. One that served before this command goes on."""
+        is_own, self._is_own = self._is_own, False
+        if not is_own or (self._is_service and not services):
+            return
+        platform, run = self._platform, self.run_id
+        try:
+            if (state := platform.run(run)["state"]) in ENDED:
+                return
+            if not self._is_service:
+                platform.cancel(run, reason, by=person())
+                until_s = time.monotonic() + ENDING_S
+                while platform.run(run)["state"] not in ENDED and time.monotonic() < until_s:
+                    time.sleep(VIEW_EVERY_S / 10)
+                self._say({"event": "cancelled", "run": run}, f"run {run} cancelled")
+            elif state != "paused":
+                platform.pause(run, by=person())
+                self._say(
+                    {"event": "paused", "run": run}, f"the service is paused; aip resume {run} continues it"
+                )
+        except UsageError:
+            return  # It has begun to end by itself.
+
+    # Output
+
+    def _end_of_log(self, run: str) -> LogPlace | None:
+        last = deque(log_lines(self._platform.home, run), maxlen=1)
+        return last[0][0] if last else None
+
+    def _show_log(self) -> None:
+        session = self._session
+        for place, line in log_lines(self._platform.home, self.run_id, self._place) if self.run_id else ():
+            self._place = place
+            session.write(text.compact_json({"event": "log", **line}) if session.machine else log_line(line))
+
+    def _show_changes(self) -> None:
+        now_s = time.monotonic()
+        if now_s - self._viewed_at_s < (VIEW_EVERY_S if self._is_working else SERVICE_VIEW_EVERY_S):
+            return
+        self._viewed_at_s = now_s
+        self._check_platform()
+        if not self.run_id:
+            return
+        self._platform.ask("orchestrator", "expect")  # An editor may be idle for longer than a platform.
+        json = self._platform.run(self.run_id)
+        old, self._view = self._view, read(json)
+        if self._is_service and (old is None or old.state == "accepted") and not self._view.terminal:
+            return  # Its addresses have said that it serves.
+        self._show_log()
+        for line in changes(old, self._view):
+            self._say({"event": "change", "run": self.run_id, "text": line}, line)
+        if not self._is_service and self._view.at_rest and not (old and old.state == self._view.state):
+            if self._session.machine:
+                self._session.write(text.compact_json({"event": "outcome", **json}))
+            else:
+                show_outcome(self._session, self._platform, json)
+
+    def _check_platform(self) -> None:
+        record = find(self._platform.home)
+        if record is None or record.platform_id != self._platform.record.platform_id:
+            self._is_own = False
+            raise PlatformUnavailable("the platform has ended", hint="start `aip dev` again")
+
+    def _say(self, event: Json, words: str) -> None:
+        if self._session.machine:
+            self._session.write(text.compact_json(event))
+        else:
+            self._session.say(
+                f"{text.clock_time(self._session.clock())} {text.line(words, text.BLOCK_CHARS_MAX)}"
+            )

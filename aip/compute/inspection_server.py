@@ -1,0 +1,82 @@
+"""A process that inspects code again and again, for `aip dev`: `python -m aip.compute.inspection_server`.
+
+Most of an inspection is the import of AIP itself. The server does that once, and forks a child for each request, so that no code
+of a plan runs in it. A request is a line of JSON with the arguments of `inspection.main`, its answer the child's exit code. The
+server ends when its input closes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+
+from . import inspection
+
+IMPORTED = ("aip.agent", "aip.runtime.activation", "aip.models.llm_agent", "pydantic.json_schema")
+
+
+@contextlib.contextmanager
+def serving() -> Iterator[None]:
+    """Have a server do the inspections of this process meanwhile, one at a time."""
+    server = subprocess.Popen(
+        [sys.executable, "-P", "-m", "aip.compute.inspection_server"],
+        env=inspection.environment(),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        bufsize=0,
+        start_new_session=True,  # A group with its child, which may hang in an import.
+    )
+
+    def inspect(arguments: Sequence[str]) -> None:
+        assert server.stdin is not None
+        assert server.stdout is not None
+        with contextlib.suppress(
+            BrokenPipeError
+        ):  # Without an answer an interpreter of its own does the work.
+            server.stdin.write(json.dumps(arguments).encode() + b"\n")
+            if server.stdout.readline().strip() == b"%d" % -signal.SIGALRM:
+                raise subprocess.TimeoutExpired(server.args, inspection.TIMEOUT_S)
+
+    token = inspection.SERVER.set(inspect)
+    with server:
+        try:
+            yield
+        finally:
+            inspection.SERVER.reset(token)
+            with contextlib.suppress(ProcessLookupError, PermissionError):  # It has ended.
+                os.killpg(server.pid, signal.SIGKILL)
+
+
+def _inspect(arguments: list[str]) -> None:
+    os.chdir(arguments[0])
+    nowhere = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1):
+        os.dup2(nowhere, stream)
+    signal.setitimer(signal.ITIMER_REAL, inspection.TIMEOUT_S)
+    sys.argv[1:] = arguments
+    inspection.main()
+
+
+def main() -> None:
+    for module in IMPORTED:
+        importlib.import_module(module)
+    gc.freeze()
+    for line in sys.stdin:
+        if (child := os.fork()) == 0:
+            try:
+                _inspect(json.loads(line))
+            finally:
+                os._exit(0)
+        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+
+
+if __name__ == "__main__":
+    main()
