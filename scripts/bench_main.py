@@ -20,6 +20,7 @@ from bench_rows import (
     ask,
     audit,
     breaker,
+    chat,
     cluster,
     compute,
     consensus,
@@ -125,6 +126,12 @@ def http(options: Options) -> Iterator[Plain]:
         yield from plain(registry.rows(platform))
 
 
+def chatting(_: Options) -> Iterator[Plain]:
+    with stage() as platform:
+        say("one conversation, then a thousand at once")
+        yield from plain(chat.rows(platform))
+
+
 def guarded_server(_: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("calling a tool server with and without the guard")
@@ -212,6 +219,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "effects": lambda _: effects.rows(),
     "kill": killing,
     "gateway": http,
+    "chat": chatting,
     "guard": guarded_server,
     "governance": governance,
     "identity": identities,
