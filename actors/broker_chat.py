@@ -145,11 +145,19 @@ class BrokerChat:
         conversation: str,
         history: list[Json],
         temporary: bool,
+        context: str = "",
+        branch: bool = False,
+        fresh: bool = False,
     ) -> Json:
-        """Accept a turn. `message` is a `NewMessage` without a recipient, whose content is the prompt."""
+        """Accept a turn. `message` is a `NewMessage` without a recipient, whose content is the prompt.
+
+        `context` stands before the prompt for this turn alone. With `branch`, `conversation` goes on only if it has this
+        `history`. With `fresh`, the message's key passes from an earlier turn to a new one.
+        """
         broker, (project, sender) = self._broker, self._own(who)
         messages, prompt, given = project.messages, codec.decode(message["content"]), exchanges(history)
-        chats.check_prompt(prompt)
+        asked = f"{context}\n\n{prompt}" if context and prompt.strip() else prompt
+        chats.check_prompt(asked)
         chats.check_given(given)
         if not agent and not conversation:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
@@ -162,10 +170,16 @@ class BrokerChat:
                 hint="choose an LLMAgent, or an agent of an adapter",
             )
         # From here to the write nothing is awaited: of two requests with one history, the second begins a branch.
-        if not (id := self._sent_before(project, message["key"], prompt, agent, conversation)):
+        if fresh and message["id"] not in messages:  # Else this request is repeated.
+            messages.release_key(message["key"])
+        if not (
+            id := self._sent_before(project, message["key"], prompt, agent, "" if branch else conversation)
+        ):
             now = broker.clock()
             if conversation:
                 chat = messages.chats.find(sender, chats.check_id(conversation))
+                if chat and branch and not (chat.agent == agent and chats.has_history(chat, given)):
+                    chat, conversation = None, ""
             else:
                 chat = messages.chats.with_history(sender, agent, given) if given else None
             if chat is None:
@@ -176,7 +190,7 @@ class BrokerChat:
                 turns = chats.given_turns(given, now)
                 chat = Chat(sender, conversation or made, agent, address, title, now, now, temporary, turns)
             _check_next(chat, agent)
-            address, content = f"{record.name}/{chat.key}", codec.encode({"prompt": prompt})
+            address, content = f"{record.name}/{chat.key}", codec.encode({"prompt": asked})
             fields = {"recipient": address, "content": content, "conversation": chat.id, "sender": sender}
             fields |= {"capability": CAPABILITY, "tenant": who[0]}
             id = self._accept(project, chat, prompt, NewMessage(**{**message, **fields}))

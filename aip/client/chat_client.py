@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
@@ -10,6 +12,7 @@ import msgspec
 from aip.actors.deployed_types import TypeRecord, current_types
 
 from ..errors import InvalidPayload, NotFound, UsageError
+from ..ids import new_id
 from ..messaging.chats import is_for_chat
 from ..runtime import codec
 from .chat import LISTED, TURNS, ChatAPI, Json, Maps
@@ -51,14 +54,24 @@ class ChatClient:
             raise InvalidPayload(f"a text is no Unicode: {error.reason}") from None
 
     async def send(
-        self, text: str, agent: str, conversation: str, history: Maps | None, key: str, temporary: bool
+        self,
+        text: str,
+        agent: str,
+        conversation: str,
+        history: Maps | None,
+        key: str,
+        temporary: bool,
+        **how: str | bool,
     ) -> Json:
+        """`how`: `context`, `branch` and `fresh` of the broker's `chat_send`."""
         if not isinstance(text, str):
             raise InvalidPayload(f"a message is a text, not {type(text).__name__}")
         message = self._cell.new_message("", text, by=self._by, key=key, **self._rights)
+        if how.get("fresh"):
+            message["id"] = new_id("m", time.time(), random.SystemRandom())
         given = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
         where = {"agent": agent, "conversation": conversation, "history": given, "temporary": temporary}
-        return cast(Json, await self._ask("chat_send", message=message, **where))
+        return cast(Json, await self._ask("chat_send", message=message, **where, **how))
 
     async def events(
         self, conversation: str, turn: str, after: str, wait: bool

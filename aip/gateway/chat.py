@@ -64,6 +64,7 @@ class Chat:
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
+        **how: str | bool,
     ) -> Json:
         client = self._check(caller)
         if conversation and not agent:
@@ -75,7 +76,7 @@ class Chat:
                     f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"
                 )
         await self._service.check_stored(caller)
-        return await client.send(text, agent, conversation, history, key, temporary)
+        return await client.send(text, agent, conversation, history, key, temporary, **how)
 
     async def events(
         self, caller: Caller, conversation: str, turn: str, *, after: str = "", wait: bool = False

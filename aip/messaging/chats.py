@@ -201,8 +201,11 @@ class Chats:
         return [one for _, pair in kept[first:] for one in pair if one["content"]]
 
     def with_history(self, sender: str, agent: str, given: Sequence[Exchange]) -> Chat | None:
-        """The person's conversation that a client has shown as this history."""
-        return next((one for one in self.of(sender) if one.agent == agent and _has_history(one, given)), None)
+        """The person's conversation that a client has shown as this history; none if another one began alike."""
+        alike = [
+            one for one in self.of(sender) if one.agent == agent and has_history(one, given, or_more=True)
+        ]
+        return alike[0] if len(alike) == 1 and has_history(alike[0], given) else None
 
     # Decisions ------------------------------------------------------------------------------------------------------
 
@@ -374,7 +377,7 @@ def _is_remembered(turn: Turn) -> bool:
     return turn.state == DONE or (turn.state == CANCELLED and bool(turn.output.events))
 
 
-def _has_history(chat: Chat, given: Sequence[Exchange]) -> bool:
+def has_history(chat: Chat, given: Sequence[Exchange], *, or_more: bool = False) -> bool:
     """A client may or may not show a turn that is not remembered.
 
     Its answer to a turn that has waited has a note on that, and the next answer may begin with the outcome.
@@ -394,7 +397,7 @@ def _has_history(chat: Chat, given: Sequence[Exchange]) -> bool:
         ):
             place, is_after_wait = place + 1, turn.has_waited
         elif turn.state in OPEN or _is_remembered(turn):
-            return False
+            return or_more and shown is None
     return place == len(given)
 
 

@@ -315,6 +315,21 @@ async def test_a_whole_history_goes_on_with_its_conversation_and_an_edited_one_b
     assert [text for _, text in Model.requests[-1]] == ["b", "B", "c"]
 
 
+async def test_two_conversations_that_began_alike_are_told_apart_by_their_ids_alone(scene: Scene) -> None:
+    said = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "A"}]
+    alike = [(await scene.talk("a", "A"))["conversation"] for _ in range(2)]
+    named = {"history": said, "conversation": alike[0], "branch": True}
+    assert (await scene.talk("b", "B", **named, context="Noon."))["conversation"] == alike[0]
+    assert Model.requests[-1][-1] == ("user", "Noon.\n\nb")
+    assert (await scene.talk("c", "C", **named))["conversation"] not in alike
+    assert (await scene.talk("d", "D", history=said))["conversation"] not in alike
+
+
+async def test_a_fresh_turn_takes_over_the_key_of_an_earlier_one(scene: Scene) -> None:
+    first, second = [await scene.talk("a", answer, key="k", fresh=True) for answer in "AB"]
+    assert first["turn"] != second["turn"] == (await scene.send("a", key="k"))["turn"]
+
+
 async def test_bad_input_and_limits_have_their_errors(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     Model.script += [["Hm", asyncio.Event()]]
     turn = await scene.send("Hi", conversation="thread-1", key="k")
