@@ -24,6 +24,7 @@ import msgspec
 
 from aip.agent import Agent, Context
 from aip.errors import (
+    AgentLost,
     AIPError,
     ApprovalNeeded,
     BudgetExceeded,
@@ -43,11 +44,13 @@ from aip.runtime.envelope import Envelope, Progress
 from aip.runtime.frame_auth import BROKER
 from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.ports import Activated, EffectGrant
-from aip.runtime.succession import MOVES_MAX
 from aip.runtime.turn import CURRENT
 
 from ..pool import SERVICE, PoolSpec
 from .spec import PoolUse, RunSpec
+
+# Versions that a call follows. Updates may come faster than an agent starts, while a person saves a file again and again.
+MOVES_MAX = 100
 
 
 def service_pool(spec: RunSpec) -> PoolUse | None:
@@ -141,7 +144,13 @@ class ServiceAgent(Agent):
 
         reader = LogReader(cause.log_level, log) if cause.log_level else None
         try:
-            answer = await run.cell.follow(run.passed_on(cause, agent), report, reader)
+            envelope = run.passed_on(cause, agent)
+            for moves in count():
+                try:
+                    answer = await run.cell.dispatch(envelope, report, reader)
+                    break
+                except Upgraded as moved:
+                    envelope = self._followed(envelope, moved, moves)
         except AIPError as error:
             self._failed(cause, error)
             raise
@@ -155,23 +164,33 @@ class ServiceAgent(Agent):
         run, agent, cause = self.run, self.config["agent"], _message()
         try:
             envelope = run.passed_on(cause, agent)
-            for move in range(MOVES_MAX + 1):
+            for moves in count():
                 try:
                     async with aclosing(run.cell.dispatch_stream(envelope)) as parts:
                         async for part in parts:
                             yield codec.decode(part)
                     return
-                except Upgraded as moved:  # An update has moved the agent, before its first part.
-                    if move == MOVES_MAX:
-                        raise
-                    envelope = msgspec.structs.replace(
-                        envelope, id=run.cell.new_id(), recipient=moved.details["address"], sequence=PASSED_ON
-                    )
+                except Upgraded as moved:  # Before its first part.
+                    envelope = self._followed(envelope, moved, moves)
         except AIPError as error:
             self._failed(cause, error)
             raise
         finally:
             run.charge_calls(agent)
+
+    def _followed(self, envelope: Envelope, moved: Upgraded, moves: int) -> Envelope:
+        """The call to the version to which an update has moved its agent.
+
+        The caller never gets `Upgraded`: it would call that address itself, outside of the run.
+        """
+        address = moved.details["address"]
+        if moves >= MOVES_MAX or address.partition("/")[2] != envelope.recipient.partition("/")[2]:
+            raise AgentLost(
+                "the service was updated again and again during this call", hint="call again"
+            ) from None
+        return msgspec.structs.replace(
+            envelope, id=self.run.cell.new_id(), recipient=address, sequence=PASSED_ON
+        )
 
     def _failed(self, call: Envelope, error: AIPError) -> None:
         if isinstance(error, BudgetExceeded):

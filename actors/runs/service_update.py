@@ -30,11 +30,13 @@ VERSIONS_KEPT = 3
 def updated(known: RunSpec, new: RunSpec) -> RunSpec:
     """The specification with which the run of `known` goes on as the submission `new`."""
     earlier = dict(known.earlier)
-    for name, last in known.types.items():
+    # A model has no state, and its successor would wait for the longest answer of the old one.
+    stateful = {name: kind for name, kind in known.types.items() if not name.startswith("models.")}
+    for name, last in stateful.items():
         older = dict.fromkeys((last, *earlier.get(name, known.predecessors.get(last, ()))))
         earlier[name] = [kind for kind in older if kind != new.types.get(name)][:VERSIONS_KEPT]
     # For spawned agents, which have no name. A type that is still in use keeps them, and any other has one successor.
-    successors = {old: new.types[name] for name, old in reversed(known.types.items()) if name in new.types}
+    successors = {old: new.types[name] for name, old in reversed(stateful.items()) if name in new.types}
     predecessors: dict[str, list[str]] = {}
     for old, kind in successors.items():
         if old not in new.types.values():

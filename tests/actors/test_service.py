@@ -15,14 +15,16 @@ import aip
 from aip.actors.pool import PoolSpec
 from aip.actors.runs.people import RunPeople
 from aip.actors.runs.resting import ask_run
-from aip.actors.runs.service import ServiceAgent, refuse_taken, service_pool
+from aip.actors.runs.service import MOVES_MAX, ServiceAgent, refuse_taken, service_pool
 from aip.actors.runs.spec import PoolUse, RunSpec, Submitter
 from aip.errors import (
+    AgentLost,
     BudgetExceeded,
     DeadlineExceeded,
     InputNeeded,
     NotFound,
     PlatformUnavailable,
+    Upgraded,
     UsageError,
 )
 from aip.ids import check_address, is_standing, memory_address, name_in_plan, served_key
@@ -167,6 +169,15 @@ class Clerk(aip.Agent):
             self.cancelled.append("wait")
             raise
 
+    moves: ClassVar[int] = 0
+
+    @aip.capability
+    async def move(self, times: int, to: str = "clerk/ada") -> str:
+        type(self).moves += 1
+        if self.moves <= times:
+            raise Upgraded("it lives on", address=to)
+        return "arrived"
+
     @aip.capability
     async def overspend(self) -> None:
         raise BudgetExceeded("the budget is spent")
@@ -249,3 +260,14 @@ async def test_failed_calls_are_logged_and_those_that_wait_are_not() -> None:
             with pytest.raises(error):
                 await p.call("desk.clerk/ada", capability)
         assert run.logged == ["clerk.overspend refused.budget"]
+
+
+async def test_a_call_follows_its_agent_through_updates_and_its_caller_learns_no_inner_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with served() as (p, _):
+        monkeypatch.setattr(Clerk, "moves", 0)
+        assert await p.call("desk.clerk/ada", "move", times=10) == "arrived"
+        for arguments in ({"times": 20, "to": "clerk/bob"}, {"times": 2 * MOVES_MAX}):
+            with pytest.raises(AgentLost):
+                await p.call("desk.clerk/ada", "move", **arguments)

@@ -86,6 +86,10 @@ def test_the_run_keeps_its_id_and_its_owner() -> None:
     assert fresh.updated_by == "user:bob"
 
 
+def test_a_changed_model_does_not_wait_for_the_calls_of_the_old_one() -> None:
+    assert not list(successions(updated(spec(RUN, **{"models.m": "x"}), spec(**{"models.m": "y"}))))
+
+
 def test_an_agent_with_a_key_moves_with_all_agents_of_its_type() -> None:
     def keyed(pool: str) -> RunSpec:
         types = {"a": f"a@{pool}", "book": f"book@{pool}", "models.m": f"m@{pool}"}
