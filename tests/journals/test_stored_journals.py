@@ -246,6 +246,10 @@ def test_messages_that_were_accepted(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    if states.pop("m-9", None):
+        (chat,) = held.chats.of("client/eve")
+        assert (chat.title, chat.turns[1].output.usage) == ("Stories", {"tokens": 3})
+        assert [(one.state, one.said) for one in chat.turns] == [("done", "Hi."), ("cancelled", "Once")]
     assert states == {
         "m-1": "done",
         "m-2": "accepted",

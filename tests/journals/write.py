@@ -41,8 +41,10 @@ from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.memory.items import Item, Relation
 from aip.messaging import Message, Messages, Webhook, approvals, messages
+from aip.messaging.chats import Chat, Output, Turn, given_turns
 from aip.messaging.messages import Timer
 from aip.messaging.topics import Subscription
+from aip.messaging.turn_log import Event
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
@@ -51,6 +53,7 @@ from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.schedules import Progress, Schedule
 from aip.runtime import checkpoint
 from aip.runtime.approval import DIGEST_CHARS, Asked
+from aip.runtime.chat_history import Exchange
 from aip.runtime.checkpoint import CheckpointTable
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal
@@ -263,6 +266,21 @@ def letters(journal: Journal) -> None:
     keep(
         *held.accept(Message("m-8", to, to, "read", b"\x80", 1_022.0, timer=Timer("daily", every_s=86_400.0)))
     )
+    chat = Chat(
+        "client/eve",
+        "c-1",
+        "clerk",
+        to,
+        "Hello",
+        1_023.0,
+        1_023.0,
+        turns=given_turns([Exchange("Hello", "Hi.", {})], 1_023.0),
+    )
+    keep(*held.accept(Message("m-9", "client/eve", to, "ask_stream", b"\x80", 1_023.0)))
+    keep(*held.chats.send(chat, to, Turn("m-9", "A story", 1_023.0)))
+    keep(held.chats.say("m-9", Output((Event("text", "Once"),), {"tokens": 3})))
+    keep(*held.cancel("m-9", 1_024.0))
+    keep(held.chats.rename(chat, "Stories"))
 
 
 def strangers(journal: Journal) -> None:
