@@ -28,7 +28,9 @@ def _reader(request: Request) -> TranscriptReader:
 
 async def transcripts(request: Request) -> Response:
     reader, limit = _reader(request), int_parameter(request, "limit", LISTED)
-    named = {name: request.query_params.get(name, "") for name in ("run", "task", "agent", "before")}
+    named = {
+        name: request.query_params.get(name, "") for name in ("run", "task", "agent", "message", "before")
+    }
     return json_response(await asyncio.to_thread(lambda: reader.transcripts(limit=limit, **named)))
 
 
@@ -46,6 +48,7 @@ TRANSCRIPT_ROUTES = [
             Parameter("run", "Only those of this run"),
             Parameter("task", "With `run`: only those of this task"),
             Parameter("agent", "Only those of this agent: its name in its plan, or its type"),
+            Parameter("message", "Only your own for this message, or this turn of a conversation"),
             Parameter("limit", f"The most to return, up to {LISTED_MAX}; {LISTED} without it", "integer"),
             Parameter("before", "`next` of the page before"),
         ],

@@ -104,9 +104,19 @@ class TranscriptReader:
         return view(self._with_parts(log), whole=whole)
 
     def transcripts(
-        self, *, run: str = "", task: str = "", agent: str = "", limit: int = LISTED, before: str = ""
+        self,
+        *,
+        run: str = "",
+        task: str = "",
+        agent: str = "",
+        message: str = "",
+        limit: int = LISTED,
+        before: str = "",
     ) -> Json:
-        """Summaries, the latest first. `next` is the `before` of the following page, or None."""
+        """Summaries, the latest first. `next` is the `before` of the following page, or None.
+
+        A `message` gives the work for a message of the broker, such as a turn of a conversation; to a viewer only their own.
+        """
         if not 1 <= limit <= LISTED_MAX:
             raise UsageError(f"a page has 1 to {LISTED_MAX} transcripts, not {limit}")
         if task and not run:
@@ -120,6 +130,10 @@ class TranscriptReader:
 
         def fits(work: Work) -> bool:
             pairs = (run, work.run), (task, work.labels.get("task")), (agent, agent_name(work.agent))
+            if message and (
+                work.labels.get("message") != message or (viewer and viewer.person != work.person)
+            ):
+                return False
             return all(wanted in ("", found) for wanted, found in pairs) and (not viewer or viewer.sees(work))
 
         until = _cursor(before)
@@ -129,7 +143,7 @@ class TranscriptReader:
             if fits(log.work)
         ]
         sources: list[Iterator[tuple[Row, bool]]] = [((row, True) for row in sorted(at_hand, reverse=True))]
-        sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent)]
+        sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
         listed: dict[str, Json] = {}  # By id: a clock that was set back may give a work two rows alike.
         unreadable: list[str] = []
         rows, reads, last, more = 0, 0, None, None
@@ -150,10 +164,10 @@ class TranscriptReader:
         # Nothing says whose a damaged file is.
         return {"transcripts": [*listed.values()], "next": more, "damaged": [] if viewer else unreadable}
 
-    def _keys(self, run: str, agent: str) -> list[tuple[Key, Callable[[Row], bool]]]:
+    def _keys(self, run: str, agent: str, message: str) -> list[tuple[Key, Callable[[Row], bool]]]:
         """The indexes with the fewest other rows, and which of their rows may be for the viewer."""
         viewer = self._viewer
-        if viewer is not None and not viewer.is_admin:
+        if viewer is not None and (message or not viewer.is_admin):
             own: tuple[Key, Callable[[Row], bool]] = person_key(viewer.person), _any
             return [own, (("run", run), lambda row: row.is_of_task)] if run else [own]
         if run or agent:

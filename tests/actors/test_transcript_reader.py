@@ -131,3 +131,15 @@ async def test_a_conversation_is_read_by_its_person_alone_over_http(
         assert (await http.get(path, headers=key(made, "user:ada", scopes=("status",)))).status_code == 403
         assert (await http.get("/v1/transcripts/w-1")).status_code == 404
         assert (await http.get("/v1/transcripts?limit=0")).status_code == 400
+
+
+async def test_a_message_leads_to_ones_own_work_for_it(shard: Shard) -> None:
+    first, second = work("first"), work("second")
+    for one, message in ((first, "m-1"), (second, "m-2")):
+        one.labels["message"] = message
+        await shard.attempt(one)
+    for _ in ("in the journal", "filed"):
+        for is_admin in (False, True):
+            assert shard.listed(Viewer("", "user:ada", is_admin), message="m-1", limit=1) == [first.id]
+            assert shard.listed(Viewer("", "user:bob", is_admin), message="m-1") == []
+        await shard.store.file()

@@ -14,6 +14,7 @@ import tarfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -252,6 +253,19 @@ def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
         return file.read().decode()
 
 
+def check_rules(page: Any, axe: str, view: str) -> None:
+    rules = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]}
+    page.evaluate(axe)
+    found = page.evaluate("rules => axe.run(document, rules)", rules)["violations"]
+    told = [
+        f"{view}: {one['id']}: {node['html'][:200]}: {node['failureSummary']}"
+        for one in found
+        for node in one["nodes"]
+    ]
+    assert told == [], "\n".join(told)
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{view} is too wide"
+
+
 @pytest.mark.parametrize("scheme", ["dark", "light"])
 @pytest.mark.parametrize("size", [WIDE, PHONE], ids=["wide", "phone"])
 def test_axe_finds_nothing(
@@ -260,18 +274,7 @@ def test_axe_finds_nothing(
     run = scene.add(gate.plan(), gate.outcome, lasts_s=198, log={"licences": ["read 41 of 107 wheels"]})
     big = scene.add(large_plan(100), crawled, lasts_s=4)
     page = signed_in(browser, link, viewport=size, color_scheme=scheme, bypass_csp=True)
-    rules = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]}
-
-    def check(view: str) -> None:
-        page.evaluate(axe)
-        found = page.evaluate("rules => axe.run(document, rules)", rules)["violations"]
-        told = [
-            f"{view}: {one['id']}: {node['html'][:200]}: {node['failureSummary']}"
-            for one in found
-            for node in one["nodes"]
-        ]
-        assert told == [], "\n".join(told)
-
+    check = partial(check_rules, page, axe)
     page.locator(f"#run-{run}").wait_for()
     check("runs")
     page.locator(f"#run-{run}").click()

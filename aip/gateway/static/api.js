@@ -30,8 +30,8 @@ export async function signIn() {
   if (answer?.ok) localStorage.setItem(KEY, (await answer.json()).key)
 }
 
-export async function request(path, {method = 'GET', body, signal} = {}) {
-  const headers = {Authorization: `Bearer ${localStorage.getItem(KEY) ?? ''}`}
+export async function request(path, {method = 'GET', body, signal, key} = {}) {
+  const headers = {Authorization: `Bearer ${localStorage.getItem(KEY) ?? ''}`, ...(key && {'Idempotency-Key': key})}
   let answer
   try {
     answer = await fetch(`/v1${path}`, {method, headers, signal, body: body && JSON.stringify(body)})
@@ -52,7 +52,7 @@ export const get = async (path, options) => (await request(path, options)).json(
 /** JSON whose numbers keep their digits when they are written again, where the browser can do that. */
 export const exactly = source => JSON.parse(source, (_, value, read) =>
   (typeof value === 'number' && Math.abs(value) > Number.MAX_SAFE_INTEGER && JSON.rawJSON ? JSON.rawJSON(read.source) : value))
-export const post = async (path, body = {}) => (await request(path, {method: 'POST', body})).json()
+export const post = async (path, body = {}, options = {}) => (await request(path, {method: 'POST', body, ...options})).json()
 
 /** Save a value that is too long to show. A link alone would send no key. */
 export async function download(path, name) {
@@ -120,6 +120,17 @@ export function follow(path, each, refused) {
     }
     return release === null ? 2_000 : 500
   }, 500, refused)
+}
+
+/** Call `each` with every event of a stream that ends. Returns false, without a request, where other tabs have all streams. */
+export async function readOnce(path, each, signal) {
+  const release = navigator.locks ? await stream() : () => {}
+  try {
+    if (release) await read(path, each, signal, false)
+  } finally {
+    release?.()
+  }
+  return release !== null
 }
 
 /** Take one of the streams that all tabs of this browser share; null where none is free. Call the result to give it back. */

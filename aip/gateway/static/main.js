@@ -1,19 +1,32 @@
 // The shell around the pages: addresses, drawing, dialogs, and the button that stops things.
 import {html, nothing, render} from './lit-html-3.3.3.js'
 import {connection, get, post, signIn} from './api.js'
+import {chatPage} from './chat.js'
+import {field, fieldsOf, typedIn, valueOf} from './form.js'
 import {command, money, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
+import {servicesPage} from './services.js'
+import {spendingPage} from './spending.js'
 
 const DRAW_MS = 250 // Live changes are drawn four times a second at most. What a person does is drawn at once.
-const ROLES = ['viewer', 'operator', 'admin']
+const ROLES = ['user', 'viewer', 'operator', 'admin']
+// The pages of the bar at the top, by the parameter of their address. A key needs the `scope`, and one of the `roles`.
+const PAGES = {
+  runs: {label: 'Runs', open: runsPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
+  services: {label: 'Services', open: servicesPage, scope: 'runs', roles: ['viewer', 'operator', 'admin']},
+  chat: {label: 'Chat', open: chatPage, scope: 'agents', roles: ['user', 'operator', 'admin']},
+  spending: {label: 'Spending', open: spendingPage, scope: 'status', roles: ['viewer', 'operator', 'admin']},
+}
 
 let me = null
 let page = null
-let shown = null // The run of the page; '' for the list.
+let shown = {} // The `name` of the page in `PAGES`, or its `run`.
 let dialog = null
 let notice = null
 let timer = 0
+
+const hasScope = scope => !me.scopes?.length || me.scopes.includes(scope)
 
 // Drawing
 
@@ -30,14 +43,16 @@ function draw() {
 }
 
 const app = {
-  later() {
-    timer ||= setTimeout(draw, DRAW_MS)
+  draw,
+  later(ms = DRAW_MS) {
+    timer ||= setTimeout(draw, ms)
   },
   go(to, {replace = false} = {}) {
     history[replace ? 'replaceState' : 'pushState'](null, '', to)
     route()
   },
   may: role => ROLES.indexOf(me?.role) >= ROLES.indexOf(role),
+  has: name => PAGES[name].roles.includes(me.role) && hasScope(PAGES[name].scope),
   /** Do something that may be refused, and say why it was. */
   async perform(work) {
     notice = null
@@ -87,30 +102,10 @@ const app = {
   },
 }
 
-// Answers to questions of agents, by the JSON Schema of each.
-
-const fieldsOf = schema => schema.type === 'object' && schema.properties
-  ? Object.entries(schema.properties).map(([name, one]) => fieldOf(name, one, schema.required?.includes(name)))
-  : [fieldOf('answer', schema, true)]
-
-const fieldOf = (name, schema, required) => ({
-  name, required, label: schema.title ?? schema.description ?? (name === 'answer' ? 'Answer' : name),
-  options: schema.enum ?? (schema.type === 'boolean' ? [true, false] : undefined),
-  type: ['integer', 'number'].includes(schema.type) ? 'number' : 'text', step: schema.type === 'integer' ? 1 : 'any',
-  value: schema.default ?? '',
-})
-
-function valueOf(schema, values) {
-  const read = (one, typed) => (one.enum || !['string', undefined].includes(one.type) ? JSON.parse(typed) : typed)
-  if (schema.type !== 'object' || !schema.properties) return read(schema, values.answer)
-  const given = Object.entries(values).filter(([, typed]) => typed !== '')
-  return Object.fromEntries(given.map(([name, typed]) => [name, read(schema.properties[name], typed)]))
-}
-
 // Stop
 
 function stop() {
-  const options = [...(shown ? ['This run'] : []), 'An agent', 'Everything']
+  const options = [...(shown.run ? ['This run'] : []), 'An agent', 'Everything']
   app.ask({
     title: 'Stop', button: 'Stop now', bad: true,
     told: 'Nothing of it goes on, and nothing new starts, until somebody lifts the order.',
@@ -123,7 +118,7 @@ function stop() {
     async act({what, agent, typed, reason}) {
       if (what === 'Everything' && typed !== 'platform') throw Error('Nothing was stopped: type the word platform')
       if (agent === 'platform') throw Error('Nothing was stopped: choose Everything')
-      const target = {'This run': `run/${shown}`, 'An agent': agent, Everything: typed}[what]
+      const target = {'This run': `run/${shown.run}`, 'An agent': agent, Everything: typed}[what]
       await post('/kill', {target, reason})
       notice = {words: `Stopped: ${target}. The order stands until it is lifted.`, command: 'aip kill status'}
     },
@@ -134,34 +129,27 @@ function stop() {
 
 const TOLD = {live: 'live', away: 'the platform does not answer; trying again'}
 
-const option = plain => one => html`<option value=${plain ? one : JSON.stringify(one)}>${text(one)}</option>`
-
-const field = ({name, label, options, plain, required, type = 'text', step = nothing, min = nothing, value = ''}) =>
-  html`<label>${text(label)}
-    ${options ? html`<select name=${name}>${options.map(option(plain))}</select>`
-    : html`<input name=${name} type=${type} step=${step} min=${min} value=${value} ?required=${required}>`}</label>`
-
 function dialogView() {
   if (!dialog) return nothing
   const {title, told, fields, button, bad, act, values} = dialog
   const close = () => {
+    document.querySelector('dialog')?.close() // This gives the focus back.
     dialog = null
     draw()
   }
-  const typed = form => Object.fromEntries(new FormData(form))
   const submit = async event => {
     event.preventDefault()
-    if (await app.perform(() => act(typed(event.target)))) close()
+    if (await app.perform(() => act(typedIn(event.target)))) close()
   }
   const change = event => {
-    dialog.values = typed(event.currentTarget)
+    dialog.values = typedIn(event.currentTarget)
     draw()
   }
   return html`<dialog aria-labelledby="asked" @close=${close}><form @submit=${submit} @change=${change}>
     <h2 id="asked">${text(title)}</h2>${told ? html`<p class="dim">${text(told)}</p>` : nothing}
     ${fields.filter(one => !one.when || one.when(values)).map(field)}${noticeView()}
     <div class="acts"><button class=${bad ? 'stop' : 'main'}>${button}</button>
-      <button type="button" @click=${close}>Close</button></div></form></dialog>`
+      <button type="button" ?autofocus=${!fields.length} @click=${close}>Close</button></div></form></dialog>`
 }
 
 function noticeView() {
@@ -186,12 +174,15 @@ const away = () => html`<main id="main" class="out"><h1>The platform does not an
 function view() {
   if (connection.state === 'out') return signedOut()
   if (!me) return connection.state === 'away' ? away() : nothing
-  const mayStop = me.project === 'default' && app.may('admin') && (!me.scopes?.length || me.scopes.includes('kill'))
+  const mayStop = me.project === 'default' && app.may('admin') && hasScope('kill')
+  const names = Object.keys(PAGES).filter(app.has)
+  const link = name => html`<a href=${name === 'runs' ? '/console' : `/console?${name}`}
+    aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`
   return html`<a class="skip" href="#main">To the content</a>
     <nav class="main" aria-label="Console"><a class="logo" href="/console">aip</a>
-      <a href="/console" aria-current=${shown ? 'false' : 'page'}>Runs</a><span class="gap"></span>
+      ${names.length > 1 ? html`<span class="links">${names.map(link)}</span>` : nothing}<span class="gap"></span>
       <span class="live ${connection.state}" role="status">${TOLD[connection.state]}</span>
-      <span class="dim wide">${person(me.person)} · ${text(me.project)}</span>
+      <span class="dim wide">${person(me.person)}${app.may('viewer') ? ` · ${text(me.project)}` : ''}</span>
       ${mayStop ? html`<button class="stop" @click=${stop}>Stop…</button>` : nothing}</nav>
     ${dialog ? nothing : noticeView()}${page?.view() ?? nothing}${dialogView()}`
 }
@@ -199,11 +190,15 @@ function view() {
 // Addresses
 
 function route() {
-  const run = new URLSearchParams(location.search).get('run') ?? ''
-  if (run !== shown) {
+  const query = new URLSearchParams(location.search)
+  const names = Object.keys(PAGES).filter(app.has)
+  const run = app.has('runs') && query.get('run')
+  const name = run ? '' : names.find(one => query.has(one)) ?? names[0] ?? 'runs'
+  const isNew = run ? run !== shown.run : name !== shown.name
+  if (isNew) {
     page?.close()
-    shown = run
-    page = run ? runPage(app, run) : runsPage(app)
+    shown = run ? {run} : {name}
+    page = run ? runPage(app, run) : PAGES[name].open(app)
     scrollTo(0, 0)
   } else {
     page.moved()
@@ -211,7 +206,7 @@ function route() {
   draw()
 }
 
-addEventListener('popstate', route)
+addEventListener('popstate', () => me && route())
 addEventListener('storage', () => location.reload()) // Signed in, or out, in another tab.
 addEventListener('click', event => {
   const link = event.composedPath().find(one => one.localName === 'a')
@@ -223,7 +218,7 @@ addEventListener('click', event => {
 addEventListener('keydown', event => {
   if (event.key !== '/' || event.target.closest('input, select, textarea, dialog')) return
   event.preventDefault()
-  document.getElementById('search')?.focus()
+  document.querySelector('#search, #message')?.focus()
 })
 
 connection.changed = () => app.later()

@@ -75,7 +75,13 @@ export const clock = at_s => new Date(at_s * 1000).toLocaleTimeString('en-GB')
 export const now = () => Date.now() / 1000
 export const person = name => text(name).replace(/^user:/, '')
 
+export const joined = parts => text(parts.filter(Boolean).join(' · '))
+export const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usage?.usd_micro && money(usage.usd_micro)]
+
 // Pieces
+
+export const figure = (name, shown, more = '', isBad = false) =>
+  html`<div class=${isBad ? 'bad' : ''}><dt>${name}</dt><dd>${shown} <small>${more}</small></dd></div>`
 
 /** The command that shows or does the same. */
 export const command = (words, label = 'Same in a terminal') => html`<p class="same">${label} <code>${text(words)}</code>
@@ -89,7 +95,7 @@ export function address(changes, from = location.search) {
 }
 
 /** Arguments as JSON, never cut. Characters that show as nothing, or move others, are escaped. */
-const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{C}\p{Zl}\p{Zp}]/gu,
+export const exact = value => JSON.stringify(value, null, 2).replace(/(?!\n)[\p{C}\p{Zl}\p{Zp}]/gu,
   one => one.split('').map(half => `\\u${half.charCodeAt().toString(16).padStart(4, '0')}`).join(''))
 
 /** A question to a person: a gate, a call that needs an approval, or what an agent asks. `mine`: whether this person may answer. */

@@ -3,7 +3,7 @@ import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {follow, get, keep, post} from './api.js'
 import {graph, took} from './graph.js'
 import {
-  address, bar, command, count, duration, icon, moment, money, now, number, ORDER, person, question, shares, text, tone,
+  address, bar, command, count, duration, figure, icon, moment, money, now, number, ORDER, person, question, shares, text, tone,
 } from './parts.js'
 import {LINES, taskView} from './task.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
@@ -72,9 +72,6 @@ export function runPage(app, id) {
     title: `Cancel ${state.run.plan}?`, told: 'Running tasks are stopped. What can be undone is undone.',
     fields: [{name: 'reason', label: 'Reason'}], button: 'Cancel the run', act: ({reason}) => post(`${path}/cancel`, {reason}),
   })
-
-  const figure = (name, shown, more = '', isBad = false) =>
-    html`<div class=${isBad ? 'bad' : ''}><dt>${name}</dt><dd>${shown} <small>${more}</small></dd></div>`
 
   function header(run, states) {
     const counts = shares(states)

@@ -1,7 +1,7 @@
 // Transcripts of durable work: a list of them, and one step by step.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {download, get, keep} from './api.js'
-import {address, command, count, duration, icon, moment, money, number, person, text} from './parts.js'
+import {address, command, cost, duration, icon, joined, moment, money, number, person, text} from './parts.js'
 
 const LISTED = 50
 const EVERY_MS = 3_000
@@ -47,8 +47,6 @@ function inTree(rows) {
 }
 
 const picture = state => icon(ICONS[state] ?? state)
-const cost = usage => [usage?.tokens && count(usage.tokens, 'token'), usage?.usd_micro && money(usage.usd_micro)]
-const joined = parts => text(parts.filter(Boolean).join(' · '))
 
 function link(row, open) {
   const name = html`${picture(row.state)}${text(row.agent)}.${text(row.capability)}<span class="sr">, ${row.state}</span>`
@@ -89,7 +87,7 @@ export function taskTranscripts(app, found) {
     ${open ? steps(app, open) : nothing}`
 }
 
-function steps(app, open) {
+export function steps(app, open) {
   const total = open.steps.length
   const save = () => app.perform(() => download(`/transcripts/${open.id}?whole=true`, `${open.id}.json`))
   return html`<h3>Steps <span>${joined([total > STEPS && `${STEPS} of ${number(total)}`, ...cost(open.usage)])}</span>

@@ -1,0 +1,93 @@
+// One turn of a conversation: the prompt, the answer with its tool calls, what waits for a person, and the cost.
+import {html, nothing} from './lit-html-3.3.3.js'
+import {field, fieldsOf, typedIn, valueOf} from './form.js'
+import {cost, exact, icon, joined, moment, question, text} from './parts.js'
+import {steps} from './transcript.js'
+
+const CHARS = 4_000 // Of a tool's arguments or result. The transcript has all.
+const LINE_CHARS = 200
+const ENDED = ['done', 'failed', 'refused', 'cancelled', 'expired']
+const TOLD = {
+  sending: 'Sending…', accepted: 'Waiting…', working: 'Working…', scheduled: 'Goes on later', cancelled: 'Stopped',
+  held: 'Waits for an approval', asking: 'Waits for an answer',
+}
+
+export const isOpen = turn => !ENDED.includes(turn.state)
+export const isAtWork = turn => ['accepted', 'working'].includes(turn.state)
+
+/** Add an event of its stream to a turn. */
+export function apply(turn, event) {
+  const last = turn.events.at(-1)
+  if (event.type === 'end') Object.assign(turn, {state: event.state, answer: event.answer, usage: event.usage, error: event.error})
+  else if (event.type === 'retry') turn.retry = event.error
+  else if (event.type === 'reset') turn.events = []
+  else if (['text', 'tool_call', 'tool_result'].includes(event.type)) {
+    Object.assign(turn, {state: 'working', retry: null})
+    if (event.type === 'text' && last?.type === 'text') last.text += event.text
+    else turn.events.push(event)
+  }
+}
+
+/** The texts and the tool calls of a turn in their order, each call with its result. */
+function partsOf(turn) {
+  const parts = []
+  for (const event of turn.events) {
+    const last = parts.at(-1)
+    if (event.type === 'tool_result') Object.assign(parts.find(one => one.id === event.id) ?? {}, {result: event.result})
+    else if (event.type === 'text' && last?.type === 'text') last.text += event.text
+    else parts.push({...event})
+  }
+  const {answer = null} = turn
+  if (answer === null || parts.some(one => one.type === 'text')) return parts
+  return [...parts, {type: 'text', text: typeof answer === 'string' ? answer : JSON.stringify(answer, null, 2)}]
+}
+
+const words = (kind, said) => (said.trim() ? html`<p class=${kind} dir="auto">${text(said.replaceAll('\r\n', '\n').trim())}</p>` : nothing)
+const cut = (whole, most) => `${text(whole.slice(0, most))}${whole.length > most ? '…' : ''}`
+
+function tool({name, arguments: given = {}, result}, turn) {
+  // A result is the text that the model reads, which begins so after a failure or a denial.
+  const state = result !== undefined ? (/^(error|refused): /.test(result) ? 'failed' : 'succeeded')
+    : !isOpen(turn) ? 'cancelled' : isAtWork(turn) ? 'running' : 'waiting'
+  return html`<details class="tool"><summary>${icon(state)}<b>${text(name)}</b><span class="sr">, ${state}</span>
+      <code class="dim">${cut(JSON.stringify(given), LINE_CHARS)}</code></summary>
+    <div class="said"><span class="dim">With</span><pre tabindex="0">${cut(exact(given), CHARS)}</pre></div>
+    ${result === undefined ? nothing : html`<div class="said"><span class="dim">Result</span>
+      <pre tabindex="0">${cut(result, CHARS)}</pre></div>`}</details>`
+}
+
+function interrupt(app, one, resume) {
+  if (!one.schema || !one.mine) {
+    const deny = () => app.ask({title: one.question, fields: [{name: 'comment', label: 'Comment, which the agent reads'}], button: 'Deny',
+      act: ({comment}) => resume({id: one.id, approve: false, comment})})
+    const decide = yes => (yes ? app.perform(() => resume({id: one.id, approve: true})) : deny())
+    return question({...one, task: one.capability || 'the agent'}, one.expires_at_s ? `until ${moment(one.expires_at_s)}` : '', {mine: one.mine, decide})
+  }
+  const submit = event => {
+    event.preventDefault()
+    const form = event.target
+    app.perform(async () => {
+      await resume({id: one.id, approve: true, answer: valueOf(one.schema, typedIn(form))})
+      form.reset()
+    })
+  }
+  return html`<form class="ask fields" aria-label="Question of the agent" @submit=${submit}><b>${text(one.question)}</b>
+    ${fieldsOf(one.schema).map(field)}<p class="acts"><button class="main">Answer</button>
+      <button type="button" @click=${() => app.perform(() => resume({id: one.id, approve: false}))}>Decline</button></p></form>`
+}
+
+/** `shown`: the transcript that is open, as `{turn, transcript}`. `toggle` opens or closes one; without it there is no button. */
+export function turnView(app, turn, {resume, shown, toggle}) {
+  const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
+  const status = turn.retry ? `Trying again: ${turn.retry.message}` : TOLD[turn.state]
+  const isShown = shown?.turn === turn.turn
+  return html`<li class="turn"><h2 class="sr">You</h2>${words('prompt', turn.prompt)}<h2 class="sr">The agent</h2>
+    ${partsOf(turn).map(one => (one.type === 'text' ? words('answer', one.text) : tool(one, turn)))}
+    ${isOpen(turn) && !isAtWork(turn) ? turn.interrupts.map(one => interrupt(app, one, resume)) : nothing}
+    ${error ? html`<p class="failure"><b>${text(error.message)}</b> ${text(error.hint)}</p>` : nothing}
+    <p class="facts dim">${isAtWork(turn) ? icon('running') : nothing}<span>${joined([status, !isOpen(turn) && moment(turn.at_s), ...cost(turn.usage)])}</span>
+      ${toggle && turn.turn.startsWith('m-') && !isAtWork(turn)
+      ? html`<button class="quiet" aria-expanded=${isShown} @click=${() => toggle(turn)}>Transcript</button>` : nothing}</p>
+    ${!isShown ? nothing : html`<div class="card transcript">${shown.transcript ? steps(app, shown.transcript)
+      : html`<p class="dim">This turn has no transcript: it has expired, or none was kept.</p>`}</div>`}</li>`
+}

@@ -1,0 +1,232 @@
+"""Services, chat and spending in a browser, on the real platform: as its owner, and as an end user."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+sys.path.append(str(Path(__file__).parents[1] / "gateway"))
+from ray_kit import CommandLine, until
+from test_console_pages import PHONE, WIDE, axe, check_rules  # noqa: F401
+from test_ray_console import HOSTILE, link, page, pytestmark, sync_api  # noqa: F401
+from test_ray_teams import Say, scripted
+
+from aip.client import Platform
+from aip.projects import DEFAULT, ProjectStore, Role
+from aip.projects.sign_in import new_code
+from aip.settings import Home
+
+# ruff: noqa: F811
+
+expect = sync_api.expect
+AGENTS = '''
+import asyncio
+from pathlib import Path
+
+import aip
+
+class Clerk(aip.LLMAgent):
+    """Answers questions about orders."""
+
+    model = "writer"
+
+    @aip.capability
+    async def look(self, flag: str) -> str:
+        while not Path(flag).exists():
+            await asyncio.sleep(0.05)
+        return "It is on its way."
+
+    @aip.capability(effect=True, approval=aip.Approval("role:admin"))
+    async def refund(self, flag: str) -> str:
+        return "It is refunded."
+
+    @aip.capability
+    async def book(self, flag: str, ctx: aip.Context) -> str:
+        return f"Table {await ctx.question('Which table?', int)} is yours."
+'''
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: lamps}
+models:
+  writer: {base_url: "URL", model: lamps-1, prices: {input: 100, output: 200}, max_output_tokens: 100}
+agents:
+  clerk: {use: "lamps:Clerk"}
+"""
+
+
+def obeying(request: dict[str, Any]) -> Say:
+    """Calls the tool of a prompt `TOOL FLAG` and tells its result; repeats any other prompt."""
+    last = request["messages"][-1]
+    tool, _, flag = last["content"].partition(" ")
+    if last["role"] == "user" and tool in ("look", "refund", "book"):
+        return Say("One moment.", calls=((tool, {"flag": flag}),))
+    return Say(f"Well: {last['content']}")
+
+
+@pytest.fixture(scope="module")
+def lamps(running: Platform, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    folder = tmp_path_factory.mktemp("lamps")
+    with scripted(obeying) as server:
+        (folder / "lamps.py").write_text(AGENTS)
+        (folder / "plan.yaml").write_text(PLAN.replace("URL", server.url))
+        run = running.submit(folder / "plan.yaml", {})
+        until(lambda: running.run(run)["state"] == "serving")
+        yield run
+        running.cancel(run)
+
+
+def page_of(page: Any, link: str, home: Home, role: Role, person: str, query: str, **options: Any) -> Any:
+    """A page of another person, in a browser profile of its own."""
+    with ProjectStore(home).changed(lambda changes: None) as keys:
+        code = new_code(keys, DEFAULT, role, person, time.time())
+    other = page.context.browser.new_page(**options)
+    other.set_default_timeout(60_000)
+    other.goto(f"{link.partition('#')[0]}?{query}#code={code}")
+    return other
+
+
+def go_to(page: Any, name: str) -> None:
+    page.get_by_role("navigation", name="Console").get_by_role("link", name=name).click()
+
+
+def say(page: Any, text: str) -> Any:
+    """Send a message by keyboard, and return its turn."""
+    turns = page.locator(".turn")
+    before = turns.count()
+    expect(page.get_by_role("button", name="Send")).to_be_enabled()
+    expect(page.get_by_role("textbox", name="Message")).to_be_focused()
+    page.keyboard.insert_text(text)
+    page.keyboard.press("Enter")
+    expect(turns).to_have_count(before + 1)
+    return turns.nth(before)
+
+
+def test_a_conversation_from_its_first_word_to_its_deletion(page: Any, lamps: str, tmp_path: Path) -> None:
+    go_to(page, "Services")
+    expect(page.get_by_role("region", name="lamps")).to_contain_text("Answers questions about orders.")
+    page.get_by_role("link", name="Chat with lamps.clerk").click()
+
+    # A reload in the middle of a turn has what was said, and the rest follows once.
+    turn = say(page, f"look {tmp_path / 'found'}")
+    expect(turn.locator("summary")).to_contain_text("look, running")
+    page.keyboard.insert_text("a draft")
+    page.reload()
+    expect(turn.locator("summary")).to_contain_text("look, running")
+    (tmp_path / "found").touch()
+    expect(turn.locator(".facts")).to_contain_text("34 tokens · $0.0044")
+    expect(turn.locator(".answer")).to_have_text(["One moment.", "Well: It is on its way."])
+    box = page.get_by_role("textbox", name="Message")
+    expect(box).to_have_value("a draft")
+    turn.get_by_role("button", name="Transcript").click()
+    expect(turn.get_by_role("list", name="Steps")).to_contain_text("It is on its way.")
+    box.fill("")
+
+    # The answer to a message is lost. Sent again, the message is there once.
+    page.route("**/v1/chat/turns", lambda route: (route.fetch(), route.abort()), times=1)
+    box.fill(f"<b>bold</b> {HOSTILE}")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("Send the message again")
+    with page.expect_response("**/v1/chat/turns"):
+        page.keyboard.press("Enter")
+    expect(page.locator(".turn")).to_have_count(2)
+    turn = page.locator(".turn").nth(1)
+    expect(turn.locator(".facts")).to_contain_text("17 tokens")
+    expect(turn.locator(".answer")).to_have_text(
+        "Well: <b>bold</b> <img src=x onerror=alert(1)> javascript:alert(1) \ufffdedoc\u241b[2J"
+    )
+
+    turn = say(page, "refund A1")
+    expect(turn.get_by_label("Arguments")).to_contain_text("A1")
+    turn.get_by_role("button", name="Approve").click()
+    expect(turn.locator(".answer")).to_have_text(["One moment.", "Well: It is refunded."])
+
+    turn = say(page, "book tonight")
+    turn.get_by_role("spinbutton").fill("12")
+    page.keyboard.press("Enter")
+    expect(turn.locator(".answer").last).to_have_text("Well: Table 12 is yours.")
+
+    turn = say(page, f"look {tmp_path / 'never'}")
+    expect(turn.locator("summary")).to_contain_text("look, running")
+    page.get_by_role("button", name="Stop the answer").click()
+    expect(turn.locator(".facts")).to_contain_text("Stopped")
+
+    page.get_by_role("button", name="Rename…").click()
+    page.get_by_label("Title").fill("The lamp")
+    page.keyboard.press("Enter")
+    listed = page.get_by_role("navigation", name="Conversations").get_by_role("listitem")
+    expect(listed).to_contain_text(["The lamp"])
+    page.get_by_role("link", name="New conversation").click()
+    expect(page.locator(".turn")).to_have_count(0)
+    listed.get_by_role("link").filter(has_text="The lamp").click()
+    expect(page.locator(".turn")).to_have_count(5)
+    page.get_by_role("button", name="Delete…").click()
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    expect(listed.filter(has_text="The lamp")).to_have_count(0)
+
+    # The eight answers of the model count once each, also after the deletion.
+    page.goto(f"{page.url.partition('?')[0]}?spending&model=lamps-1")
+    expect(page.get_by_role("table", name="By person").locator("tbody td")).to_contain_text(
+        ["8", "136", "$0.018"]
+    )
+
+
+def test_an_end_user_has_the_chat_and_nothing_else(
+    page: Any, link: str, lamps: str, home: Home, running: Platform
+) -> None:
+    CommandLine(home)("project", "grant", DEFAULT, "chat:lamps.clerk")
+    hers, refused = page_of(page, link, home, Role.USER, "user:una", f"run={lamps}&chat=lamps.clerk"), []
+    hers.on("response", lambda answer: answer.status < 400 or refused.append(answer.url))
+    expect(hers.locator(".welcome")).to_contain_text("Chat with lamps.clerk")
+    turn = say(hers, "refund B2")
+    expect(turn).to_contain_text("waits for role:admin")
+    assert {one.inner_text() for one in hers.get_by_role("button").all()} == {
+        "Rename…",
+        "Delete…",
+        "Stop",
+        "Send",
+    }
+    assert hers.get_by_role("navigation", name="Console").get_by_role("link").all_inner_texts() == ["aip"]
+
+    (waiting,) = [row for row in running.approvals(all=True) if row["requested_by"] == "user:una"]
+    running.decide_approval(waiting["id"], False, comment="It was delivered.")
+    expect(turn.locator(".answer").last).to_contain_text("It was delivered.")
+    expect(turn.locator("summary")).to_contain_text("refund, failed")
+    assert refused == []
+    hers.close()
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_axe_finds_nothing(page: Any, link: str, lamps: str, home: Home, axe: str) -> None:
+    page = page_of(page, link, home, Role.ADMIN, "user:axel", "chat=lamps.clerk", bypass_csp=True)
+
+    def check(view: str) -> None:
+        for scheme, size in (("dark", PHONE), ("light", WIDE)):
+            page.emulate_media(color_scheme=scheme)
+            page.set_viewport_size(size)
+            check_rules(page, axe, f"{view}, {scheme}")
+
+    page.locator(".welcome").wait_for()
+    check("new conversation")
+    turn = say(page, "book tonight")
+    turn.get_by_role("spinbutton").fill("12")
+    check("question")
+    turn.get_by_role("button", name="Answer").click()
+    say(page, "refund C3").get_by_role("button", name="Approve").wait_for()
+    turn.get_by_role("button", name="Transcript").click()
+    turn.get_by_role("list", name="Steps").wait_for()
+    check("approval and transcript")
+    page.get_by_role("button", name="Stop the answer").click()
+    go_to(page, "Services")
+    page.get_by_role("region", name="lamps").wait_for()
+    check("services")
+    go_to(page, "Spending")
+    page.get_by_role("table", name="By day").wait_for()
+    check("spending")
+    page.close()
