@@ -81,6 +81,10 @@ SECTIONS = {
         "init": Listed("init:init", "Write a small plan, its agent and a test."),
         "dev": Listed("dev:dev", "Serve the plan of a folder, and take each edit that you save."),
         "submit": Listed("submit:submit", "Run a plan and follow it."),
+        "chat": Listed("chat:chat", "Chat with an agent, or list those that can chat."),
+        "conversations": Listed(
+            "conversations:conversations", "Manage your conversations of `aip chat`: list, show, rename, rm."
+        ),
         "agents": Listed(
             "agents:agents",
             "Find, inspect and call agents: list, find, show, call, erase, announce, withdraw.",

@@ -36,6 +36,7 @@ NOUNS = {
     "agent": "agents",
     "clusters": "cluster",
     "contexts": "context",
+    "conversation": "conversations",
     "effect": "effects",
     "log": "logs",
     "message": "messages",

@@ -41,6 +41,8 @@ THROUGH_GATEWAY = frozenset(
         "resume",
         "retry",
         "console",
+        "chat",
+        "conversations",
         "agents list",
         "agents show",
         "agents call",

@@ -48,6 +48,15 @@ def line(text: object, chars_max: int = LINE_CHARS_MAX) -> str:
     return " ".join(block(text, chars_max).split("\n")).strip()
 
 
+def piece(text: str) -> str:
+    """A piece of a stream of text, safe to print and never cut.
+
+    Each character is treated alone, so the result is the same wherever the stream was split: ESC becomes its picture, and the
+    rest of a sequence is plain text then. Tabs stay.
+    """
+    return _UNSAFE.sub(_picture, text.replace("\r", ""))
+
+
 def _picture(match: re.Match[str]) -> str:
     code = ord(match[0])
     if code < 0x20:
@@ -62,6 +71,12 @@ def compact_json(value: Any) -> str:
 
 def pretty_json(value: Any) -> str:
     return _escaped(json.dumps(value, ensure_ascii=False, indent=2, default=str))
+
+
+def exact_json(value: Any) -> str:
+    """JSON on one line, for an approver. Characters that show as nothing, or move others, are escaped."""
+    document = json.dumps(value, ensure_ascii=False)
+    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in document)
 
 
 def _escaped(document: str) -> str:
@@ -121,8 +136,10 @@ __all__ = [
     "compact_json",
     "count",
     "duration",
+    "exact_json",
     "line",
     "moment",
+    "piece",
     "pretty_json",
     "size",
     "unit_name",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -78,7 +77,7 @@ def _lines(row: Json) -> Iterator[str]:
     fields = (
         ("asks", text.line(row["question"], text.BLOCK_CHARS_MAX)),
         ("call", text.line(call)),
-        ("arguments", _exact(row["arguments"]) if call else ""),
+        ("arguments", text.exact_json(row["arguments"]) if call else ""),
         ("plan", text.line(row["plan"])),
         ("from", text.line(row.get("requested_by", ""))),
         ("project", text.line(row.get("project", ""))),
@@ -90,12 +89,6 @@ def _lines(row: Json) -> Iterator[str]:
         ("next", f"aip resume {row['run']} --budget UNIT=AMOUNT" if row["kind"] == "budget" else ""),
     )
     yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)
-
-
-def _exact(arguments: Any) -> str:
-    """JSON on one line, never cut. Characters that show as nothing, or move others, are escaped."""
-    document = json.dumps(arguments, ensure_ascii=False)
-    return "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in document)
 
 
 def _decide(

@@ -1,0 +1,298 @@
+"""`aip chat`: a conversation with an agent in a terminal, or through a pipe (docs/chat.md).
+
+A turn is a durable message, so only Ctrl-C stops it: after a closed terminal `--continue` finds it again. An approval is decided
+on a terminal only, and never by a line of piped input or by keys that were typed before it was shown.
+"""
+
+from __future__ import annotations
+
+import sys
+import uuid
+from collections.abc import Collection, Iterator
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from ..errors import AIPError, ApprovalNeeded, InputNeeded, InvalidPayload, NotFound, Sleeping, UsageError
+from .chat_view import TurnView, show_prompt, show_turn
+from .framework import text
+from .framework.command import Command
+from .framework.output import Column, report_error, show_rows, write_json
+from .framework.question import can_ask, fill_in
+from .framework.session import Format, Json, Session, current_session
+
+if TYPE_CHECKING:
+    from ..client.chat import ChatAPI
+
+ENDED = frozenset({"done", "failed", "refused", "cancelled", "expired"})
+RECALLED = 3  # Ended turns that `--continue` shows again.
+READ_MAX = 30  # Turns that it reads: those, and all that can wait.
+INPUT_CHARS_MAX = 2**20  # Of one message from a pipe. The platform has its own limit.
+LEAVING = ("/exit", "/quit")
+AGENT_COLUMNS = (Column("AGENT", lambda row: row["agent"]), Column("ABOUT", lambda row: row["doc"]))
+
+
+@click.command(
+    "chat",
+    cls=Command,
+    examples="""
+    aip chat
+    aip chat desk.support
+    aip chat desk.support --continue
+    aip chat desk.support "Where is order A17?" -o json
+    """,
+)
+@click.argument("agent", required=False, default="")
+@click.argument("message", required=False)
+@click.option("-c", "--continue", "goes_on", is_flag=True, help="Go on with your last conversation.")
+@click.option(
+    "--conversation", default="", metavar="ID", help="Go on with this one of `aip conversations list`."
+)
+def chat(agent: str, message: str | None, goes_on: bool, conversation: str) -> None:
+    """Chat with an agent, or list those that can chat.
+
+    Each line that you type or pipe in is a message. MESSAGE sends one and ends; as `-` it is all of stdin. Ctrl-C stops the
+    answer, and Ctrl-D leaves. Approvals and questions are asked in place; without a terminal the exit code is 4 then.
+    """
+    if goes_on and conversation:
+        raise UsageError("--continue and --conversation both name a conversation", hint="leave out one")
+    session = current_session()
+    with session.platform() as platform:
+        if not (agent or goes_on or conversation):
+            nothing = "no agent is there to chat with; begin with  aip init desk --template assistant"
+            if session.is_remote:
+                nothing = "no agent is offered to you"
+            show_rows(session, platform.chat.agents(), AGENT_COLUMNS, nothing=nothing)
+            return
+        talk = Talk(session, platform.chat, agent)
+        try:
+            if goes_on or conversation:
+                talk.go_on(conversation or last_conversation(platform.chat, agent), recalls=message is None)
+            else:
+                _check_agent(platform.chat, agent)
+            if message is None and can_ask(session):
+                talk.converse()
+            else:
+                for line in _messages(message):
+                    talk.ask(line)
+        finally:
+            talk.leave()
+
+
+def last_conversation(api: ChatAPI, agent: str = "") -> str:
+    found = api.conversations(agent=agent, limit=1)
+    if not found:
+        with_agent = f" with {agent}" if agent else ""
+        raise NotFound(
+            f"you have no conversation{with_agent}", hint=f"begin one: aip chat {agent or 'AGENT'}"
+        )
+    return str(found[0]["conversation"])
+
+
+def _check_agent(api: ChatAPI, agent: str) -> None:
+    names = [one["agent"] for one in api.agents()]
+    if agent not in names:
+        hint = f"choose from {', '.join(names[:20])}" if names else "`aip chat` lists none at all"
+        raise NotFound(f"there is no agent {agent[:80]!r} to chat with", hint=hint)
+
+
+def _messages(message: str | None) -> Iterator[str]:
+    """The one message that was given, or the lines of stdin that are not empty."""
+    if message is not None and message != "-":
+        yield message
+        return
+    read = sys.stdin.readline if message is None else sys.stdin.read
+    try:
+        while found := read(INPUT_CHARS_MAX + 1):
+            if len(found) > INPUT_CHARS_MAX:
+                raise UsageError(f"a message is too long: the limit is {INPUT_CHARS_MAX:,} characters")
+            if found.strip():
+                yield found.rstrip("\r\n")
+    except UnicodeDecodeError as error:
+        raise UsageError(f"the input is no text: {error}", hint="send UTF-8") from None
+
+
+class Talk:
+    """One conversation, for as long as the command runs."""
+
+    def __init__(self, session: Session, api: ChatAPI, agent: str) -> None:
+        self._session = session
+        self._api = api
+        self._agent = agent
+        self._conversation = ""
+        self._is_attended = can_ask(session)
+        self._followed: list[str] = []
+        self._open: list[Json] = []  # Turns from before this command that have not ended.
+
+    def go_on(self, conversation: str, *, recalls: bool) -> None:
+        """Take up a conversation. With `recalls`, show its last turns to a person, and follow those that have not ended."""
+        found = self._api.conversation(conversation, last=READ_MAX)
+        if self._agent not in ("", found["agent"]):
+            raise UsageError(
+                f"this conversation is with {found['agent']}, not with {self._agent}",
+                hint=f"aip chat --conversation {conversation}",
+            )
+        self._agent, self._conversation = found["agent"], conversation
+        if recalls and self._is_attended:
+            for turn in [one for one in found["turns"] if one["state"] in ENDED][-RECALLED:]:
+                show_turn(self._session, turn)
+        if recalls:
+            self._open = [one for one in found["turns"] if one["state"] not in ENDED]
+        while self._open and not self._is_attended:
+            self._follow(self._open.pop(0)["turn"])
+
+    def converse(self) -> None:
+        """Ask what a person types, until Ctrl-D. An error ends the turn, and not the conversation."""
+        with suppress(ImportError):
+            import readline  # noqa: F401  # With it `input` edits lines, and has a history.
+
+        self._session.say(f"{text.line(self._agent)}: Ctrl-C stops an answer, Ctrl-D leaves")
+        while True:
+            try:
+                if self._open:
+                    show_prompt(self._session, self._open[0])
+                    self._follow(self._open.pop(0)["turn"])
+                elif (line := _typed()) is None or line.strip() in LEAVING:
+                    return
+                elif line.strip():
+                    self.ask(line)
+            except (KeyboardInterrupt, click.Abort):
+                continue  # The turn has been stopped.
+            except AIPError as error:
+                report_error(self._session, error)
+
+    def ask(self, message: str) -> None:
+        """Send a message and follow its turn. Raises the turn's error, and `KeyboardInterrupt` once it is stopped."""
+        key = uuid.uuid4().hex
+
+        def send() -> str:
+            turn = self._api.send(message, agent=self._agent, conversation=self._conversation, key=key)
+            self._conversation = turn["conversation"]
+            return str(turn["turn"])
+
+        try:
+            turn = send()
+        except KeyboardInterrupt:
+            self._stop(send(), TurnView(self._session))  # It may have arrived, and the key finds it.
+            raise
+        self._follow(turn)
+
+    def leave(self) -> None:
+        if self._session.format is Format.JSON and self._conversation:
+            turns = self._api.conversation(self._conversation, last=len(self._followed) + READ_MAX)["turns"]
+            own = [one for one in turns if one["turn"] in self._followed]
+            write_json(
+                self._session, {"conversation": self._conversation, "agent": self._agent, "turns": own}
+            )
+        elif self._is_attended and self._conversation:
+            self._session.say(f"next  aip chat --conversation {self._conversation}")
+
+    def _follow(self, turn: str) -> None:
+        view = TurnView(self._session)
+        self._followed.append(turn)
+        try:
+            event = self._show(turn, view, "", ())
+            while event["type"] == "interrupt":
+                others = [one["id"] for one in event["interrupts"] if not self._attend(one, view)]
+                event = self._show(turn, view, event["cursor"], others)
+        except (KeyboardInterrupt, click.Abort):
+            self._stop(turn, view)
+            raise
+        finally:
+            view.end_line()
+        if not self._session.machine:
+            view.end(event)
+        if error := self._error_of(event):
+            raise error
+
+    def _show(self, turn: str, view: TurnView, after: str, told: Collection[str]) -> Json:
+        """Print events up to the `end`, or to an `interrupt` that is news to a person. Returns that event."""
+        found = self._api.events(self._conversation, turn, after=after, wait=self._is_attended)
+        with closing(found) as events:
+            for event in events:
+                if self._session.format is Format.NDJSON:
+                    write_json(self._session, {"conversation": self._conversation, "turn": turn, **event})
+                elif not self._session.machine:
+                    view.show(event)
+                is_news = event["type"] == "interrupt" and any(
+                    one["id"] not in told for one in event["interrupts"]
+                )
+                if event["type"] == "end" or (is_news and self._is_attended):
+                    return event
+        raise AssertionError("the events of a turn have an end")
+
+    def _stop(self, turn: str, view: TurnView) -> None:
+        self._api.stop(self._conversation, turn)
+        if not self._session.machine:
+            view.note("  stopped")
+
+    def _error_of(self, end: Json) -> AIPError | None:
+        """The error of a turn that has failed, or that waits where no person can be asked."""
+        from ..client.chat import error_of
+
+        if end["state"] == "done":
+            return None
+        if end["state"] in ENDED:
+            return error_of(end) or AIPError(f"the turn is {end['state']}")
+        again = f"aip chat --conversation {self._conversation}"
+        details = {"conversation": self._conversation, "interrupts": end["interrupts"]}
+        if not end["interrupts"]:
+            return Sleeping(
+                "the turn sleeps, or waits behind one that does", hint=f"later: {again}", **details
+            )
+        first = end["interrupts"][0]
+        hint = f"on a terminal: {again}; or aip approve {first['id']}"
+        if first["kind"] == "question":
+            return InputNeeded(
+                f"the agent asks: {first['question']}", hint=f"{hint} --answer TEXT", **details
+            )
+        who = ", ".join(first["approvers"])
+        return ApprovalNeeded(f"the turn waits for the approval of {who}", hint=hint, **details)
+
+    def _attend(self, interrupt: Json, view: TurnView) -> bool:
+        """Show an approval or a question, and take the person's answer. False if it is not theirs to give."""
+        view.note(f"  ? {text.line(interrupt['question'], text.BLOCK_CHARS_MAX)}", "bold yellow")
+        if interrupt["capability"]:
+            call = f"{text.line(interrupt['capability'])} {text.exact_json(interrupt['arguments'])}"
+            view.note(f"    {call}", "yellow")
+        if not interrupt["mine"]:
+            view.note(
+                f"  waiting for {text.line(', '.join(interrupt['approvers']))}: aip approve {interrupt['id']}"
+            )
+            view.note("  Ctrl-C stops the turn; it goes on if you close the terminal")
+            return False
+        _drop_typed_ahead()
+        if interrupt["kind"] == "question":
+            answer: Json = {"approve": True, "answer": fill_in(interrupt["schema"] or {})}
+        elif click.confirm("  approve?", default=None, err=True):
+            answer = {"approve": True}
+        else:
+            reason = click.prompt("  reason, for the agent", default="", show_default=False, err=True)
+            answer = {"approve": False, "comment": reason}
+        try:
+            self._api.resume(self._conversation, [{"id": interrupt["id"], **answer}])
+        except (UsageError, NotFound, InvalidPayload) as error:  # If it still waits, it is asked again.
+            report_error(self._session, error)
+        return True
+
+
+def _typed() -> str | None:
+    """A line from the terminal. None: Ctrl-D or Ctrl-C."""
+    try:
+        if sys.stdout.isatty():
+            return input("you> ")
+        click.echo("you> ", nl=False, err=True)
+        return input()
+    except (EOFError, KeyboardInterrupt):
+        click.echo(err=True)
+        return None
+    except UnicodeDecodeError as error:
+        raise UsageError(f"the input is no text: {error}", hint="set the terminal to UTF-8") from None
+
+
+def _drop_typed_ahead() -> None:
+    import termios
+
+    with suppress(termios.error, OSError):  # A terminal that cannot do it.
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)

@@ -1,0 +1,87 @@
+"""Turns of a conversation on a terminal: the answer on stdout as it is written, and everything else on stderr."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from ..amounts import dollars
+from .framework import text
+from .framework.session import Json, Session
+
+DETAIL_CHARS_MAX = 200  # Of a tool's arguments or result. An approval shows the arguments whole.
+
+
+class TurnView:
+    """Prints the events of one turn."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._has_text = False
+        self._is_in_line = False
+
+    def show(self, event: Mapping[str, Any]) -> None:
+        match event["type"]:
+            case "text":
+                self._write(event["text"])
+            case "tool_call":
+                arguments = text.line(text.compact_json(event["arguments"]), DETAIL_CHARS_MAX)
+                self.note(f"  > {text.line(event['name'])} {arguments}")
+            case "tool_result":
+                self.note(f"  < {text.line(event['name'])}: {text.line(event['result'], DETAIL_CHARS_MAX)}")
+            case "retry":
+                error = event["error"]
+                said = "; ".join(text.line(error[part]) for part in ("message", "hint") if error.get(part))
+                self.note(f"  trying again after: {said}")
+            case "reset":
+                self._has_text = False
+                self.note("  the answer begins again")
+
+    def end(self, turn: Mapping[str, Any]) -> None:
+        """Print an answer that did not come as text, and the cost."""
+        answer, usage = turn["answer"], turn["usage"]
+        if answer is not None and not self._has_text:
+            self._write(answer if isinstance(answer, str) else text.pretty_json(answer))
+        self.end_line()
+        if turn["state"] == "done" or usage.get("tokens"):
+            self.note(f"  {cost(usage)}")
+
+    def note(self, line: str, style: str = "dim") -> None:
+        """Print a line of `aip` itself, whose parts are safe already."""
+        from rich.text import Text
+
+        self.end_line()
+        self._session.say(Text(line, style))
+
+    def end_line(self) -> None:
+        if self._is_in_line:
+            self._write("\n")
+
+    def _write(self, piece: str) -> None:
+        if safe := text.piece(piece):
+            click.echo(safe, nl=False)
+            self._has_text, self._is_in_line = True, not safe.endswith("\n")
+
+
+def cost(usage: Mapping[str, int]) -> str:
+    return f"{dollars(usage.get('usd_micro', 0))}, {text.count(usage.get('tokens', 0), 'token')}"
+
+
+def show_prompt(session: Session, turn: Json) -> None:
+    from rich.text import Text
+
+    session.out.print(Text(f"you> {text.piece(turn['prompt'])}", "bold"))
+
+
+def show_turn(session: Session, turn: Json) -> None:
+    """Print a turn that was read whole."""
+    show_prompt(session, turn)
+    view = TurnView(session)
+    for event in turn["events"]:
+        view.show(event)
+    view.end(turn)
+    if turn["state"] != "done":
+        why = f": {text.line(turn['error']['message'])}" if turn["error"] else ""
+        view.note(f"  {turn['state']}{why}")
