@@ -6,6 +6,8 @@
     anp    the client of ANP's own SDK, at `/anp` of such a gateway
     tuf    the suite of The Update Framework, at the client of `aip upgrade --from`, which needs no platform
     x402   the client of x402's own SDK, which buys from such a gateway
+    openai OpenAI's SDKs for Python and Node, at `/openai/v1` of such a gateway
+    ag-ui  `@ag-ui/client`, at `/ag-ui` of such a gateway
 
 The agents that a suite calls by name are in tests/conformance. Each row counts scenarios (`outcome.py`). What is not installed is
 not run, which is no success: the exit code is 1 unless every scenario passed or was skipped.
@@ -28,7 +30,7 @@ import click
 import httpx2
 import msgspec
 from bench_rows.stage import temporary_home
-from conformance_suites import a2a, anp, mcp, tuf, x402
+from conformance_suites import a2a, anp, desk, front_ends, mcp, sdk, tuf, x402
 from conformance_suites.forwarder import HOST
 from conformance_suites.outcome import NotInstalled, Outcome
 from rich.console import Console
@@ -153,6 +155,26 @@ def x402_outcomes(suite: str) -> Iterator[Outcome]:
         yield x402.run(python, port, facilitator)
 
 
+def front_end_outcomes(
+    node: str, suite: str, package: str, script: str, *others: tuple[str, list[str]]
+) -> Iterator[Outcome]:
+    """`others`: names and commands of clients beside that for Node."""
+    clients = list(others)
+    try:
+        clients.insert(0, front_ends.node_client(node, suite or "front-ends", package, script))
+    except NotInstalled as error:
+        yield Outcome(f"{package} for Node", not_run=1, reason=str(error))
+    if not clients:
+        return
+    with temporary_home() as home, client.connect(home, start=True, on_progress=say) as platform:
+        port = free_port()
+        gateway.up(home, gateway.Deployment(settings.APP, ({"host": HOST, "port": port},), REPLICAS))
+        with desk.opened(platform, partial(front_ends.kill_replicas, port)) as found:
+            for name, command in clients:
+                say(f"running {name}")
+                yield sdk.run(name, *command, json.dumps({**found, "gateway": f"http://{HOST}:{port}"}))
+
+
 def not_run(way: str, why: str) -> Iterator[Outcome]:
     return (Outcome(f"mcp {revision}{way}", not_run=1, reason=why) for revision in mcp.REVISIONS)
 
@@ -191,13 +213,15 @@ def render(found: list[Outcome]) -> None:
 
 
 @click.command(help=__doc__)
-@click.argument("name", metavar="SUITE", type=click.Choice(["mcp", "a2a", "anp", "tuf", "x402"]))
+@click.argument(
+    "name", metavar="SUITE", type=click.Choice(["mcp", "a2a", "anp", "tuf", "x402", "openai", "ag-ui"])
+)
 @click.option("--json", "as_json", is_flag=True, help="One JSON object a row.")
 @click.option("--node", default="node", show_default=True, help="The program of Node.")
 @click.option(
     "--suite",
     help="The program of the suite: `conformance` for mcp, `anp/bin/python`, `x402/bin/python`; its folder: `a2a-tck` for a2a, "
-    "`tuf-conformance` for tuf.",
+    "`tuf-conformance` for tuf, `front-ends` for openai and ag-ui.",
 )
 def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
     found = []
@@ -207,6 +231,10 @@ def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
         "anp": partial(anp_outcomes, suite or ""),
         "tuf": partial(tuf_outcomes, suite or ""),
         "x402": partial(x402_outcomes, suite or ""),
+        "openai": partial(
+            front_end_outcomes, node, suite or "", "openai", "openai_client.mjs", front_ends.python_client()
+        ),
+        "ag-ui": partial(front_end_outcomes, node, suite or "", "@ag-ui/client", "ag_ui_client.mjs"),
     }
     for one in outcomes[name]():
         found.append(one)

@@ -32,6 +32,10 @@ ALLOWED = (
     ("GET", "/v1/chat/conversations/{conversation}/turns/{turn}/events"),
     ("POST", "/v1/chat/conversations/{conversation}/resume"),
     ("POST", "/v1/chat/conversations/{conversation}/stop"),
+    ("GET", "/openai/v1/models"),
+    ("GET", "/openai/v1/models/{agent}"),
+    ("POST", "/openai/v1/chat/completions"),
+    ("POST", "/ag-ui/{rest:path}"),
 )
 _PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
 

@@ -6,7 +6,8 @@ from .a2a import A2A
 from .acp import ACP
 from .anp import ANP
 from .auth import REST_SCOPES
+from .front_ends import AG_UI, OPENAI
 from .mcp import MCP
 
-MOUNTS = (MCP, A2A, ACP, ANP)
+MOUNTS = (MCP, A2A, ACP, ANP, OPENAI, AG_UI)
 SCOPES = (*REST_SCOPES, *(scope for mount in MOUNTS for scope in mount.scopes))

@@ -1,0 +1,169 @@
+"""The mounts for chat front ends: OpenAI's API at `/openai/v1`, and AG-UI at `/ag-ui/AGENT`.
+
+`aip.protocols.front_ends` has the protocols; this module connects them to the caller's conversations (`chat.py`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from ..errors import AIPError, NotFound, from_record, to_record
+from ..protocols.front_ends import ag_ui, completion_turns, completions
+from ..protocols.front_ends.host import Json
+from .auth import Caller
+from .disconnect import while_connected
+from .mount import Mount
+from .problem import WrongMethod, problem_response
+from .requests import PartStream, idempotency_key, json_response
+
+if TYPE_CHECKING:
+    from .service import Service
+
+OPENAI_PATH, AG_UI_PATH = "/openai", "/ag-ui"
+BASE = f"{OPENAI_PATH}/v1"
+FAILED_TURN = 424  # Clients repeat a request after a 5xx by themselves, and with it the effects of its turn.
+
+Handler = Callable[["CallersChat", Request], Awaitable[ASGIApp]]
+
+
+class CallersChat:
+    """The conversations of the caller of a request."""
+
+    def __init__(self, service: Service, caller: Caller) -> None:
+        self._chat = service.chat
+        self._caller = caller
+
+    async def agents(self) -> Sequence[Json]:
+        return await self._chat.agents(self._caller)
+
+    async def send(self, text: str, **options: Any) -> Json:
+        return await self._chat.send(self._caller, text, **options)
+
+    def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]:
+        return self._chat.events(self._caller, conversation, turn)
+
+    async def conversation(self, conversation: str, last: int) -> Json:
+        return await self._chat.conversation(self._caller, conversation, last=last)
+
+    async def resume(self, conversation: str, answers: Sequence[Json]) -> Json:
+        return await self._chat.resume(self._caller, conversation, answers)
+
+    async def stop(self, conversation: str, turn: str) -> Json:
+        return await self._chat.stop(self._caller, conversation, turn)
+
+
+@asynccontextmanager
+async def _serving(handle: Handler, service: Service) -> AsyncIterator[ASGIApp]:
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        response = await handle(CallersChat(service, scope["state"]["caller"]), Request(scope, receive))
+        await response(scope, receive, send)
+
+    yield serve
+
+
+def _only(method: str, request: Request) -> None:
+    if request.method != method:
+        raise WrongMethod(request.method, request.scope["path"], [method])
+
+
+def _event(value: Json) -> bytes:
+    return b"data: %s\n\n" % msgspec.json.encode(value)
+
+
+# OpenAI's API --------------------------------------------------------------------------------------------------------------
+
+
+def openai_error(error: BaseException, *, of_turn: bool = False) -> Response:
+    """`of_turn`: a turn has ended with it, so that a retry would get it again."""
+    problem, known = problem_response(error), from_record(to_record(error))
+    status = FAILED_TURN if of_turn and problem.status_code >= 500 else problem.status_code
+    status, body = completions.error_of(known, status)
+    response = json_response(body, status)
+    response.headers.update(
+        {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
+    )
+    can_pass = known.retryable and not of_turn and body["error"]["code"] != "insufficient_quota"
+    response.headers["X-Should-Retry"] = "true" if can_pass else "false"
+    return response
+
+
+async def _openai(chat: CallersChat, request: Request) -> ASGIApp:
+    path: str = request.scope["path"].rstrip("/")
+    if path == f"{BASE}/chat/completions":
+        _only("POST", request)
+        return await _complete(chat, request)
+    if path != f"{BASE}/models" and not path.startswith(f"{BASE}/models/"):
+        raise NotFound(f"there is no {path[:200]}", hint=f"{BASE} has /models and /chat/completions")
+    _only("GET", request)
+    models = {one["agent"]: completions.model_of(one) for one in await chat.agents()}
+    name = path.removeprefix(f"{BASE}/models")[1:]
+    if name and name not in models:
+        raise completions.unknown_model(name)
+    return json_response(models[name] if name else {"object": "list", "data": list(models.values())})
+
+
+async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
+    asked = completions.read_request(await request.body())
+    is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
+    reply = await completion_turns.begin(chat, asked, idempotency_key(request), is_retry, time.time())
+    turn = reply.turns[-1]
+
+    async def answer(scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            if asked.stream:
+                stream = PartStream(_chunks(asked, reply), end=b"data: [DONE]\n\n", problem=_error_chunk)
+                await stream(scope, receive, send)
+            else:
+                text = await while_connected(request, reply.whole())
+                whole = completions.completion(turn, asked.model, text, reply.usages)
+                await json_response(whole)(scope, receive, send)
+        except AIPError as error:
+            if not reply.has_failed:
+                raise
+            await openai_error(error, of_turn=True)(scope, receive, send)
+
+    return answer
+
+
+async def _chunks(asked: completions.Request, reply: completion_turns.Reply) -> AsyncGenerator[Json, None]:
+    """The first chunk waits for the first text, so that an earlier error has its own status."""
+    turn, role = reply.turns[-1], {"role": "assistant"}
+    async with aclosing(reply.pieces()) as pieces:
+        async for piece in pieces:
+            yield completions.chunk(turn, asked.model, {**role, "content": piece})
+            role = {}
+    yield completions.chunk(turn, asked.model, role, "stop")
+    if asked.stream_options and asked.stream_options.include_usage:
+        yield completions.usage_chunk(turn, asked.model, reply.usages)
+
+
+def _error_chunk(error: AIPError) -> bytes:
+    return b"data: %s\n\n" % openai_error(error).body
+
+
+# AG-UI ---------------------------------------------------------------------------------------------------------------------
+
+
+async def _ag_ui(chat: CallersChat, request: Request) -> ASGIApp:
+    agent = request.scope["path"].removeprefix(AG_UI_PATH).strip("/")
+    if not agent:
+        raise NotFound("the URL names no agent", hint=f"post to {AG_UI_PATH}/AGENT")
+    _only("POST", request)
+    given = ag_ui.read_input(await request.body())
+    turns = await ag_ui.begin(chat, agent, given, time.time())
+    return PartStream(
+        ag_ui.events(chat, given, turns), end=b"", problem=lambda error: _event(ag_ui.run_error(error))
+    )
+
+
+OPENAI = Mount(OPENAI_PATH, partial(_serving, _openai), ("openai",), problem=openai_error, cross_origin=True)
+AG_UI = Mount(AG_UI_PATH, partial(_serving, _ag_ui), ("ag-ui",), cross_origin=True)

@@ -1,0 +1,257 @@
+"""Runs of AG-UI 1.0 (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) as turns of conversations.
+
+A thread is a conversation, and a user's message is one turn, however often it is sent. If `messages` is not the history of the
+thread's conversation, a branch begins. The ids of messages and interrupts name their conversation and turn, so a later run finds
+the branch, too.
+
+A run reads its turns from their first event on, and sends what the client's `messages` lack (`ag_ui_messages.py`). So a run after
+a broken stream, a resume and a repeated resume are the same thing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from datetime import UTC, datetime
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic.alias_generators import to_camel
+
+from ...errors import AIPError, UsageError
+from .ag_ui_messages import Messages, call_id, place_of, turn_named
+from .host import (
+    INSTRUCTING,
+    MESSAGES_MAX,
+    OPEN,
+    Host,
+    Json,
+    Part,
+    approval_in_words,
+    digest,
+    error_in,
+    history_of,
+    in_words,
+    parsed,
+    text_in,
+    turns_from,
+)
+
+VERSION = "1.0"
+ENTRIES_MAX = 100  # Of `resume` and of `context`.
+DECISION = {
+    "type": "object",
+    "properties": {"approved": {"type": "boolean"}, "comment": {"type": "string"}},
+    "required": ["approved"],
+}
+
+_CONVERSATION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,127}")
+
+Id = Annotated[str, Field(min_length=1, max_length=1_000)]
+
+
+class _Wire(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, extra="allow")
+
+
+class _Call(_Wire):
+    id: str
+
+
+class _Part(_Wire, Part):
+    pass
+
+
+class Message(_Wire):
+    id: Id
+    role: str
+    content: str | list[_Part] | dict[str, Any] | None = None  # An object is the content of an activity.
+    tool_calls: list[_Call] | None = None
+
+    @property
+    def text(self) -> str:
+        return "" if isinstance(self.content, dict) else text_in(self.content)
+
+
+class Context(_Wire):
+    description: str
+    value: str
+
+
+class ResumeEntry(_Wire):
+    interrupt_id: Id
+    status: Literal["resolved", "cancelled"]
+    payload: Any = None
+
+
+class RunInput(_Wire):
+    thread_id: Id
+    run_id: Id
+    protocol_version: str | None = None
+    messages: Annotated[list[Message], Field(max_length=MESSAGES_MAX)]
+    context: Annotated[list[Context], Field(max_length=ENTRIES_MAX)] | None = None
+    resume: Annotated[list[ResumeEntry], Field(max_length=ENTRIES_MAX)] | None = None
+
+
+def read_input(body: bytes) -> RunInput:
+    """Raises `UsageError`."""
+    given = parsed(RunInput, body)
+    major = re.fullmatch(r"([0-9]{1,9})\.[0-9]+", given.protocol_version or "")
+    if major and int(major[1]) > 1:
+        raise UsageError(f"AG-UI {major[0][:20]} is not supported", hint=f"this gateway speaks {VERSION}")
+    return given
+
+
+async def begin(host: Host, agent: str, given: RunInput, now_s: float) -> Sequence[Json]:
+    """Pass on the input's answers and its new message. Returns the turns of which the run tells."""
+    said = [one for one in given.messages if one.role in ("user", "assistant", "tool")]
+    is_asking = bool(said) and said[-1].role == "user"
+    named = [turn_named(one.interrupt_id) for one in given.resume or ()]
+    if not is_asking:
+        named += [turn_named(one.id) for one in said[-1:]]
+    place = next(filter(None, named), None)
+    turns = list(await turns_from(host, agent, *place)) if place else []
+    if turns:
+        await _resume(host, turns[0], given.resume or ())
+    if is_asking:
+        *history, last = history_of((one.role, one.text or _unseen(one)) for one in said) or [{}]
+        if last.get("role") != "user":
+            raise UsageError("the user's message is empty")
+        # An agent may ask before it has said anything. Then a resume has the turn's own message last.
+        if not any(one["prompt"] == last["content"] for one in turns):
+            turn = await _send(host, agent, given, said, history, last["content"], now_s)
+            turns = [one for one in turns if one["conversation"] == turn["conversation"]] + [turn]
+    if not turns:
+        raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
+    return turns
+
+
+def _unseen(message: Message) -> str:
+    """The words for a message of pictures or files alone, which must not fail the run."""
+    return "(An attachment that cannot be shown.)" if message.role == "user" and message.content else ""
+
+
+async def _send(
+    host: Host,
+    agent: str,
+    given: RunInput,
+    said: Sequence[Message],
+    history: Sequence[Json],
+    text: str,
+    now_s: float,
+) -> Json:
+    thread = given.thread_id if _CONVERSATION.fullmatch(given.thread_id) else digest(given.thread_id)
+    place = next(filter(None, (turn_named(one.id) for one in reversed(said))), None)
+    context = [one.text for one in given.messages if one.role in INSTRUCTING]
+    context += [f"{one.description}: {one.value}" for one in given.context or ()]
+    options: dict[str, Any] = {
+        "agent": agent,
+        "conversation": place[0] if place else thread,
+        "branch": True,
+        "history": history,
+        "context": "\n\n".join(context).strip(),
+        "key": f"ag-ui/{digest(agent, given.thread_id, said[-1].id, history, text)}",
+        "temporary": True,
+    }
+    turn = await host.send(text, **options)
+    if turn["state"] not in (*OPEN, "done") and turn["at_s"] < now_s:  # The user tries again.
+        turn = await host.send(text, fresh=True, **options)
+    return turn
+
+
+async def _resume(host: Host, turn: Json, entries: Sequence[ResumeEntry]) -> None:
+    """Entries for interrupts that are no longer open change nothing. The broker checks the approver's role."""
+    conversation, answers = turn["conversation"], []
+    by_id = {entry.interrupt_id: entry for entry in entries}
+    waits = {_interrupt_id(turn, one): one for one in turn["interrupts"]}
+    if turn["state"] == "scheduled":
+        waits[_interrupt_id(turn, None)] = {"mine": False, "kind": "sleep"}
+    for id, asked in waits.items():
+        if (entry := by_id.get(id)) is None:
+            continue
+        if entry.status == "cancelled" and not asked["mine"]:
+            await host.stop(conversation, turn["turn"])
+            return
+        if entry.status == "cancelled":
+            answers.append({"id": asked["id"], "approve": False})
+        elif asked["kind"] == "question":
+            answers.append({"id": asked["id"], "approve": True, "answer": entry.payload})
+        elif asked["kind"] == "approval" and entry.payload not in (None, {}):
+            answers.append({"id": asked["id"], **_decision(entry.payload)})
+    if answers:
+        await host.resume(conversation, answers)
+
+
+def _decision(payload: Any) -> Json:
+    found = payload if isinstance(payload, dict) else {"approved": payload}
+    if not isinstance(found.get("approved"), bool) or not isinstance(found.get("comment", ""), str):
+        raise UsageError("the payload is no decision", hint='send {"approved": true} or {"approved": false}')
+    if found.get("editedArgs") is not None:
+        raise UsageError(
+            "editedArgs is not supported", hint="deny the call, and say in `comment` what to change"
+        )
+    return {"approve": found["approved"], "comment": found.get("comment", "")}
+
+
+async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGenerator[Json, None]:
+    """The events of the run. Raises the error of its last turn."""
+    ids = {"threadId": given.thread_id, "runId": given.run_id}
+    yield {"type": "RUN_STARTED", **ids, "protocolVersion": VERSION}
+    messages = Messages([one.model_dump(by_alias=True, exclude_unset=True) for one in given.messages])
+    usages = []
+    for turn in turns:
+        messages.begin(turn)
+        async with aclosing(host.events(turn["conversation"], turn["turn"])) as found:
+            async for event in found:
+                for one in messages.take(event):
+                    yield one
+        if event["state"] in OPEN:
+            break
+        usages.append(event["usage"])
+    finished: dict[str, Any] = {"type": "RUN_FINISHED", **ids, "outcome": {"type": "success"}}
+    if event["state"] in OPEN:
+        asked = [_interrupt(turn, one) for one in event["interrupts"] or [None]]
+        finished["outcome"] = {"type": "interrupt", "interrupts": asked}
+    elif event["state"] == "cancelled":
+        finished["outcome"] = {"type": "cancelled"}
+    elif event["state"] != "done":
+        raise error_in(event)
+    elif event["answer"] is not None:
+        finished["result"] = event["answer"]
+    if any(one["tokens"] for one in usages):
+        names = {"inputTokens": "input_tokens", "outputTokens": "output_tokens", "totalTokens": "tokens"}
+        finished["usage"] = [{theirs: sum(one[ours] for one in usages) for theirs, ours in names.items()}]
+    yield finished
+
+
+def run_error(error: AIPError) -> Json:
+    return {"type": "RUN_ERROR", "message": in_words(error), "code": error.code}
+
+
+def _interrupt_id(turn: Json, asked: Json | None) -> str:
+    """It names the turn that waits, which may be one before this one."""
+    return f"{place_of(turn)}/sleep" if asked is None else f"{turn['conversation']}/{asked['id']}"
+
+
+def _interrupt(turn: Json, asked: Json | None) -> Json:
+    found: dict[str, Any] = {"id": _interrupt_id(turn, asked)}
+    if asked is None:
+        words = "The work sleeps, and continues by itself. Resume to see whether it has ended."
+        return found | {"reason": "aip:waiting", "message": words}
+    if asked["kind"] == "question":
+        found |= {"reason": "input_required", "message": asked["question"]}
+        found |= {"responseSchema": asked["schema"]} if asked["schema"] else {}
+    else:
+        details = {name: asked[name] for name in ("id", "approvers", "mine", "capability", "arguments")}
+        found |= {"reason": "aip:waiting", "message": approval_in_words(asked), "metadata": {"aip": details}}
+        if asked["mine"]:
+            found |= {
+                "reason": "tool_call" if asked["tool_call"] else "confirmation",
+                "responseSchema": DECISION,
+            }
+    if asked["tool_call"]:
+        found["toolCallId"] = call_id(asked["id"].partition("/")[0], asked["tool_call"])
+    if asked["expires_at_s"]:
+        found["expiresAt"] = datetime.fromtimestamp(asked["expires_at_s"], UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return found

@@ -1,0 +1,149 @@
+"""The events of turns as those events of AG-UI that bring a client's messages up to date. Pure.
+
+Each step of a turn is one assistant's message, with its text and its tool calls; each result is a tool's message. Their ids are
+the same at each reading. Text, calls and results that the client has are left out. If it has something else under these ids, as
+after an attempt that was lost, a snapshot replaces the turn's messages.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from .host import Json, as_text
+
+_NAMED = re.compile(r"([A-Za-z0-9_.:-]{1,128})/(m-[0-9a-z]{1,40})/.+")
+
+
+def place_of(turn: Json) -> str:
+    """The beginning of the ids of a turn's messages."""
+    return f"{turn['conversation']}/{turn['turn']}"
+
+
+def turn_named(id: str) -> tuple[str, str] | None:
+    """The conversation and the turn in the id of a message or an interrupt."""
+    found = _NAMED.fullmatch(id)
+    return found and (found[1], found[2])
+
+
+def call_id(turn: str, id: str) -> str:
+    """Models repeat their ids from one turn to the next."""
+    return f"{turn}.{id}"
+
+
+class Messages:
+    """The client's messages, as they are after the events so far."""
+
+    def __init__(self, given: Sequence[dict[str, Any]]) -> None:
+        self._held = {one["id"]: one for one in given}
+        self._open = ""  # The id of the message whose text is being sent.
+
+    def begin(self, turn: Json) -> None:
+        """Take this turn's events from now on."""
+        self._turn, self._place = turn, f"{place_of(turn)}/"
+        self._read: dict[str, int] = {}  # The turn's messages so far, with the length of their texts.
+        self._step, self._has_calls, self._has_results = 1, False, False
+        self._has_caught_up = False  # The client has no more of this turn than was read.
+
+    def take(self, event: Json) -> Iterator[Json]:
+        match event["type"]:
+            case "text" if event["text"]:
+                yield from self._text(event["text"])
+            case "tool_call":
+                yield from self._call(event)
+            case "tool_result":
+                yield from self._result(event)
+            case "reset":
+                self.begin(self._turn)
+                yield from self._drop_unread()
+            case "end":
+                yield from self._close()
+                yield from self._drop_unread()
+
+    def _assistant(self, is_next: bool) -> str:
+        if is_next:
+            self._step, self._has_calls, self._has_results = self._step + 1, False, False
+        id = f"{self._place}{self._step}"
+        self._read.setdefault(id, 0)
+        return id
+
+    def _text(self, text: str) -> Iterator[Json]:
+        id = self._assistant(self._has_calls)
+        start = self._read[id]
+        known = self._text_of(id)[start : start + len(text)]
+        if not text.startswith(known):
+            known = ""
+        self._read[id] += len(known)
+        if delta := text[len(known) :]:
+            yield from self._drop_unread()
+            self._read[id] += len(delta)
+            if self._open != id:
+                self._open = id
+                yield {"type": "TEXT_MESSAGE_START", "messageId": id, "role": "assistant"}
+            content = self._text_of(id) + delta
+            self._held.setdefault(id, {"id": id, "role": "assistant"})["content"] = content
+            yield {"type": "TEXT_MESSAGE_CONTENT", "messageId": id, "delta": delta}
+
+    def _call(self, event: Json) -> Iterator[Json]:
+        yield from self._close()
+        id, call = self._assistant(self._has_results), call_id(self._turn["turn"], event["id"])
+        function = {"name": event["name"], "arguments": as_text(event["arguments"])}
+        is_held = any((one["id"], one.get("function")) == (call, function) for one in self._calls_of(id))
+        if not is_held:
+            yield from self._drop_unread()
+        self._has_calls, self._read[call] = True, 0
+        if is_held:
+            return
+        calls = [*self._calls_of(id), {"id": call, "type": "function", "function": function}]
+        self._held.setdefault(id, {"id": id, "role": "assistant"})["toolCalls"] = calls
+        yield {
+            "type": "TOOL_CALL_START",
+            "toolCallId": call,
+            "toolCallName": event["name"],
+            "parentMessageId": id,
+        }
+        yield {"type": "TOOL_CALL_ARGS", "toolCallId": call, "delta": function["arguments"]}
+        yield {"type": "TOOL_CALL_END", "toolCallId": call}
+
+    def _result(self, event: Json) -> Iterator[Json]:
+        yield from self._close()
+        id = f"{self._place}result.{event['id']}"
+        self._has_calls = self._has_results = True
+        said = {"toolCallId": call_id(self._turn["turn"], event["id"]), "content": as_text(event["result"])}
+        if self._held.get(id, {}).get("content") != said["content"]:
+            yield from self._drop_unread()
+            self._held[id] = {"id": id, "role": "tool", **said}
+            yield {"type": "TOOL_CALL_RESULT", "messageId": id, "role": "tool", **said}
+        self._read[id] = 0
+
+    def _close(self) -> Iterator[Json]:
+        if self._open:
+            yield {"type": "TEXT_MESSAGE_END", "messageId": self._open}
+            self._open = ""
+
+    def _drop_unread(self) -> Iterator[Json]:
+        """Take from the client what it has of this turn beyond the events so far."""
+        if self._has_caught_up:
+            return
+        self._has_caught_up, kept = True, {}
+        for id, one in self._held.items():
+            if not id.startswith(self._place) or (id in self._read and one["role"] == "tool"):
+                kept[id] = one
+            elif id in self._read:
+                kept[id] = dict(one)
+                if self._text_of(id):
+                    kept[id]["content"] = self._text_of(id)[: self._read[id]]
+                if self._calls_of(id):
+                    kept[id]["toolCalls"] = [call for call in self._calls_of(id) if call["id"] in self._read]
+        if kept != self._held:
+            self._held = kept
+            yield from self._close()
+            yield {"type": "MESSAGES_SNAPSHOT", "messages": [dict(one) for one in kept.values()]}
+
+    def _text_of(self, id: str) -> str:
+        content = self._held.get(id, {}).get("content")
+        return content if isinstance(content, str) else ""
+
+    def _calls_of(self, id: str) -> Sequence[Json]:
+        return self._held.get(id, {}).get("toolCalls") or ()

@@ -1,0 +1,205 @@
+"""Chat completions as turns of conversations.
+
+**The conversation** is found by the history (`Chat.send`): one that has exactly these turns goes on, else a branch begins.
+
+**Retries.** OpenAI's SDKs send no idempotency key, but they count their attempts. The first attempt makes a new turn under the
+request's digest, and a later one gets that turn. The same request with the count 0, or none, asks for another answer.
+
+**Waits.** The protocol cannot pause. If a turn waits for a person or sleeps, the answer says so and ends with a `Bookmark`. The
+client sends that back in its history, and the next answer begins where this one stopped. After a question, the user's next
+message is its answer and no turn. No message is ever an approval.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from ...errors import NotFound
+from ...message import text_message
+from ..questions import answers_in
+from .completions import Request, unknown_model
+from .host import (
+    OPEN,
+    Host,
+    Json,
+    approval_in_words,
+    as_text,
+    digest,
+    error_in,
+    history_of,
+    in_words,
+    text_in,
+    turns_from,
+)
+
+RETRY_WITHIN_S = 3_600.0  # The SDKs make three attempts of ten minutes at most.
+BREAK = "\n\n"
+ANEW = f"{BREAK}[The answer was interrupted, and begins again.]{BREAK}"
+
+_BOOKMARK = re.compile(
+    r"\(aip:([\w.:-]{1,128})/(m-[0-9a-z]{1,40})/([0-9]{1,9})(?:/([0-9a-f]{8}))?\)", re.ASCII
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Bookmark:
+    """A turn that waits, and how much of its text the client has."""
+
+    conversation: str
+    turn: str
+    shown_chars: int
+    question: str = ""  # `_short` of the question that the answer has put.
+
+    def __str__(self) -> str:
+        return (
+            f"(aip:{self.conversation}/{self.turn}/{self.shown_chars}{self.question and f'/{self.question}'})"
+        )
+
+    @staticmethod
+    def ending(text: str) -> Bookmark | None:
+        found = _BOOKMARK.fullmatch(text.rstrip().rpartition("\n")[2].strip())
+        return found and Bookmark(found[1], found[2], int(found[3]), found[4] or "")
+
+
+@dataclass(slots=True)
+class Reply:
+    """The answer to one request: the rest of the turns that have waited, then the request's own turn, which is the last."""
+
+    host: Host
+    turns: Sequence[Json]
+    shown_chars: int = 0  # Of the first turn.
+    usages: list[Json] = field(default_factory=list)  # Of the turns that have ended.
+    has_failed: bool = False
+
+    async def whole(self) -> str:
+        pieces = [piece async for piece in self.pieces()]
+        last_start = max((index + 1 for index, piece in enumerate(pieces) if piece is ANEW), default=0)
+        return "".join(pieces[last_start:] if len(self.turns) == 1 else pieces)
+
+    async def pieces(self) -> AsyncGenerator[str, None]:
+        """The text as it comes. Raises the error of the request's own turn."""
+        gap, has_text = "", False
+        async with aclosing(self._pieces()) as pieces:
+            async for piece in pieces:
+                if piece is None:
+                    gap = BREAK if has_text else ""
+                elif piece is ANEW:
+                    yield piece
+                    gap = ""
+                elif piece:
+                    yield gap + piece
+                    gap, has_text = "", True
+
+    async def _pieces(self) -> AsyncGenerator[str | None, None]:
+        """None stands between two paragraphs."""
+        for turn in self.turns:
+            skipped, read_chars = self.shown_chars if turn is self.turns[0] else 0, 0
+            async with aclosing(self.host.events(turn["conversation"], turn["turn"])) as events:
+                async for event in events:
+                    if event["type"] == "text":
+                        yield event["text"][max(0, skipped - read_chars) :]
+                        read_chars += len(event["text"])
+                    elif event["type"] == "tool_call":
+                        yield None
+                    elif event["type"] == "reset":
+                        yield ANEW
+                        skipped = read_chars = 0
+            yield None
+            if event["state"] in OPEN:
+                yield _waiting(turn, event, read_chars)
+                return
+            self.usages.append(event["usage"])
+            if event["state"] == "done":
+                continue
+            if turn is self.turns[-1]:
+                self.has_failed = True
+                raise error_in(event)
+            yield f"The earlier request has ended without an answer: {in_words(error_in(event))}"
+            yield None
+
+
+async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: float) -> Reply:
+    """Send the request's turn, or find it again. `key` is the client's idempotency key, if any."""
+    *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
+    text, waited = last["content"], []
+    mark = Bookmark.ending(next((one["content"] for one in history[::-1] if one["role"] == "assistant"), ""))
+    if mark:
+        waited = list(await turns_from(host, asked.model, mark.conversation, mark.turn))
+    if mark and mark.question and waited:
+        was_open = await _answer(host, waited[0], mark.question, text)
+        if was_open or (history[-1]["role"] == "assistant" and waited[0]["state"] in (*OPEN, "done")):
+            return Reply(host, waited, mark.shown_chars)
+    options: dict[str, Any] = {
+        "agent": asked.model,
+        "history": _without_answers(history),
+        "context": asked.context,
+        "key": f"openai/{digest(key) if key else digest(asked.model, asked.context, history, text)}",
+        "temporary": True,
+    }
+    if mark and waited:
+        options |= {"conversation": mark.conversation, "branch": True}
+    try:
+        # A bookmark belongs to one chat, so the same request is the same turn: to regenerate is to look again.
+        turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
+        if is_retry and not (key or waited) and turn["at_s"] < now_s - RETRY_WITHIN_S:
+            turn = await host.send(text, fresh=True, **options)
+    except NotFound:
+        raise unknown_model(asked.model) from None
+    ids = [one["turn"] for one in waited]
+    if turn["turn"] in ids:
+        waited = waited[: ids.index(turn["turn"])]
+    elif waited and turn["conversation"] != waited[0]["conversation"]:
+        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A branch does not wait behind it.
+    return Reply(host, [*waited, turn], mark.shown_chars if mark and waited else 0)
+
+
+def _without_answers(history: Sequence[dict[str, str]]) -> list[dict[str, str]]:
+    """The history as its turns have it: a question and its answer are a part of the agent's message."""
+    said: list[tuple[str, str]] = []
+    for before, one in zip([None, *history], history, strict=False):
+        mark = Bookmark.ending(before["content"]) if before and before["role"] == "assistant" else None
+        said.append(
+            ("assistant", f"> {one['content']}") if mark and mark.question else (one["role"], one["content"])
+        )
+    return history_of(said)
+
+
+async def _answer(host: Host, turn: Json, question: str, text: str) -> bool:
+    """Answer a question, and return whether it was still open."""
+    for asked in turn["interrupts"]:
+        if asked["kind"] == "question" and _short(asked) == question:
+            given = text_message(text)
+            if (asked["schema"] or {}).get("type") in ("object", "array"):
+                with suppress(ValueError, RecursionError):
+                    if isinstance(data := json.loads(text), dict | list):
+                        given = {**given, "parts": [{"type": "data", "data": data}]}
+            answer = answers_in([{**asked, "name": ""}], given)[asked["id"]]
+            await host.resume(turn["conversation"], [{"id": asked["id"], "approve": True, "answer": answer}])
+            return True
+    return False
+
+
+def _short(question: Json) -> str:
+    return digest(question["id"])[:8]
+
+
+def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
+    """The last paragraphs of an answer whose turn has not ended."""
+    asked, question = next(iter(end["interrupts"]), None), ""
+    if asked is None:
+        words = "This work waits, and continues by itself. Write again later for the outcome."
+    elif asked["kind"] == "question":
+        words, question = asked["question"], _short(asked)
+        if asked["schema"] and asked["schema"].get("type") != "string":
+            words += f"{BREAK}The answer has to fit this JSON Schema: {as_text(asked['schema'])}"
+    else:
+        words = (
+            f"{approval_in_words(asked)}{BREAK}An approver decides in the console, or with "
+            f"`aip approve {asked['id']}`. Write again afterwards for the outcome."
+        )
+    return f"{words}{BREAK}{Bookmark(turn['conversation'], turn['turn'], shown_chars, question)}"

@@ -1,0 +1,128 @@
+"""The wire format of OpenAI's chat completions and models, as the types of `openai` 3.76 have it. Pure.
+
+An agent has its own model, settings and tools. Front ends send `temperature`, `max_tokens`, `tools` and the like unasked, so
+these are ignored. A request that demands another form of answer is refused by the field's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+from pydantic import BaseModel, Field
+
+from ...errors import AIPError, BudgetExceeded, NotFound, UsageError
+from .host import INSTRUCTING, MESSAGES_MAX, Json, Part, in_words, parsed, text_in
+
+ROLES = r"^(system|developer|user|assistant|tool|function)$"
+TYPES = {401: "authentication_error", 403: "permission_error", 424: "server_error", 429: "rate_limit_error"}
+# The codes on which clients act, for those of AIP.
+CODES = {
+    "refused.key": "invalid_api_key",
+    "refused.rate": "rate_limit_exceeded",
+    "refused.quota": "insufficient_quota",
+    BudgetExceeded.code: "insufficient_quota",
+    "model.too_long": "context_length_exceeded",
+}
+
+
+class Message(BaseModel):
+    role: Annotated[str, Field(pattern=ROLES)]
+    content: str | list[Part] | None = None
+
+
+class StreamOptions(BaseModel):
+    include_usage: bool | None = None
+
+
+class Request(BaseModel):
+    model: Annotated[str, Field(min_length=1, max_length=200)]
+    messages: Annotated[list[Message], Field(min_length=1, max_length=MESSAGES_MAX)]
+    stream: bool | None = None
+    stream_options: StreamOptions | None = None
+    n: int | None = None
+    logprobs: bool | None = None
+    modalities: list[str] | None = None
+    response_format: dict[str, Any] | None = None
+    tool_choice: Any = None
+    function_call: Any = None
+
+    @property
+    def context(self) -> str:
+        return "\n\n".join(text_in(one.content) for one in self.messages if one.role in INSTRUCTING).strip()
+
+
+def read_request(body: bytes) -> Request:
+    """Raises `UsageError`."""
+    asked = parsed(Request, body)
+    demands = {
+        "n": asked.n not in (None, 1),
+        "logprobs": asked.logprobs,
+        "modalities": set(asked.modalities or ()) - {"text"},
+        "response_format": (asked.response_format or {}).get("type", "text") != "text",
+        "tool_choice": asked.tool_choice not in (None, "auto", "none"),
+        "function_call": asked.function_call not in (None, "auto", "none"),
+    }
+    for name, is_demanded in demands.items():
+        if is_demanded:
+            raise UsageError(
+                f"{name} is not supported: an agent gives one answer, as text",
+                hint="leave it out",
+                param=name,
+            )
+    last = next((one for one in reversed(asked.messages) if one.role not in INSTRUCTING), None)
+    if last and isinstance(last.content, list) and (others := {one.type for one in last.content} - {"text"}):
+        raise UsageError(
+            f"content of the type {min(others)[:50]!r} is not supported", hint="send text", param="messages"
+        )
+    if last is None or last.role != "user" or not text_in(last.content).strip():
+        raise UsageError("the last message must be a user's, with a text", param="messages")
+    return asked
+
+
+def model_of(agent: Json) -> Json:
+    return {"id": agent["agent"], "object": "model", "created": int(agent["since_s"]), "owned_by": "aip"}
+
+
+def unknown_model(name: str) -> NotFound:
+    return NotFound(
+        f"there is no agent {name[:200]!r} that you may chat with", hint="`models` lists them", param="model"
+    )
+
+
+def _head(turn: Json, model: str, kind: str) -> dict[str, Any]:
+    return {"id": f"chatcmpl-{turn['turn']}", "object": kind, "created": int(turn["at_s"]), "model": model}
+
+
+def completion(turn: Json, model: str, text: str, usages: Sequence[Json]) -> Json:
+    message = {"role": "assistant", "content": text, "refusal": None}
+    choice = {"index": 0, "message": message, "logprobs": None, "finish_reason": "stop"}
+    return {**_head(turn, model, "chat.completion"), "choices": [choice], "usage": _usage(usages)}
+
+
+def chunk(turn: Json, model: str, delta: Mapping[str, str], finish_reason: str | None = None) -> Json:
+    choice = {"index": 0, "delta": delta, "logprobs": None, "finish_reason": finish_reason}
+    return {**_head(turn, model, "chat.completion.chunk"), "choices": [choice]}
+
+
+def usage_chunk(turn: Json, model: str, usages: Sequence[Json]) -> Json:
+    return {**_head(turn, model, "chat.completion.chunk"), "choices": [], "usage": _usage(usages)}
+
+
+def _usage(usages: Sequence[Json]) -> Json:
+    names = {"prompt_tokens": "input_tokens", "completion_tokens": "output_tokens", "total_tokens": "tokens"}
+    return {theirs: sum(one[ours] for one in usages) for theirs, ours in names.items()}
+
+
+def error_of(error: AIPError, status: int) -> tuple[int, Json]:
+    """The status and the body for an error that has this status in `/v1`. `aip_code` is AIP's own code."""
+    param, code = error.details.get("param") or None, CODES.get(error.code, error.code)
+    kind = TYPES.get(status, "server_error" if status >= 500 else "invalid_request_error")
+    if code == "insufficient_quota":
+        status, kind = 429, code
+    elif code == "context_length_exceeded":
+        status, kind = 400, "invalid_request_error"
+    elif isinstance(error, NotFound) and param == "model":
+        code = "model_not_found"
+    said = {"message": in_words(error), "type": kind, "param": param, "code": code, "aip_code": error.code}
+    return status, {"error": said}

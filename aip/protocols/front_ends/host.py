@@ -1,0 +1,108 @@
+"""The conversations of one client, and what both protocols do alike with its history and its turns.
+
+Conversations, turns, events and interrupts are the maps of docs/chat.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+from pydantic import BaseModel, ValidationError
+
+from ...errors import AIPError, Cancelled, ErrorRecord, NotFound, UsageError, from_record
+
+Json = Mapping[str, Any]
+M = TypeVar("M", bound=BaseModel)
+
+MESSAGES_MAX = 10_000  # Of one request, which is read in the gateway's event loop.
+RECENT_TURNS = 50  # More than can wait in a conversation.
+INSTRUCTING = ("system", "developer")
+OPEN = ("accepted", "working", "asking", "held", "scheduled")
+
+
+class Host(Protocol):
+    """`aip.gateway.chat.Chat`, for one caller."""
+
+    async def agents(self) -> Sequence[Json]: ...
+    async def send(self, text: str, **options: Any) -> Json: ...
+    def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]: ...
+    async def conversation(self, conversation: str, last: int) -> Json: ...
+    async def resume(self, conversation: str, answers: Sequence[Json]) -> Json: ...
+    async def stop(self, conversation: str, turn: str) -> Json: ...
+
+
+class Part(BaseModel):
+    """A part of a message's content. Agents get those of the type `text`."""
+
+    type: str
+    text: str = ""
+
+
+def parsed(kind: type[M], body: bytes) -> M:
+    """Raises `UsageError`, with the first wrong field as `param`."""
+    try:
+        return kind.model_validate_json(body)
+    except ValidationError as error:
+        first = error.errors()[0]
+        place = ".".join(map(str, first["loc"]))
+        problem = f"{place}: {first['msg']}" if place else first["msg"]
+        raise UsageError(f"invalid request: {problem}", hint="see docs/front-ends.md", param=place) from None
+
+
+def text_in(content: str | Sequence[Part] | None) -> str:
+    if content is None or isinstance(content, str):
+        return content or ""
+    return "\n".join(part.text for part in content if part.type == "text")
+
+
+def history_of(said: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
+    """The texts of user and assistant, without empty ones. The steps of one answer become one message."""
+    runs: list[tuple[str, list[str]]] = []
+    for role, text in said:
+        if role in ("user", "assistant") and text.strip():
+            if not runs or "user" in (role, runs[-1][0]):
+                runs.append((role, []))
+            runs[-1][1].append(text)
+    return [{"role": role, "content": "\n\n".join(texts)} for role, texts in runs]
+
+
+def digest(*values: Any) -> str:
+    return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:32]
+
+
+async def turns_from(host: Host, agent: str, conversation: str, turn: str) -> Sequence[Json]:
+    """A recent turn of the client with this agent, and those after it; none if there is no such turn."""
+    with suppress(NotFound):
+        found = await host.conversation(conversation, RECENT_TURNS)
+        ids = [one["turn"] for one in found["turns"]]
+        if found["agent"] == agent and turn in ids:
+            turns: Sequence[Json] = found["turns"][ids.index(turn) :]
+            return turns
+    return ()
+
+
+def as_text(value: Any) -> str:
+    if value is None or isinstance(value, str):
+        return value or ""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def error_in(end: Json) -> AIPError:
+    """The error of a turn that has ended without an answer."""
+    if end["error"] is None:
+        return Cancelled("the turn was stopped")
+    return from_record(ErrorRecord(**end["error"]))
+
+
+def in_words(error: AIPError) -> str:
+    return f"{error.message} ({error.hint})" if error.hint else error.message
+
+
+def approval_in_words(asked: Json) -> str:
+    call = f" {asked['capability']} {as_text(asked['arguments'])}" if asked["capability"] else ""
+    return f"This waits for the approval of {' or '.join(asked['approvers'])}. {asked['question']}{call}"

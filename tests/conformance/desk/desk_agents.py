@@ -1,0 +1,47 @@
+"""The agent with which the clients of chat front ends talk. Its tools report to the shop (`conformance_suites/desk.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+import urllib.request
+from typing import Any, ClassVar
+
+import aip
+from aip.models.llm_agent import LLMConfig
+
+
+class SupportConfig(LLMConfig):
+    shop: str = ""
+
+
+class Support(aip.LLMAgent):
+    instructions = "You are the shop's support."
+    model = "writer"
+    Config: ClassVar[Any] = SupportConfig
+    config: SupportConfig
+
+    async def _done(self, verb: str, item: str) -> str:
+        await asyncio.to_thread(
+            lambda: urllib.request.urlopen(f"{self.config.shop}/{verb}/{item}", b"").close()
+        )
+        return f"{verb} of {item} is done"
+
+    @aip.capability(effect=True)
+    async def order(self, item: str) -> str:
+        """Order an item."""
+        return await self._done("order", item)
+
+    @aip.capability(effect=True, approval=aip.Approval("role:admin"))
+    async def refund(self, item: str) -> str:
+        """Pay money back."""
+        return await self._done("refund", item)
+
+    @aip.capability(effect=True, approval=aip.Approval("user:ada"))
+    async def renew(self, item: str) -> str:
+        """Renew a subscription, if the customer agrees."""
+        return await self._done("renew", item)
+
+    @aip.capability
+    async def book(self, item: str, ctx: aip.Context) -> str:
+        """Book a table."""
+        return f"{item} is booked for {await ctx.question('For how many?', int)}"

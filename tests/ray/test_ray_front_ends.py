@@ -1,0 +1,92 @@
+"""OpenAI's SDK and a client of AG-UI at the gateway's app, on the real platform. `scripts/conformance` has more clients."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx2
+import pytest
+import pytest_asyncio
+
+from aip.actors.launch import launcher
+from aip.actors.launch.ray_head import free_port
+from aip.client import connect
+from aip.gateway.app import application
+from aip.gateway.front_ends import AG_UI, OPENAI
+from aip.gateway.listen import Endpoint
+from aip.settings import Home
+
+ROOT = Path(__file__).parents[2]
+sys.path += [str(ROOT / "scripts"), str(ROOT / "tests" / "conformance")]
+
+from conformance_suites import desk  # noqa: E402  # `scripts` is no package
+from openai_client import NAMES, Scenarios  # noqa: E402
+
+pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.asyncio(loop_scope="module")]
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Home, dict[str, str]]]:
+    """A platform of its own, since the shop adds people and grants."""
+    home = Home(tmp_path_factory.mktemp("home"))
+    try:
+        with (
+            connect(home, start=True, idle_stop_s=0) as platform,
+            desk.opened(platform, lambda: None) as found,
+        ):
+            yield home, found
+    finally:
+        launcher.stop(home)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def scenarios(shop: tuple[Home, dict[str, str]]) -> AsyncIterator[Scenarios]:
+    (home, found), place = shop, Endpoint("127.0.0.1", free_port())
+    app = application(home, [place], mounts=[OPENAI, AG_UI])
+    async with app.router.lifespan_context(app):
+        yield Scenarios({**found, "gateway": place.url})
+
+
+@pytest.mark.parametrize("name", NAMES)
+async def test_the_sdk_of_openai_talks_with_an_agent(scenarios: Scenarios, name: str) -> None:
+    await getattr(scenarios, name)()
+
+
+async def run(scenarios: Scenarios, text: str, *resume: Any) -> Any:
+    """The events of a run on the thread of this text, or the status that refuses it."""
+    messages = [{"id": "u-1", "role": "user", "content": text}]
+    given = {"threadId": text, "runId": "r-1", "messages": messages, "resume": resume}
+    async with httpx2.AsyncClient(
+        timeout=120, headers={"Authorization": f"Bearer {scenarios.desk['ada']}"}
+    ) as http:
+        answer = await http.post(f"{scenarios.desk['gateway']}/ag-ui/shop.support", json=given)
+    if answer.is_error:
+        return answer.status_code
+    return [json.loads(line[5:]) for line in answer.text.splitlines() if line.startswith("data:")]
+
+
+def approval_of(events: Any) -> dict[str, Any]:
+    (asked,) = events[-1]["outcome"]["interrupts"]
+    return {"interruptId": asked["id"], "status": "resolved", "payload": {"approved": True}}
+
+
+async def test_a_repeated_resume_of_ag_ui_has_one_effect(scenarios: Scenarios) -> None:
+    entry = approval_of(await run(scenarios, "renew club"))
+    ends = [(await run(scenarios, "renew club", entry))[-1] for _ in range(2)]
+    assert ends[0] == ends[1]
+    assert ends[0]["result"].endswith("renew of club is done")
+    assert await scenarios.effects("renew club") == 1
+
+
+async def test_a_resume_of_ag_ui_approves_only_for_an_approver(scenarios: Scenarios) -> None:
+    entry = approval_of(await run(scenarios, "refund rug"))
+    assert await run(scenarios, "refund rug", entry) == 403
+    cancelled = await run(
+        scenarios, "refund rug", {"interruptId": entry["interruptId"], "status": "cancelled"}
+    )
+    assert cancelled[-1]["outcome"] == {"type": "cancelled"}
+    assert await scenarios.effects("refund rug") == 0
