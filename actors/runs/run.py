@@ -231,7 +231,7 @@ class RunProcess(Process):
         self.task(self._refresh_membership())
         self.task(self._watch_fence())
         self.task(self._rest_when_waiting())
-        self.task(self._report_spending())
+        self._reporting = self.task(self._report_spending())
         if self._reputation:
             self.task(self._follow_reputation())
         step = self._driver.recover(
@@ -623,13 +623,12 @@ class RunProcess(Process):
             spec = await asyncio.to_thread(read_spec, home, self.run)
             plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
             await self._succeed(spec)  # First: an agent of a new type would begin without its state.
-            had_budget = self._accounts.has_budget
             self._journal_update(spec, plan)
             self._spec, self._plan, self._spec_version = spec, plan, version
             self._agents, self.people = Addresses(spec, plan), self._people_of(spec)
             self.cell.host.types.update(service_types(spec, self))
-            if not had_budget:
-                self.task(self._report_spending())
+            if self._reporting.done():  # It had no budget so far.
+                self._reporting = self.task(self._report_spending())
             self._busy_at_s, self._driver.over = time.monotonic(), False
             remove_file(self._view_path())
             await self._driver.journal.durable()

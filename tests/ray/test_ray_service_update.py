@@ -134,5 +134,9 @@ def test_an_update_keeps_the_state_of_a_service_and_a_failed_one_changes_nothing
     assert "count failed: the service counter has spent" in list(platform.logs(run))[-1]["text"]
     platform.resume(run, {"tokens": 500})
     assert call("a") == "two new 4"
+    if thorough:
+        (folder / "agents.py").write_text(AGENTS.replace("VERSION", "three"))
+        platform.resume(run, current_code=True)
+        assert [call("a"), call("b")] == ["three new 5", "three - 3"]
     platform.cancel(run)
     until(lambda: platform.run(run)["state"] == "cancelled")
