@@ -196,9 +196,12 @@ def test_a_run_that_failed_goes_on_with_mended_code_and_what_its_agents_knew(pla
     assert view["outputs"] == {"written": ["read by the old one", "written"]}
     assert view["tasks"]["read"]["generation"] == 1
     (told,) = until(
-        lambda: [one for one in read(log_path(platform.home.audit)) if one["kind"] == "run.recoded"]
+        lambda: [
+            one
+            for one in read(log_path(platform.home.audit))
+            if (one["kind"], one["subject"]) == ("run.recoded", run)
+        ]
     )
-    assert told["subject"] == run
     assert told["detail"]["from"]["clerk"] != told["detail"]["to"]["clerk"]
 
 
