@@ -31,6 +31,7 @@ SHUTDOWN_S = 1
     aip console
     aip console last
     aip console last/read --no-browser
+    aip console --chat desk.support
     """,
 )
 @click.argument("address", metavar="[RUN[/TASK]]", type=RUN_OR_TASK, required=False)
@@ -40,25 +41,31 @@ SHUTDOWN_S = 1
     default=None,
     help=f"The port, where no gateway is open (default: {PORT}, or any free one).",
 )
+@click.option(
+    "--chat", metavar="AGENT", default="", help="Open the chat with this agent, such as desk.support."
+)
 @click.option("--no-browser", is_flag=True, help="Print the link with its code instead of opening it.")
-def console(address: RunAddress | None, port: int | None, no_browser: bool) -> None:
+def console(address: RunAddress | None, port: int | None, chat: str, no_browser: bool) -> None:
     """Open the console in your browser: what waits for you, why a run failed, and what it costs.
 
     Where no gateway is open, this command serves the page on this machine until Ctrl-C. The link signs your browser in once,
     within a minute, for 12 hours or until `aip down`.
     """
+    if chat and address is not None:
+        raise UsageError("the console opens at a run or at a chat, not at both", hint="leave out one")
+    view = chat or address
     session = current_session()
     _, place = session.place
     if place is not None:
-        _open(session, place.url, _remote_code(place), address, no_browser)
+        _open(session, place.url, _remote_code(place), view, no_browser)
         return
     with session.started_platform():
         pass  # The page joins the platform when somebody looks at it.
     if url := _gateway_url(session):
-        _open(session, url, _local_code(session), address, no_browser)
+        _open(session, url, _local_code(session), view, no_browser)
         return
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_serve(session, port, address, no_browser))
+        asyncio.run(_serve(session, port, view, no_browser))
 
 
 def _gateway_url(session: Session) -> str:
@@ -75,7 +82,7 @@ def _gateway_url(session: Session) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{place['port']}"
 
 
-async def _serve(session: Session, port: int | None, address: RunAddress | None, no_browser: bool) -> None:
+async def _serve(session: Session, port: int | None, view: RunAddress | str | None, no_browser: bool) -> None:
     from ..gateway.on_demand import OnDemand
     from .framework.server import LOOPBACK, http_server, listen, url_of
 
@@ -87,7 +94,7 @@ async def _serve(session: Session, port: int | None, address: RunAddress | None,
         server = listen(LOOPBACK, 0)
     with server:
         serving = asyncio.ensure_future(http_server(OnDemand(session.home), SHUTDOWN_S).serve([server]))
-        _open(session, url_of(server), _local_code(session), address, no_browser, "; Ctrl-C ends it")
+        _open(session, url_of(server), _local_code(session), view, no_browser, "; Ctrl-C ends it")
         await serving
 
 
@@ -108,13 +115,15 @@ def _remote_code(place: Place) -> str:
 
 
 def _open(
-    session: Session, url: str, code: str, address: RunAddress | None, no_browser: bool, more: str = ""
+    session: Session, url: str, code: str, view: RunAddress | str | None, no_browser: bool, more: str = ""
 ) -> None:
-    """Open the page in a browser. Without one, print the link with its code, which is good for a minute."""
-    if address is not None:
+    """Open the page of a run, or the chat with an agent. Without a browser, print the link with its code, good for a minute."""
+    if isinstance(view, str):
+        query = f"?{urlencode({'chat': view})}"
+    elif view is not None:
         with session.runs() as known:
-            view = {"run": address.find(known), **({"task": address.task} if address.task else {})}
-        query = f"?{urlencode(view)}"
+            run = {"run": view.find(known), **({"task": view.task} if view.task else {})}
+        query = f"?{urlencode(run)}"
     else:
         query = ""
     page = f"{url.rstrip('/')}/console{query}"
