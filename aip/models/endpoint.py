@@ -18,7 +18,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -47,6 +47,7 @@ from .extra_settings import reference_in
 if TYPE_CHECKING:
     from httpx2 import AsyncClient, Response
 
+END_S_MAX = 0.05  # From a stream's last event to the end of its body, which mostly come together.
 CONNECT_S_MAX = 10.0  # A host that does not answer within it is down or not there.
 ERROR_BYTES_MAX = 2**20  # The most that is read of the body of an error status.
 # Errors of the transport after which the request was surely not sent.
@@ -117,6 +118,7 @@ class Endpoint:
                     chars += len(text)
                     yield text
                 if answer_stream.done:
+                    await _read_to_its_end(parts)
                     break
         with self._redacted():
             answer = answer_stream.whole()
@@ -279,6 +281,14 @@ async def _whole(parts: AsyncGenerator[bytes, None], size_bytes_max: int) -> byt
             if len(body) > size_bytes_max:
                 raise Garbage(f"the endpoint's answer does not end after {size_bytes_max} bytes")
     return bytes(body)
+
+
+async def _read_to_its_end(parts: AsyncGenerator[bytes, None]) -> None:
+    """Keep the connection of a stream for the next request: one with an unread end is closed."""
+    with suppress(TimeoutError, ModelFailed):  # The answer is whole.
+        async with asyncio.timeout(END_S_MAX):
+            async for _ in parts:
+                pass
 
 
 def _until(ends: float, idle_s: float) -> asyncio.Timeout:
