@@ -148,9 +148,9 @@ class AdaptedAgent(Agent):
                     part = given
                     if "answer" in part:
                         part = {**part, "usage": dict(turn.used), "extra": turn.extra_of(part["answer"])}
-                    if history is not None and told < turn.used["requests"]:
-                        told = turn.used["requests"]
-                        yield {"spent": {**turn.used, **turn.tokens}}
+                    if history is not None and told < turn.spent["requests"]:
+                        told = turn.spent["requests"]
+                        yield {"spent": dict(turn.spent)}
                     if part := without_chat(part) if history is None else part:
                         yield part
         if history is not None and report.tokens is not None and self.own_model and not self._model:

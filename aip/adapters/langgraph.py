@@ -129,7 +129,7 @@ class LangGraphAgent(AdaptedAgent):
         from langchain_core.callbacks import UsageMetadataCallbackHandler
         from langgraph.types import Command
 
-        from .langgraph_model import output_values, plain_values, stream_parts
+        from .langgraph_model import output_values, plain_values, stream_parts, usage_in
         from .langgraph_tools import ToolGuard, task_name
 
         ctx, usage = turn.ctx, UsageMetadataCallbackHandler()
@@ -150,6 +150,7 @@ class LangGraphAgent(AdaptedAgent):
         if begun:
             given = None  # The thread goes on from its last step.
             if retells:
+                turn.spent.update(usage_in(before.values))
                 yield {"before": plain_values(before.values)}
         try:
             if not over:

@@ -6,6 +6,7 @@ current turn when they are called.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
@@ -185,7 +186,7 @@ def _chunk(part: Mapping[str, Any]) -> AIMessageChunk:
         content="",
         tool_call_chunks=calls,
         usage_metadata=_usage(part),
-        response_metadata={"finish_reason": part["finish"]},
+        response_metadata={"finish_reason": part["finish"], "usd_micro": part["usage"]["usd_micro"]},
     )
 
 
@@ -231,6 +232,17 @@ def chat_parts(
         if role == "tool" and ("result", id := message.get("tool_call_id", "")) not in told:
             told.add(("result", id))
             yield {"tool": message.get("name", ""), "result": content, "id": id}
+
+
+def usage_in(values: Any) -> Counter[str]:
+    """The usage of the streamed answers in the values of a graph of messages."""
+    used = Counter[str]()
+    found = values.get("messages") if isinstance(values, dict) else None
+    for message in found if isinstance(found, list) else ():
+        if isinstance(message, AIMessage) and (usage := message.usage_metadata):
+            used.update(input_tokens=usage["input_tokens"], output_tokens=usage["output_tokens"], requests=1)
+            used.update(tokens=usage["total_tokens"], usd_micro=message.response_metadata.get("usd_micro", 0))
+    return used
 
 
 def final_answer(outcome: dict[str, Any]) -> Any:

@@ -112,7 +112,8 @@ class TurnLimits:
         self.extra_fields = ExtraFields()
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's model.
-        self.tokens: Counter[str] = Counter(input_tokens=0, output_tokens=0)
+        # For a chat: in more detail, and with the answers that the framework has from earlier attempts.
+        self.spent: Counter[str] = Counter()
         self.is_chat = False
         self.earlier: list[Exchange] = []  # The turns of a chat before this one.
         self._budget = dict(budget or {})
@@ -275,8 +276,8 @@ class TurnLimits:
     def _answered(self, answer: dict[str, Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
         for unit in self.used:
             self.used[unit] += answer["usage"][unit]
-        for unit in self.tokens:
-            self.tokens[unit] += answer["usage"].get(unit, 0)
+        for unit in (*self.used, "input_tokens", "output_tokens"):
+            self.spent[unit] += answer["usage"].get(unit, 0)
         answer = distinct(answer, arguments["messages"])
         self.extra_fields.keep(answer)
         return answer

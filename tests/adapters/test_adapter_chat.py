@@ -9,10 +9,15 @@ from adapter_kit import FRAMEWORKS, INSTRUCTIONS, Library, find
 from model_kit import model
 from scripted_server import Say, scripted
 
+import aip
 from aip.adapters import pydantic_ai
+from aip.errors import InputNeeded
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import Output
-from aip.testing import platform
+from aip.runtime import codec
+from aip.runtime.envelope import Kind
+from aip.runtime.question import encode_answers, questions_in
+from aip.testing import configured, platform
 
 HISTORY = [{"role": "user", "content": "I like whales."}, {"role": "assistant", "content": "Noted."}]
 
@@ -45,6 +50,35 @@ async def test_a_turn_has_its_history_calls_and_usage(framework: Any) -> None:
         34,
         44,
     )
+
+
+class Asking(aip.Agent):
+    @aip.capability("book.find")
+    async def find(self, title: str, ctx: aip.Context) -> str:
+        return title if title == "X" else await ctx.question("Which one?")
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS, ids=str)
+async def test_a_reader_gets_only_the_rest_after_a_question(framework: Any) -> None:
+    script = Say("First this. ", calls=(find("X"),)), Say("Now that. ", calls=(find("Y"),)), Say("Done")
+    kinds = framework.kind(tools=["library.book.find"]), configured(Asking, "library")
+
+    async def attempt(answering: Answering, answers: dict[str, str]) -> None:
+        fields = {"idempotency_key": "m-1", "answers": encode_answers(answers)}
+        asked = {"prompt": "A book?", "history": HISTORY}
+        cell, envelope = p._envelope("reader/a", "ask_stream", asked, Kind.STREAM, None, fields)
+        async for part in cell.dispatch_stream(envelope):
+            answering.add(codec.decode(part))
+        answering.log.finish()
+
+    with scripted(*script) as server:
+        async with platform(*kinds, model(server)) as p:
+            with pytest.raises(InputNeeded) as needed:
+                await attempt(first := Answering(Output()), {})
+            await attempt(second := Answering(first.output()), {questions_in(needed.value)[0].id: "the red"})
+    rest = [(one.kind, one.text) for one, _ in second.log.after(first.log.end) or ()]
+    assert rest == [("tool_result", "the red"), ("text", "Done")]
+    assert (len(server.requests), second.output().usage["requests"]) == (3, 3)
 
 
 async def test_a_system_prompt_of_pydantic_ai_stays_before_a_history() -> None:
