@@ -172,7 +172,7 @@ class Limits(_Section):
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0
     all_strangers_per_s: Annotated[float, Field(gt=0)] = 50.0
     streams: Annotated[int, Field(ge=1, le=500)] = 100  # Each that is followed holds a thread.
-    chat_streams: Annotated[int, Field(ge=1)] = 4_000  # These hold a socket, and no thread.
+    chat_streams: Annotated[int, Field(ge=1)] = 1_500  # Of the 2,000 connections that it takes.
     chat_streams_per_person: Annotated[int, Field(ge=1)] = 1_000  # A front end may have one key for all.
     request_bytes: Annotated[int, Field(ge=1_024)] = 8 * 2**20  # As large as a message may be.
     call_s: Annotated[float, Field(gt=0)] = 300.0  # Longer work belongs in a run.

@@ -28,7 +28,8 @@ def part(delta: dict[str, str], finish: str | None = None, **more: Any) -> bytes
 
 
 async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError), contextlib.closing(writer):
+    ends = asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError
+    with contextlib.suppress(*ends), contextlib.closing(writer):
         while True:
             head = (await reader.readuntil(b"\r\n\r\n")).lower()
             body = await reader.readexactly(int(head.partition(b"content-length:")[2].partition(b"\r\n")[0]))

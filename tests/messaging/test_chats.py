@@ -1,0 +1,153 @@
+"""The log of a turn, and the histories and limits of conversations."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from aip.errors import InvalidPayload
+from aip.messaging import Messages, chat_output, chats
+from aip.messaging.chat_output import Answering
+from aip.messaging.chats import Chat, ChatLimit, Chats, Output, Turn
+from aip.messaging.turn_log import Cursor, Event, TurnLog
+from aip.runtime.chat_history import Exchange, alternating
+
+TEXTS = st.text("ab🙂", min_size=1, max_size=3)
+ATTEMPTS = st.lists(st.lists(TEXTS | st.integers(0, 1), max_size=6), min_size=1, max_size=4)
+
+
+def units(events: list[Event] | tuple[Event, ...]) -> list[str | Event]:
+    return [unit for one in events for unit in (one.text if one.kind == "text" else [one])]
+
+
+def play(log: TurnLog, step: str | int) -> None:
+    """A number is a call with its result."""
+    if isinstance(step, str):
+        log.add_text(step)
+    else:
+        log.add_call("c", "look", str(step))
+        log.add_result("c", "look", str(step))
+
+
+@settings(max_examples=200)
+@given(ATTEMPTS, st.randoms(use_true_random=False))
+def test_a_reader_ends_with_the_last_attempt_whenever_it_reads(attempts: list[list[str | int]], rng) -> None:
+    log, cursor, seen = TurnLog(), Cursor(), list[Event]()
+
+    def read() -> None:
+        nonlocal cursor
+        if log.after(cursor) is None:
+            cursor, seen[:] = Cursor(), []
+        for event, behind in log.after(cursor) or ():
+            seen.append(event)
+            cursor = Cursor.parse(str(behind))
+
+    for attempt in attempts:
+        log, alone = TurnLog(log.events()), TurnLog()
+        for step in attempt:
+            play(log, step)
+            play(alone, step)
+            if rng.random() < 0.5:
+                read()
+    log.finish()
+    read()
+    assert units(seen) == units(log.events())
+    for kind in (str, Event):  # Calls of parallel work may be repeated in another place.
+        assert [one for one in units(seen) if isinstance(one, kind)] == [
+            one for one in units(alone.events()) if isinstance(one, kind)
+        ]
+
+
+@settings(max_examples=50)
+@given(st.lists(TEXTS | st.integers(0, 1), max_size=8), st.integers(0, 8))
+def test_an_attempt_that_says_the_same_in_other_pieces_resets_no_reader(
+    steps: list[str | int], cut: int
+) -> None:
+    first = TurnLog()
+    for step in steps[:cut]:
+        play(first, step)
+    second = TurnLog(first.events())
+    for step in steps:
+        for piece in step if isinstance(step, str) else [step]:
+            play(second, piece)
+            assert second.after(first.end) is not None
+
+
+def test_parts_of_an_unknown_form_are_left_out_and_an_answer_has_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    answering = Answering(Output())
+    for part in (None, 7, [], {"delta": 7}, {"call": {"id": 1}}, {"spent": {"tokens": "many"}}, {"spent": 1}):
+        answering.add(part)
+    assert answering.output() == Output()
+    answering.add({"answer": {"n": 7}})
+    assert answering.output().events == (Event("text", '{"n":7}'),)
+    monkeypatch.setattr(chat_output, "OUTPUT_BYTES_MAX", 10)
+    with pytest.raises(InvalidPayload):
+        answering.add("four")
+
+
+def test_a_history_alternates_from_the_user_on() -> None:
+    said = [
+        ("assistant", "Welcome"),
+        ("user", "a"),
+        ("user", "b"),
+        ("assistant", "B"),
+        ("assistant", "C"),
+        ("user", "d"),
+    ]
+    history = [{"role": role, "content": text} for role, text in said]
+    assert alternating(history, "e") == ([Exchange("a\n\nb", "B\n\nC", {})], "d\n\ne")
+
+
+def talk(
+    table: Chats, id: str, text: str = "Hi", sender: str = "ada", temporary: bool = False, state: str = "done"
+) -> str:
+    chat = table.find(sender, id) or Chat(sender, id, "desk", "desk/key", "", 0.0, 0.0, temporary)
+    turn = f"m-{sender}-{id}-{len(chat.turns)}"
+    for _, payload in table.send(chat, chat.address, Turn(turn, text, 1.0)):
+        table.apply(payload)
+    table.changed(turn, state, None)
+    return turn
+
+
+def test_a_long_history_loses_its_older_half_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chats, "HISTORY_BYTES_MAX", 4)
+    table = Chats()
+    turns = [talk(table, "c", letter) for letter in "abcdefghi"]
+    histories = ["".join(one["content"] for one in table.history(turn)) for turn in turns]
+    assert histories == ["", "a", "ab", "abc", "abcd", "de", "def", "defg", "gh"]
+
+
+def test_temporary_conversations_make_room_and_others_never_do(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chats, "CONVERSATIONS_MAX", 3)
+    table = Chats()
+    talk(table, "kept")
+    talk(table, "at-work", temporary=True, state="working")
+    talk(table, "old", temporary=True)
+    talk(table, "new")
+    assert [one.id for one in table.of("ada")] == ["new", "at-work", "kept"]
+    with pytest.raises(ChatLimit, match="you have reached"):
+        talk(table, "more")
+    talk(table, "his", sender="bob", temporary=True)
+    monkeypatch.setattr(chats, "PROJECT_BYTES_MAX", table.size_bytes)
+    talk(table, "kept")
+    assert not list(table.of("bob"))
+    with pytest.raises(ChatLimit, match="this project"):
+        talk(table, "kept")
+    monkeypatch.setattr(chats, "TURNS_MAX", 2)
+    with pytest.raises(ChatLimit, match="is full"):
+        talk(table, "kept")
+
+
+def test_a_snapshot_has_the_conversations_and_time_ends_only_temporary_ones() -> None:
+    before, after = Messages(), Messages()
+    talk(before.chats, "kept")
+    talk(before.chats, "passing", temporary=True)
+    after.restore(before.snapshot())
+    assert (after.chats.all(), after.chats.size_bytes) == (before.chats.all(), before.chats.size_bytes)
+    assert after.outdated(chats.TEMPORARY_S) == []
+    for _, payload in after.outdated(chats.TEMPORARY_S + 1):
+        after.chats.apply(payload)
+    assert [one.id for one in after.chats.all()] == ["kept"]

@@ -1,0 +1,134 @@
+"""Chat with an agent of a service on the real platform, while gateways are killed and the service gets new code."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
+from ray_kit import kill9, until
+from scripted_server import Say, Stall, scripted
+
+from aip.actors import gateway as serving
+from aip.actors.launch.processes import process_costs
+from aip.actors.launch.ray_head import free_port
+from aip.client import Place, Platform, RemotePlatform, remote
+from aip.client.chat import error_of
+from aip.errors import Killed, NotFound
+from aip.projects import DEFAULT, ProjectStore, Role
+from aip.projects.project import mint
+from aip.settings import Home
+
+pytestmark = pytest.mark.ray
+
+AGENTS = """
+import asyncio, pathlib
+import aip
+
+class Support(aip.LLMAgent):
+    instructions = "Version 1"
+    model = "writer"
+
+    @aip.capability(effect=True, approval=aip.Approval("role:editor"))
+    async def refund(self, usd: float) -> str:
+        return f"paid {usd}"
+
+class Teller(aip.Agent):
+    @aip.capability
+    async def ask_stream(self, prompt: str):
+        for number in range(100):
+            while number == 50 and not pathlib.Path(prompt).exists():
+                await asyncio.sleep(0.05)
+            yield f"{number} "
+"""
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: NAME}
+models:
+  writer: {base_url: "URL", model: small}
+agents:
+  support: {use: "chatters:Support"}
+  teller: {use: "chatters:Teller"}
+"""
+
+
+def serve(platform: Platform, folder: Path, name: str, url: str, code: str = AGENTS) -> str:
+    (folder / "chatters.py").write_text(code)
+    (folder / "plan.yaml").write_text(PLAN.replace("NAME", name).replace("URL", url))
+    run = platform.submit(folder / "plan.yaml", {}, update=True)
+    list(platform.watch(run))
+    return run
+
+
+def read(platform: Platform, turn: dict[str, Any], after: str = "") -> list[dict[str, Any]]:
+    return list(platform.chat.events(turn["conversation"], turn["turn"], after=after))
+
+
+def text_of(events: list[dict[str, Any]]) -> str:
+    return "".join(one.get("text", "") for one in events)
+
+
+def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_killed(
+    platform: Platform, tmp_path: Path
+) -> None:
+    script = Say("One moment. ", calls=(("refund", {"usd": 80}),)), Say("It is paid."), Stall("Well ")
+    with scripted(*script) as model:
+        run, chat = serve(platform, tmp_path, "chatting", model.url), platform.chat
+        try:
+            first = chat.send("Refund it", agent="chatting.support")
+            conversation, before = first["conversation"], read(platform, first)
+            second = chat.send("Thanks", conversation=conversation)
+            serve(platform, tmp_path, "chatting", model.url, AGENTS.replace("Version 1", "Version 2"))
+            chat.resume(conversation, [{"id": before[-1]["interrupts"][0]["id"], "approve": True}])
+            after = read(platform, first, before[-1]["cursor"])
+            assert (text_of(before + after), after[0]["result"]) == ("One moment. It is paid.", "paid 80.0")
+            cursor = next(chat.events(conversation, second["turn"]))["cursor"]
+            said = [one["content"] for one in model.requests[2]["messages"]]
+            assert said == ["Version 2", "Refund it", "It is paid.", "Thanks"]
+            platform.kill(f"run/{run}", "a test")
+            assert isinstance(error_of(read(platform, second, cursor)[-1]), Killed)
+            assert platform.transcripts(run=run)["transcripts"]
+            chat.delete(conversation)
+            assert not platform.transcripts(run=run)["transcripts"]
+            with pytest.raises(NotFound):
+                chat.conversation(conversation)
+        finally:
+            if any(run in order["target"] for order in platform.orders()):
+                platform.lift(f"run/{run}")
+            else:
+                platform.cancel(run)
+
+
+@pytest.mark.apart  # Ray Serve would stay for all later tests.
+@pytest.mark.nightly
+def test_a_client_has_each_word_once_though_the_gateway_is_killed(
+    platform: Platform, home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(remote, "AGAIN_S", 240.0)  # Serve replaces a replica slowly on a busy machine.
+    run, port = serve(platform, tmp_path, "telling", "http://127.0.0.1:9/v1"), free_port()
+    record, key = mint(DEFAULT, Role.OPERATOR, "user:ada", time.time())
+    with ProjectStore(home).changed(lambda changes: None) as page:
+        page.add_key(record)
+    serving.up(home, serving.Deployment("aip.gateway.app:replica", ({"host": "127.0.0.1", "port": port},)))
+    try:
+        with RemotePlatform(Place(f"http://127.0.0.1:{port}", key)) as ada:
+            turn = ada.chat.send(str(tmp_path / "go on"), agent="telling.teller")
+            events = ada.chat.events(turn["conversation"], turn["turn"])
+            heard = [next(events)]
+            (replica,) = until(lambda: [one for one in process_costs(home) if one.role == "serve replica"])
+            kill9(replica.pid)
+            (tmp_path / "go on").touch()
+            heard += events
+            assert text_of(heard).split() == [str(number) for number in range(100)]
+            assert {one["type"] for one in heard} == {"text", "end"}
+            assert ada.chat.rename(turn["conversation"], "Numbers")["state"] == "done"
+            ada.chat.delete(turn["conversation"])
+            assert ada.chat.conversations() == []
+    finally:
+        serving.down(home)
+        platform.cancel(run)
