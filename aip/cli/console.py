@@ -61,14 +61,14 @@ def console(address: RunAddress | None, port: int | None, chat: str, no_browser:
         return
     with session.started_platform():
         pass  # The page joins the platform when somebody looks at it.
-    if url := _gateway_url(session):
-        _open(session, url, _local_code(session), view, no_browser)
+    if url := gateway_url(session):
+        _open(session, url, local_code(session), view, no_browser)
         return
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_serve(session, port, view, no_browser))
 
 
-def _gateway_url(session: Session) -> str:
+def gateway_url(session: Session) -> str:
     """The address of the open gateway as a browser on this machine reaches it; "" where none is open."""
     from aip.actors import gateway as serving
 
@@ -94,11 +94,11 @@ async def _serve(session: Session, port: int | None, view: RunAddress | str | No
         server = listen(LOOPBACK, 0)
     with server:
         serving = asyncio.ensure_future(http_server(OnDemand(session.home), SHUTDOWN_S).serve([server]))
-        _open(session, url_of(server), _local_code(session), view, no_browser, "; Ctrl-C ends it")
+        _open(session, url_of(server), local_code(session), view, no_browser, "; Ctrl-C ends it")
         await serving
 
 
-def _local_code(session: Session) -> str:
+def local_code(session: Session) -> str:
     from ..projects import DEFAULT, ProjectStore, Role
     from ..projects.sign_in import new_code
     from .audit.log import recorder
@@ -128,7 +128,7 @@ def _open(
         query = ""
     page = f"{url.rstrip('/')}/console{query}"
     link = f"{page}#code={code}"
-    is_open = not no_browser and _has_screen() and _browse(link)
+    is_open = not no_browser and has_browsed(link)
     shown = page if is_open else link
     show_value(session, {"url": shown, "opened": is_open}, lambda: session.write(shown))
     if is_open:
@@ -139,6 +139,11 @@ def _open(
             session.say(
                 f"from your own machine: ssh -L {urlsplit(url).port}:127.0.0.1:{urlsplit(url).port} HOST"
             )
+
+
+def has_browsed(link: str) -> bool:
+    """Open a link in a browser, if there is one with a window."""
+    return _has_screen() and _browse(link)
 
 
 def _has_screen() -> bool:

@@ -206,16 +206,17 @@ class _Addresses:
 
     def show(self, run: str, agents: Sequence[str], chats: Sequence[str]) -> None:
         """Print where the agents are reached, and open the console the first time. `chats` are those that people can talk to."""
-        from ..console import _browse, _has_screen, _local_code
+        from ...gateway.front_ends import AG_UI_PATH, BASE
+        from ..console import has_browsed, local_code
 
         session, url = self._session, self._url
         page = f"{url}/console" + (f"?{urlencode({'chat': chats[0]})}" if chats else "")
-        link = f"{page}#code={_local_code(session)}"
+        link = f"{page}#code={local_code(session)}"
         opens, self._opens = self._opens, False
-        is_open = opens and _has_screen() and _browse(link)
+        is_open = opens and has_browsed(link)
         found = {"console": page if is_open else link, "api": f"{url}/v1"}
         if chats:
-            found |= {"openai": f"{url}/openai/v1", "ag_ui": f"{url}/ag-ui/{chats[0]}"}
+            found |= {"openai": f"{url}{BASE}", "ag_ui": f"{url}{AG_UI_PATH}/{chats[0]}"}
         if session.machine:
             event = {"event": "ready", "run": run, "agents": agents, "url": url, **found, "key": self._key}
             session.write(text.compact_json(event))
@@ -223,7 +224,7 @@ class _Addresses:
         rows = [("console", found["console"]), ("REST", found["api"])]
         if chats:
             rows += [("OpenAI's API", f"{found['openai']}   model {', '.join(chats)}")]
-            rows += [("AG-UI", f"{url}/ag-ui/{one}") for one in chats]
+            rows += [("AG-UI", f"{url}{AG_UI_PATH}/{one}") for one in chats]
         rows += [("key", self._key)]
         rows += [
             ("terminal", f"aip chat {one}" if one in chats else f"aip agents call {one}/any.CAPABILITY")

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import msgspec
 
 from ...errors import PlatformUnavailable, UsageError
-from ..console import PORT, SHUTDOWN_S, _gateway_url
+from ..console import PORT, SHUTDOWN_S, gateway_url
 from ..framework.server import LOOPBACK, http_server, listen, url_of
 from ..framework.session import Session, person
 
@@ -22,7 +22,7 @@ END_S = 10.0
 @contextmanager
 def gateway(session: Session, port: int | None) -> Iterator[str]:
     """The address of the gateway that is open, or of one in a thread of this process: Ray Serve takes much longer to start."""
-    if port is None and (url := _gateway_url(session)):
+    if port is None and (url := gateway_url(session)):
         yield url
         return
     try:
