@@ -36,6 +36,7 @@ PROJECT_BYTES_MAX = 256 * 2**20  # They are in memory.
 OVERHEAD_BYTES = 500  # Of a turn in memory beside its texts.
 TITLE_CHARS_MAX = 200
 FIRST_TITLE_CHARS = 60
+BEGINNING_CHARS = 60
 TEMPORARY_S = 7 * 86_400.0
 
 CHAT = 32  # The kind of its records.
@@ -402,7 +403,12 @@ def has_history(chat: Chat, given: Sequence[Exchange], *, or_more: bool = False)
 
 
 def _same(one: str, other: str) -> bool:
-    return one == other or "".join(one.split()) == "".join(other.split())
+    """Without white space. The beginnings first, since each request compares all conversations of its person."""
+    if one == other:
+        return True
+    begun, other_begun = "".join(one[:BEGINNING_CHARS].split()), "".join(other[:BEGINNING_CHARS].split())
+    is_alike = begun.startswith(other_begun) or other_begun.startswith(begun)
+    return is_alike and "".join(one.split()) == "".join(other.split())
 
 
 def _may_go(chat: Chat) -> bool:

@@ -1,7 +1,7 @@
 """An OpenAI-compatible endpoint on loopback that streams numbered words, of which the first comes at once.
 
-The prompt is `WORDS PAUSE_S TOGETHER`: the other words follow with this pause, and only when so many streams are open together.
-It prints its port, and ends with its standard input. Uses only the standard library.
+The prompt begins with `WORDS PAUSE_S TOGETHER`: the other words follow with this pause, and only when so many streams are
+open together. It prints its port, and ends with its standard input. Uses only the standard library.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         while True:
             head = (await reader.readuntil(b"\r\n\r\n")).lower()
             body = await reader.readexactly(int(head.partition(b"content-length:")[2].partition(b"\r\n")[0]))
-            words, pause_s, together = json.loads(body)["messages"][-1]["content"].split()
+            words, pause_s, together, *_ = json.loads(body)["messages"][-1]["content"].split()
             writer.write(HEAD + part({"role": "assistant", "content": "w0 "}))
             await BARRIERS.setdefault(int(together), asyncio.Barrier(int(together))).wait()
             for number in range(1, int(words)):

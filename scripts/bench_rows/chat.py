@@ -1,12 +1,14 @@
 """Chat through the gateway with an `LLMAgent` of a service: the delay of the first token, and many conversations at once.
 
 The model (`bench_peers/chat_endpoint.py`) is a process of its own. In the second part it holds each answer after its first word
-until all streams are open, so they are open together or the rows fail. The gateway has its default limits.
+until all streams are open, so they are open together or the rows fail. Half of them use OpenAI's API.
+The gateway has its default limits.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import resource
 import subprocess
@@ -33,6 +35,7 @@ WORDS, PAUSE_S = 20, 0.05
 TURN_PAUSE_S = 0.02  # Between two turns, in which the platform finishes the last one.
 ALL_S_MAX = 300.0
 DELAY_GOAL_MS = 10.0
+NUMBERS = itertools.count()  # No two prompts are alike.
 AGENT = "bench.talker"
 PLAN = """
 apiVersion: aip/v1
@@ -51,6 +54,10 @@ class Heard(NamedTuple):
     first_s: float
     text: str
     conversation: str = ""
+    messages: tuple[dict[str, str], ...] = ()
+
+
+Talk = Callable[[Link, str, str, Heard], Awaitable[Heard]]  # With a key, a text and the turn before.
 
 
 def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUNDS) -> list[Row]:
@@ -65,10 +72,11 @@ def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUN
         list(stage.platform.watch(stage.platform.submit(stage.plan("chat", PLAN.format(port=model)), {})))
         place = {"host": "127.0.0.1", "port": port}
         serving.up(stage.home, serving.Deployment("aip.gateway.app:replica", (place,)))
-        ours, direct = [], []
+        ours, mounted, direct = [], [], []
         for _ in range(rounds + 1):  # The first one starts the processes.
-            ours.append(asyncio.run(_first_token_ms(port, lambda link, *said: _turn(link, keys[0], *said))))
-            direct.append(asyncio.run(_first_token_ms(model, _directly)))
+            ours.append(asyncio.run(_first_token_ms(port, keys[0], _turn)))
+            mounted.append(asyncio.run(_first_token_ms(port, keys[0], _completion)))
+            direct.append(asyncio.run(_first_token_ms(model, "", _completion)))
         cpu_s, began = stage.cpu_s(), time.perf_counter()
         outcomes = asyncio.run(_together(port, keys, conversations))
         took_s, cpu_s = time.perf_counter() - began, stage.cpu_s() - cpu_s
@@ -76,15 +84,18 @@ def rows(stage: Stage, *, conversations: int = CONVERSATIONS, rounds: int = ROUN
     failed = [one for one in outcomes if not isinstance(one, Heard) or one.text != whole]
     direct_ms = quantile(direct[1:], 0.5)
     return [
-        measured(
-            BENCH,
-            "first token, one conversation, p50",
-            ours[1:],
-            "ms",
-            reference="the model directly",
-            reference_value=direct_ms,
-            goal=direct_ms + DELAY_GOAL_MS,
-            note="two requests: the turn is on disk (fsync), then its events are read",
+        *(
+            measured(
+                BENCH,
+                f"first token, one conversation, {way}, p50",
+                took[1:],
+                "ms",
+                reference="the model directly",
+                reference_value=direct_ms,
+                goal=direct_ms + DELAY_GOAL_MS,
+                note="each turn is on disk (fsync) before its agent gets it",
+            )
+            for way, took in (("OpenAI's API", mounted), ("/v1/chat in two requests", ours))
         ),
         Row(
             BENCH,
@@ -113,10 +124,10 @@ def _model() -> Iterator[int]:
         yield int(model.stdout.readline())
 
 
-async def _first_token_ms(port: int, turn: Callable[[Link, str, str], Awaitable[Heard]]) -> float:
+async def _first_token_ms(port: int, key: str, turn: Talk) -> float:
     link, heard, took = await asyncio.open_connection("127.0.0.1", port), Heard(0.0, ""), []
     for _ in range(TURNS):
-        heard = await turn(link, "3 0.01 1", heard.conversation)
+        heard = await turn(link, key, f"3 0.01 1 {next(NUMBERS)}", heard)
         took.append(heard.first_s * 1_000)
         await asyncio.sleep(TURN_PAUSE_S)
     link[1].close()
@@ -124,20 +135,21 @@ async def _first_token_ms(port: int, turn: Callable[[Link, str, str], Awaitable[
 
 
 async def _together(port: int, keys: list[str], count: int) -> list[Heard | BaseException]:
-    async def one(key: str) -> Heard:
+    async def one(key: str, turn: Talk) -> Heard:
         async with asyncio.timeout(ALL_S_MAX):
             link = await asyncio.open_connection("127.0.0.1", port)
             try:
-                return await _turn(link, key, f"{WORDS} {PAUSE_S} {count}", "")
+                return await turn(link, key, f"{WORDS} {PAUSE_S} {count} {next(NUMBERS)}", Heard(0.0, ""))
             finally:
                 link[1].close()
 
-    return await asyncio.gather(*(one(keys[n % len(keys)]) for n in range(count)), return_exceptions=True)
+    each = (one(keys[n % len(keys)], (_turn, _completion)[n % 2]) for n in range(count))
+    return await asyncio.gather(*each, return_exceptions=True)
 
 
-async def _turn(link: Link, key: str, text: str, conversation: str) -> Heard:
+async def _turn(link: Link, key: str, text: str, before: Heard) -> Heard:
     began, first_s, said = time.perf_counter(), 0.0, ""
-    body = {"text": text, "agent": AGENT, "conversation": conversation}
+    body = {"text": text, "agent": AGENT, "conversation": before.conversation}
     (turn,) = [one async for one in _request(link, "/v1/chat/turns", key, body)]
     path = f"/v1/chat/conversations/{turn['conversation']}/turns/{turn['turn']}/events"
     async for event in _request(link, path, key):
@@ -148,11 +160,17 @@ async def _turn(link: Link, key: str, text: str, conversation: str) -> Heard:
     return Heard(first_s, said, turn["conversation"])
 
 
-async def _directly(link: Link, text: str, _: str) -> Heard:
-    began = time.perf_counter()
-    body = {"messages": [{"role": "user", "content": text}]}
-    times = [time.perf_counter() async for _ in _request(link, "/v1/chat/completions", "", body)]
-    return Heard(times[0] - began, "")
+async def _completion(link: Link, key: str, text: str, before: Heard) -> Heard:
+    """A turn with its whole history, at the gateway's mount or at the model, which answers under any path."""
+    began, first_s, said = time.perf_counter(), 0.0, ""
+    messages = (*before.messages, {"role": "user", "content": text})
+    body = {"model": AGENT, "messages": messages, "stream": True}
+    async for chunk in _request(link, "/openai/v1/chat/completions", key, body):
+        if "error" in chunk:
+            raise RuntimeError(chunk)
+        if piece := "".join(one["delta"].get("content") or "" for one in chunk["choices"]):
+            first_s, said = first_s or time.perf_counter() - began, said + piece
+    return Heard(first_s, said, messages=(*messages, {"role": "assistant", "content": said}))
 
 
 async def _request(link: Link, path: str, key: str, content: object = None) -> AsyncIterator[Any]:
