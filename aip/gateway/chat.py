@@ -20,7 +20,7 @@ from ..errors import BulkheadFull, NotFound
 from ..messaging.chats import is_for_chat
 from ..projects import Role
 from .auth import Caller
-from .end_users import is_offered
+from .end_users import is_offered, shown
 
 if TYPE_CHECKING:
     from .service import Service
@@ -76,7 +76,7 @@ class Chat:
                     f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"
                 )
         await self._service.check_stored(caller)
-        return await client.send(text, agent, conversation, history, key, temporary, **how)
+        return shown(caller, await client.send(text, agent, conversation, history, key, temporary, **how))
 
     async def events(
         self, caller: Caller, conversation: str, turn: str, *, after: str = "", wait: bool = False
@@ -85,7 +85,7 @@ class Chat:
         with self._stream(caller):
             async with aclosing(client.events(conversation, turn, after, wait)) as events:
                 async for event in events:
-                    yield event
+                    yield shown(caller, event)
 
     @contextmanager
     def _stream(self, caller: Caller) -> Iterator[None]:
@@ -112,10 +112,10 @@ class Chat:
                 del self._streams[whose]
 
     async def resume(self, caller: Caller, conversation: str, answers: Maps) -> Json:
-        return await self._check(caller).resume(conversation, answers)
+        return shown(caller, await self._check(caller).resume(conversation, answers))
 
     async def stop(self, caller: Caller, conversation: str, turn: str = "") -> Json:
-        return await self._check(caller).stop(conversation, turn)
+        return shown(caller, await self._check(caller).stop(conversation, turn))
 
     async def conversations(
         self, caller: Caller, *, agent: str = "", limit: int = LISTED, before: str = ""
@@ -123,7 +123,7 @@ class Chat:
         return await self._check(caller).conversations(agent, limit, before)
 
     async def conversation(self, caller: Caller, conversation: str, *, last: int = TURNS) -> Json:
-        return await self._check(caller).conversation(conversation, last)
+        return shown(caller, await self._check(caller).conversation(conversation, last))
 
     async def rename(self, caller: Caller, conversation: str, title: str) -> Json:
         return await self._check(caller).rename(conversation, title)

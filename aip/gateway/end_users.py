@@ -9,7 +9,7 @@ here. The routes in it know only the caller's own conversations, and the agents 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from starlette.routing import compile_path
 
@@ -43,6 +43,25 @@ _PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
 def is_allowed(method: str, path: str) -> bool:
     """Whether an end user may send this request."""
     return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS)
+
+
+def shown(caller: Caller, value: dict[str, Any]) -> dict[str, Any]:
+    """A conversation, a turn or an event as the caller may see it.
+
+    An end user gets the code of a turn's error. Its text and details have the operator's code, addresses and budgets.
+    """
+    if caller.role is not Role.USER:
+        return value
+    if "turns" in value:
+        return {**value, "turns": [shown(caller, turn) for turn in value["turns"]]}
+    if not (error := value.get("error")):
+        return value
+    said = (
+        "the agent may not answer now"
+        if error["code"].startswith("refused")
+        else "the agent could not answer"
+    )
+    return {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}}
 
 
 def is_offered(caller: Caller, agent: str) -> bool:

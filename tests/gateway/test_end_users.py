@@ -156,6 +156,34 @@ def test_an_agent_is_offered_by_a_grant() -> None:
         assert end_users.is_offered(operator, other)
 
 
+async def test_an_end_user_gets_the_code_of_a_turns_error_and_nothing_of_the_operators(
+    app: FastAPI, home: Home, http: httpx2.AsyncClient
+) -> None:
+    said = "http://10.0.0.7/v1 refused the key"
+    error = {
+        "code": "model.rejected",
+        "message": said,
+        "retryable": False,
+        "hint": said,
+        "details": {"at": said},
+    }
+
+    async def conversation(*_: Any) -> dict[str, Any]:
+        return {"turns": [{"error": error}]}
+
+    async def events(*_: Any) -> AsyncIterator[dict[str, Any]]:
+        yield {"type": "end", "cursor": "1", "error": error}
+
+    app.state.service.chat._client_of = lambda caller: SimpleNamespace(
+        conversation=conversation, events=events
+    )
+    for path in ("/v1/chat/conversations/c-1", "/v1/chat/conversations/c-1/turns/m-1/events"):
+        for role in (Role.USER, Role.OPERATOR):
+            text = (await http.get(path, headers=key(home, role))).text
+            assert "model.rejected" in text
+            assert (said in text) is (role is Role.OPERATOR)
+
+
 def test_stored_roles_keep_their_numbers_and_their_rights() -> None:
     assert [str(Role(number)) for number in (1, 2, 3)] == ["viewer", "operator", "admin"]
     assert Role.ADMIN.included == ("admin", "operator", "viewer")
