@@ -59,6 +59,8 @@ PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes from a cold network disk.
 # Clients in the platform's own processes. The broker holds its messages back itself, and a sale may be part of an agent's turn.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
+# Turns that never wait would hold the loop for as long as their mailbox is refilled, until the watchdog ends the cell.
+TURNS_IN_A_ROW_MAX = 256
 CHILD_IDLE_S = 1.0  # Its work follows its start at once.
 
 
@@ -188,9 +190,13 @@ class Host:
             if activation.reentrant:
                 self._start_turns(activation)
                 return
+            served = 0
             while (turn := self._next_turn(activation)) is not None:
                 turn.task = server
                 await self._run(turn)
+                served += 1
+                if not served % TURNS_IN_A_ROW_MAX:
+                    await asyncio.sleep(0)
             activation.last_used = cell.clock()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task, so it reports its failure itself
             cell.tasks.report_failure(error)

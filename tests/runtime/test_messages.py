@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
+from itertools import pairwise
 from typing import ClassVar
 
 import pytest
@@ -23,6 +24,7 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
+from aip.runtime.host import TURNS_IN_A_ROW_MAX
 from aip.runtime.router import Router
 from aip.settings import DEFAULT_LIMITS
 
@@ -511,3 +513,26 @@ async def test_a_call_that_never_reached_a_cell_waits_for_its_successor():
         p.placement.offer(Membership(epoch=3, pools={"test": pool}, types=p.membership.types))
         caller.moved([])
         assert await call == "late"
+
+
+async def test_a_long_backlog_of_quick_turns_leaves_the_loop_to_others():
+    gate, served, seen = Gate(), [], []
+
+    class Quick(aip.Agent):
+        @aip.capability
+        async def work(self) -> None:
+            if not gate.open.is_set():
+                gate.at_work += 1
+                await gate.open.wait()
+            served.append(None)
+
+    async with aip.testing.platform(Quick) as p:
+        calls = [asyncio.ensure_future(p.call("quick/a", "work")) for _ in range(3 * TURNS_IN_A_ROW_MAX)]
+        while not gate.at_work:
+            await asyncio.sleep(0)
+        gate.open.set()
+        while len(served) < len(calls):
+            seen.append(len(served))
+            await asyncio.sleep(0)
+        await asyncio.gather(*calls)
+    assert max(after - before for before, after in pairwise([*seen, len(calls)])) <= TURNS_IN_A_ROW_MAX
