@@ -83,9 +83,11 @@ def serve(listener: socket.socket, parent: int) -> NoReturn:
     del sys.modules[WORKER]  # It is run again in each worker, as its main module.
     gc.collect()
     gc.freeze()  # The collector would write to the shared memory of all processes, and so copy it.
+    waiting = select.poll()  # Not `select`, which refuses file descriptors from 1,024 on.
+    waiting.register(listener, select.POLLIN)
+    waiting.register(parent, select.POLLIN)
     while True:
-        ready, _, _ = select.select([listener.fileno(), parent], [], [])
-        if parent in ready:
+        if parent in dict(waiting.poll()):
             os._exit(0)
         connection, _ = listener.accept()
         if os.fork() == 0:
