@@ -6,7 +6,7 @@ caller.
 **Versions.** A request of 2026-07-28 stands alone, so any replica answers it. Older versions begin with a handshake, after which
 the client sends the id of its session. `replicas.py` passes such a request on to the replica that has the session, and so the
 answers to questions of agents. A session belongs to the caller who began it. It is kept for a day without requests,
-because several clients do not begin a new one. Beyond `SESSIONS_MAX` the caller with the most idle sessions loses the oldest.
+because several clients do not begin a new one. Beyond `SESSIONS_MAX` the caller with the most sessions loses an idle one.
 
 **Calls without news.** The SDK's transport runs a request in two tasks beside its own, so that progress and log lines can precede
 the answer. Most requests ask for neither, and are handled at once (`_wants_news`).
@@ -184,6 +184,7 @@ class Sessions:
                 if SESSION in given:
                     if not replica and message["status"] < 400:
                         self._sessions[given[SESSION]] = _Session(caller)
+                        await self._make_room()  # Before the client can use its new session.
                     given[SESSION] = f"{self._replicas.name}.{given[SESSION]}"
                 if message["status"] >= 400 and given.get("content-type") != "application/json":
                     refused = message  # The SDK's transport says it as plain text, or only by its status.
@@ -209,7 +210,6 @@ class Sessions:
         known = self._sessions.get(session)
         if known is None or known.caller.name != caller.name:
             await self._streaming.handle_request(scope, again(body, receive), answer)
-            await self._make_room()
             return
         known.requests += 1
         try:
@@ -232,7 +232,7 @@ class Sessions:
             idle = [(id, one.caller) for id, one in self._sessions.items() if not one.requests][:-1]
             if not idle:  # But the newest one, whose client is about to use it.
                 return
-            counts = Counter(caller.name for _, caller in idle)
+            counts = Counter(one.caller.name for one in self._sessions.values())
             id, caller = max(idle, key=lambda one: counts[one[1].name])
             del self._sessions[id]
             headers = [(SESSION.encode(), id.encode())]
