@@ -246,7 +246,7 @@ class StepStore:
         self._keep(records)
 
     async def _charge(self, request: Append) -> Charge | None:
-        """What the entry adds to the sums of spending. A model's step is written as two entries in a row."""
+        """The entry's charge for the sums of spending. A model's step is written as two entries in a row."""
         try:
             ended = decode_entry(request.entry)
             if not isinstance(ended, StepEnded):

@@ -82,7 +82,7 @@ def _provider(listed_as: str) -> Provider:
 
 
 def prices_of(model: ModelInfo, now_s: float) -> Json | None:
-    """What `Prices` reads, from `now_s` on. None if the model is billed for what the meter does not count."""
+    """The fields of `Prices`, from `now_s` on. None if the model is billed in units that the meter does not count."""
     from genai_prices.types import ConditionalPrice, StartDateConstraint
 
     listed = model.prices if isinstance(model.prices, list) else [ConditionalPrice(prices=model.prices)]

@@ -38,7 +38,7 @@ def with_prices(
 
 
 def _refused(model: AgentSpec) -> list[Problem]:
-    """What the model's agent would refuse at its start, beyond the JSON Schema of its settings."""
+    """The settings that the model's agent would refuse at its start, beyond their JSON Schema."""
     if not _EXTRA.intersection(model.config):
         return []  # The import takes most of a second.
     from pydantic import ValidationError

@@ -1,4 +1,4 @@
-"""What models have cost, over HTTP (`aip/runtime/spending.py`). Admins see their project's, other members their own."""
+"""The cost of models, over HTTP (`aip/runtime/spending.py`). Admins see their project's, other members their own."""
 
 from __future__ import annotations
 

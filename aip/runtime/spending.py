@@ -37,7 +37,7 @@ Days = dict[int, dict[Key, list[int]]]
 
 
 class Charge(msgspec.Struct, frozen=True, array_like=True):
-    """What one call of a model has used."""
+    """The usage of one call of a model."""
 
     model: str
     input_tokens: int

@@ -1,4 +1,4 @@
-"""What `aip plan check` and `aip submit` say of a plan's models: address, window, prices, and keys that are missing."""
+"""The report of `aip plan check` and `aip submit` on a plan's models: address, window, prices, and missing keys."""
 
 from __future__ import annotations
 
