@@ -7,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from aip.errors import AIPError
-from aip.ids import name_in_plan, plain_type
+from aip.runtime.fallback import model_name
 from aip.runtime.spending import Charge
 from aip.runtime.transcript import StepBegun, StepEnded
 from aip.runtime.transcript_files import RUN
@@ -15,7 +15,6 @@ from aip.runtime.transcript_view import told_by
 from aip.settings import Home
 from aip.stored_runs import SPEC_FILE
 
-MODELS = "models."
 RUNS_MAX = 1_000  # Runs whose models are cached.
 NAME_CHARS_MAX = 200
 
@@ -25,7 +24,7 @@ def charge_of(home: Home, begun: StepBegun, ended: StepEnded) -> Charge | None:
     told = told_by(begun, ended) if begun.kind == "model" and begun.number == ended.number else None
     if told is None:
         return None
-    name = (name_in_plan(begun.target) or plain_type(begun.target)).removeprefix(MODELS)
+    name = model_name(begun.target)
     if ended.error is None and isinstance(told.get("model"), str):  # It may be a fallback.
         name = told["model"]
     run = begun.target.partition("/")[2].partition(".")[0]
