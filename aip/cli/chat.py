@@ -93,7 +93,7 @@ def last_conversation(api: ChatAPI, agent: str = "") -> str:
 def _check_agent(api: ChatAPI, agent: str) -> None:
     names = [one["agent"] for one in api.agents()]
     if agent not in names:
-        hint = f"choose from {', '.join(names[:20])}" if names else "`aip chat` lists none at all"
+        hint = f"choose from {', '.join(names[:20])}" if names else "start one: aip dev FOLDER"
         raise NotFound(f"there is no agent {agent[:80]!r} to chat with", hint=hint)
 
 
