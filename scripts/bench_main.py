@@ -235,6 +235,17 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "sealing": at_rest,
     "run_machine": lambda _: iter(run_machine.rows()),
 }
+PARTS = (
+    "breaker",
+    "journal",
+    "plan_check",
+    "run_machine",
+    "policy",
+    "audit",
+    "effects",
+    "kill",
+)  # Of the others.
+ALL = tuple(name for name in BENCHES if name not in PARTS)
 
 
 def _peers(options: Options, bench: str, ours: list[Row]) -> Iterator[Plain]:
@@ -290,7 +301,7 @@ def main(name: str, as_json: bool, peers: bool, large: bool, questions: Path | N
     """Measure the platform. Numbers of a busy machine say little: compare ratios."""
     found: list[Plain] = []
     began = time.monotonic()
-    for bench in ("runtime", "plans") if name == "all" else (name,):
+    for bench in ALL if name == "all" else (name,):
         for row in BENCHES[bench](Options(peers, large, questions)):
             found.append(row)
             if as_json:
