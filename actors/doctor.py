@@ -295,7 +295,7 @@ def _at_rest(facts: Facts) -> Finding:
     """Files that a thief of the disk can read."""
     others = "kill orders, code, policies, projects and the audit log"
     if facts.at_rest_problem:
-        hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/security.md"
+        hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/operate/security.md"
         text = f"{facts.at_rest_problem}; open on disk are {others}"
         return Finding("data at rest", Status.WARN, text, hint)
     if facts.sealed_under:
@@ -336,7 +336,7 @@ def _sandbox(facts: Facts) -> Finding:
     has = ", ".join(mean.value for mean in sorted(means.has)) or "none"
     if missing := means.missing(Demand()):
         lacks = "; ".join(f"{mean.value} ({means.why.get(mean, 'not there')})" for mean in missing)
-        hint = "only plans with agents of `isolation: container` are refused here: see docs/sandbox.md"
+        hint = "only plans with agents of `isolation: container` are refused here: see docs/guides/sandbox.md"
         return Finding("sandbox", Status.WARN, f"missing: {lacks}; there: {has}", hint)
     further = ", ".join(f"no {mean.value}" for mean in HostFeature if mean not in means.has | DEFAULT)
     text = f"`isolation: container` uses {means.user}, {has}"
@@ -345,7 +345,7 @@ def _sandbox(facts: Facts) -> Finding:
 
 def _images(facts: Facts) -> Finding:
     """Whether agents can have an `image`. Plans without images do not need podman."""
-    hint = "only plans with an `image` are refused here: see docs/sandbox.md"
+    hint = "only plans with an `image` are refused here: see docs/guides/sandbox.md"
     if facts.podman_problem:
         return Finding("images", Status.WARN, f"podman does not work: {facts.podman_problem}", hint)
     if facts.podman is None:
@@ -361,7 +361,7 @@ def _images(facts: Facts) -> Finding:
 def _opa(facts: Facts) -> Finding:
     """Whether the organisation's OPA server answers. If it is configured, every effect of a connector needs its decision."""
     if facts.opa_problem:
-        hint = "effects through connectors are refused until it answers: see docs/policies.md"
+        hint = "effects through connectors are refused until it answers: see docs/guides/policies.md"
         return Finding("OPA server", Status.WARN, facts.opa_problem, hint)
     text = facts.opa or "no OPA server is configured: the active policy decides alone"
     return Finding("OPA server", Status.OK, text)
@@ -385,7 +385,7 @@ def _headquarters(facts: Facts) -> Finding:
 def _embedding(facts: Facts) -> Finding:
     """Whether memories find by meaning, too."""
     if facts.embedding_problem:
-        hint = "memories find by words and relations alone: see docs/memory.md"
+        hint = "memories find by words and relations alone: see docs/guides/memory.md"
         return Finding("embedding", Status.WARN, facts.embedding_problem, hint)
     return Finding("embedding", Status.OK, f"memories compare meanings with the model `{facts.embedding}`")
 

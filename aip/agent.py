@@ -11,7 +11,8 @@
 A capability is a typed method. Its signature is its contract: the parameters become the JSON Schema of what it takes, the
 return annotation that of what it gives, and both are held to at run time. `async def` runs on the cell's loop and must not
 block it; `def` runs in a thread; an async generator streams. A parameter annotated `Context` receives the turn's context and
-is not part of the contract. An agent handles one message at a time unless it says `reentrant = True` (docs/semantics.md, O2).
+is not part of the contract. An agent handles one message at a time unless it says `reentrant = True`
+(docs/reference/semantics.md, O2).
 
 One class can serve as many agents: what differs is its configuration, declared as a nested pydantic model and given by the plan:
 
@@ -226,7 +227,7 @@ class Context:
         return await self._turn.call_own(capability, arguments or {}, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
-        """Send and do not wait for an answer: at most once (docs/semantics.md, D2)."""
+        """Send and do not wait for an answer: at most once (docs/reference/semantics.md, D2)."""
         await self._turn.tell(target, capability, arguments or {})
 
     async def send(
@@ -240,14 +241,15 @@ class Context:
         every: str | float | timedelta | None = None,
         key: str = "",
     ) -> str:
-        """Have a message delivered, however long that takes: it is on disk when this returns its id (docs/semantics.md, Q1).
+        """Have a message delivered, however long that takes: it is on disk when this returns its id (docs/reference/semantics.md,
+        Q1).
 
             await ctx.send("archive", {"text": report}, "store")
             await ctx.send("reviewer", "Please look at chapter 2")      # a text, for the one text parameter
 
         Without `capability` it goes to the agent's only one, else to `ask`. The answer is kept for people, not returned.
 
-        With a time the message is a timer (docs/messages.md), which replaces this agent's timer with the same `key`:
+        With a time the message is a timer (docs/guides/messages.md), which replaces this agent's timer with the same `key`:
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
             await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its rhythm
@@ -276,7 +278,7 @@ class Context:
         return self._turn.stream(target, capability, arguments or {}, timeout_s)
 
     async def step(self, name: str, function: Callable[[], Any]) -> Any:
-        """Run a function once in a piece of durable work: a repeated attempt gets its recorded result (docs/durable.md).
+        """Run a function once in a piece of durable work: a repeated attempt gets its recorded result (docs/guides/durable.md).
 
             now = await ctx.step("now", time.time)
 
@@ -410,9 +412,9 @@ class Context:
             await ctx.effect("file.append", write)                                              # this agent does it
 
         With a request (a map) `name` is a connector of the platform's effects.yaml that the plan grants this agent (`effects:`).
-        The effect gateway, which alone holds its secrets, asks policy and kill fence and does it (docs/effects.md); whether a
-        repeat in doubt may be done again is the connector's to say. With a function (without arguments, sync: run in a thread, or
-        async) the agent does it itself.
+        The effect gateway, which alone holds its secrets, asks policy and kill fence and does it (docs/guides/effects.md);
+        whether a repeat in doubt may be done again is the connector's to say. With a function (without arguments, sync: run in a
+        thread, or async) the agent does it itself.
 
         `key` names this piece of work; a recorded effect is not done again. Without one, the first effect of a name has the
         turn's idempotency key, and further ones are numbered in their order.
@@ -498,7 +500,8 @@ class Context:
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
         Its kind is `note.mail.sent`. What is about a person goes into `personal`: it is encrypted under a key of that person's,
-        whom `aip audit erase ada@example.org` forgets. Up to 16 KiB; more than ten a second, for long, waits (docs/audit.md).
+        whom `aip audit erase ada@example.org` forgets. Up to 16 KiB; more than ten a second, for long, waits
+        (docs/operate/audit.md).
         """
         await self._turn.note(kind, detail or {}, person, personal or {})
 
@@ -737,9 +740,9 @@ def capability(
 
     With `durable=True` the answers of its calls, effects and steps are recorded, and a repeated attempt continues behind them.
     With `effect=True` the whole method is one effect: it runs once for an idempotency key. With `approval` a call waits until a
-    person has approved it (docs/durable.md).
+    person has approved it (docs/guides/durable.md).
 
-    For MCP clients a capability is a tool, unless it is marked as something else (docs/mcp.md). With `resource="notes://{name}"`
+    For MCP clients a capability is a tool, unless it is marked as something else (docs/guides/mcp.md). With `resource="notes://{name}"`
     they read it at these URIs, whose variables are the method's arguments. With `prompt=True` it returns a text or messages for a
     model.
     """

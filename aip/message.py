@@ -23,8 +23,8 @@ MESSAGE_FIELD = {"type": "string", "x-aip": TYPE}
 class Message:
     """A message to an agent, or an agent's answer that is one.
 
-    `parts` have the forms of a tool's answer (docs/tools.md): `{"type": "text", "text": …}`, `{"type": "data", "data": …}`,
-    `{"type": "blob", "uri": …, "mime": …, "data": …}` and others.
+    `parts` have the forms of a tool's answer (docs/guides/tools.md): `{"type": "text", "text": …}`, `{"type": "data", "data":
+    …}`, `{"type": "blob", "uri": …, "mime": …, "data": …}` and others.
     """
 
     parts: list[dict[str, Any]] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""An agent that buys from another project (docs/economy.md). A plan names it like any other:
+"""An agent that buys from another project (docs/advanced/economy.md). A plan names it like any other:
 
     agents:
       translator: {use: "aip.offers:Offer", config: {offer: acme/translate, price_max: 0.005}}

@@ -1,4 +1,5 @@
-"""The terms on which a capability runs (durable, an effect, approved first), and the times that agents name (docs/durable.md)."""
+"""The terms on which a capability runs (durable, an effect, approved first), and the times that agents name
+(docs/guides/durable.md)."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that w
 
 @dataclass(frozen=True, slots=True, init=False)
 class Approval:
-    """A person's approval that each call of a capability needs first (docs/durable.md).
+    """A person's approval that each call of a capability needs first (docs/guides/durable.md).
 
         aip.Approval("role:editor", "user:ada", when="usd > 50", question="Refund this?", expires="24h")
 

@@ -1,4 +1,4 @@
-"""Tests from real conversations: `aip.testing.play` runs an agent against a saved transcript (docs/testing.md)."""
+"""Tests from real conversations: `aip.testing.play` runs an agent against a saved transcript (docs/guides/testing.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-# A cluster on AWS, described for `aip cluster launch`. Every key is told in docs/deployment.md.
+# A cluster on AWS, described for `aip cluster launch`. Every key is told in docs/operate/deployment.md.
 name: aip
 provider: aws
 region: eu-central-1

@@ -1,4 +1,4 @@
-# A cluster on Google Cloud, described for `aip cluster launch`. Every key is told in docs/deployment.md.
+# A cluster on Google Cloud, described for `aip cluster launch`. Every key is told in docs/operate/deployment.md.
 name: aip
 provider: gcp
 region: europe-west3

@@ -1,4 +1,4 @@
-"""Writes docs/commands.md: every command of `aip` with its options, as its own `--help` describes them.
+"""Writes docs/reference/commands.md: every command of `aip` with its options, as its own `--help` describes them.
 
 `scripts/commands` runs it after a command or its help changed; a test compares the page with what this module makes.
 """

@@ -1,4 +1,4 @@
-"""Agents of other frameworks as agents of AIP: one line each, under the same guard and the same budget (docs/adapters.md).
+"""Agents of other frameworks as agents of AIP: one line each, under the same guard and the same budget (docs/guides/adapters.md).
 
     researcher = aip.adapters.pydantic_ai.agent_of(pydantic_agent, tools=["library.book.find"])
 

@@ -11,7 +11,7 @@ Mostly the framework asks the plan's model, and each request is reserved and pai
 client of its own (`OwnModel`), whose requests AIP does not see. Then the most that one run may cost, by its author's word, is
 reserved before the run, and what the framework reports is charged after it; usage that is not reported counts as reserved. The
 run is not stopped by its cost while it is under way: what goes beyond the reservation is charged as an overrun. Without prices
-such an agent is refused where money is limited, like a model without prices (docs/models.md, M5).
+such an agent is refused where money is limited, like a model without prices (docs/guides/models.md, M5).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The checkpointer of LangGraph agents: a graph's threads are kept in the agent's checkpoint, and survive the loss of its cell.
 
 LangGraph writes a checkpoint after each of its steps, and the writes of the nodes of a step as they end. Each of them is one
-checkpoint of the agent, so it is in the journal before the graph goes on (docs/semantics.md, A5), and a cell that lost the agent
-meanwhile is refused (A3).
+checkpoint of the agent, so it is in the journal before the graph goes on (docs/reference/semantics.md, A5), and a cell that lost
+the agent meanwhile is refused (A3).
 
 Kept is the latest checkpoint of each thread and namespace, with its writes: enough to go on, not enough to travel back in time.
 The threads that were used last are kept, within the two limits below; what a subgraph had written goes when the step of its

@@ -321,8 +321,8 @@ def distinct(answer: dict[str, Any], messages: Iterable[Mapping[str, Any]]) -> d
 class ExtraFields:
     """Fields beyond OpenAI's format that an endpoint wants back beside its model's answers.
 
-    Which these are differs between endpoints (docs/models.md); here they are all that the framework's message lacks. A message is
-    recognised by the id of its first tool call, or by its text.
+    Which these are differs between endpoints (docs/guides/models.md); here they are all that the framework's message lacks. A
+    message is recognised by the id of its first tool call, or by its text.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""`aip attest show | verify`: evidence of confidential virtual machines (docs/security.md)."""
+"""`aip attest show | verify`: evidence of confidential virtual machines (docs/operate/security.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip bank`: what projects owe each other (docs/economy.md)."""
+"""`aip bank`: what projects owe each other (docs/advanced/economy.md)."""
 
 from __future__ import annotations
 

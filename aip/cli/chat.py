@@ -1,4 +1,4 @@
-"""`aip chat`: a conversation with an agent in a terminal, or through a pipe (docs/chat.md).
+"""`aip chat`: a conversation with an agent in a terminal, or through a pipe (docs/guides/chat.md).
 
 A turn is a durable message, so only Ctrl-C stops it: after a closed terminal `--continue` finds it again. An approval is decided
 on a terminal only, and never by a line of piped input or by keys that were typed before it was shown.

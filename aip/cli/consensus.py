@@ -1,4 +1,4 @@
-"""`aip consensus`: the Raft group that keeps the replicas of a home (docs/replicas.md)."""
+"""`aip consensus`: the Raft group that keeps the replicas of a home (docs/advanced/replicas.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip conversations`: lists, shows, renames and deletes a person's own conversations (docs/chat.md)."""
+"""`aip conversations`: lists, shows, renames and deletes a person's own conversations (docs/guides/chat.md)."""
 
 from __future__ import annotations
 

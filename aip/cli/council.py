@@ -1,4 +1,4 @@
-"""`aip council`: projects that decide gates together (docs/councils.md)."""
+"""`aip council`: projects that decide gates together (docs/advanced/councils.md)."""
 
 from __future__ import annotations
 

@@ -197,7 +197,7 @@ def read_config(path: Path) -> EffectsConfig:
             return parse_yaml(file.read(FILE_BYTES_MAX + 1))
     except OSError as error:
         raise UsageError(
-            f"cannot read {path}: {error.strerror}", hint="docs/effects.md has an example"
+            f"cannot read {path}: {error.strerror}", hint="docs/guides/effects.md has an example"
         ) from None
 
 
@@ -263,7 +263,8 @@ def _read_request(request: str) -> Any:
         return json.loads(body)
     except (ValueError, RecursionError) as error:
         raise UsageError(
-            f"the request is not JSON: {error}", hint="docs/effects.md has an example for each connector"
+            f"the request is not JSON: {error}",
+            hint="docs/guides/effects.md has an example for each connector",
         ) from None
 
 

@@ -1,4 +1,4 @@
-"""`aip memory`: what agents remember. Each command is a call of the agent `memory/NAME` (docs/memory.md)."""
+"""`aip memory`: what agents remember. Each command is a call of the agent `memory/NAME` (docs/guides/memory.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip messages`: messages that AIP has promised to deliver (docs/messages.md)."""
+"""`aip messages`: messages that AIP has promised to deliver (docs/guides/messages.md)."""
 
 from __future__ import annotations
 

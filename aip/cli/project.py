@@ -391,7 +391,7 @@ def offer(
     within: float | None,
     withdraw: bool,
 ) -> None:
-    """Sell calls of a project's agents to other projects, or to anyone (docs/economy.md)."""
+    """Sell calls of a project's agents to other projects, or to anyone (docs/advanced/economy.md)."""
     from ..gateway.settings import load
     from ..ids import CAPABILITY, TYPE
     from ..projects import ProjectStore
@@ -430,7 +430,7 @@ def offer(
     said = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(made)["offers"], lambda: session.say(f"{project}/{name} {said}"))
     if anyone and load(session.home).payments is None:
-        session.say("strangers can buy it when gateway.yaml has `payments` (docs/economy.md)")
+        session.say("strangers can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)")
 
 
 def _plain(found: object) -> Json:

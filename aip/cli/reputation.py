@@ -1,4 +1,4 @@
-"""`aip reputation`: how well agents have worked, and the runs that count against one (docs/reputation.md)."""
+"""`aip reputation`: how well agents have worked, and the runs that count against one (docs/advanced/reputation.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip schedule`: submits plans on a schedule. The rules are explained in docs/plans.md."""
+"""`aip schedule`: submits plans on a schedule. The rules are explained in docs/reference/plans.md."""
 
 from __future__ import annotations
 

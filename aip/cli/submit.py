@@ -314,7 +314,9 @@ class JobPlatform:
     def _lost(self) -> PlatformUnavailable:
         output = "\n".join(text.line(line) for line in self._foreign_lines if line.strip())
         if "No module named" in output or "not found" in output:
-            hint = "install AIP in the Python environment of the cluster's Ray: see docs/deployment.md"
+            hint = (
+                "install AIP in the Python environment of the cluster's Ray: see docs/operate/deployment.md"
+            )
         else:
             hint = "if the run had started, it continues on the cluster"
         return PlatformUnavailable(

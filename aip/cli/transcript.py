@@ -1,4 +1,5 @@
-"""`aip transcript list | show | test`: what agents asked of their models and tools, and what came back (docs/transcripts.md)."""
+"""`aip transcript list | show | test`: what agents asked of their models and tools, and what came back
+(docs/guides/transcripts.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip transcript test`: a real conversation as a test, which needs neither a model nor a platform (docs/testing.md)."""
+"""`aip transcript test`: a real conversation as a test, which needs neither a model nor a platform (docs/guides/testing.md)."""
 
 from __future__ import annotations
 

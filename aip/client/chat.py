@@ -1,4 +1,4 @@
-"""Conversations for programs: `platform.chat`, on this machine or behind a gateway (docs/chat.md).
+"""Conversations for programs: `platform.chat`, on this machine or behind a gateway (docs/guides/chat.md).
 
 turn = platform.chat.send("Where is my order?", agent="desk.support")
 for event in platform.chat.events(turn["conversation"], turn["turn"]):

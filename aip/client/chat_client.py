@@ -127,7 +127,7 @@ def _read(given: Any, kind: Any, what: str) -> Any:
     try:
         return msgspec.convert(given, kind)
     except msgspec.ValidationError as error:
-        raise UsageError(f"invalid {what}: {error}", hint="see docs/chat.md") from None
+        raise UsageError(f"invalid {what}: {error}", hint="see docs/guides/chat.md") from None
 
 
 class LocalChat(ChatAPI):

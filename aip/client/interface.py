@@ -93,7 +93,7 @@ class TaskReader(RunReader, Protocol):
 
 
 class TranscriptSource(Protocol):
-    """Reads the transcripts of durable work (docs/transcripts.md)."""
+    """Reads the transcripts of durable work (docs/guides/transcripts.md)."""
 
     def transcripts(
         self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
@@ -124,7 +124,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     @property
     def chat(self) -> ChatAPI:
-        """This person's conversations with agents (docs/chat.md)."""
+        """This person's conversations with agents (docs/guides/chat.md)."""
         ...
 
     def close(self) -> None: ...
@@ -173,7 +173,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def approvals(self, *, all: bool = False) -> list[Json]:
-        """This person's open approvals and questions, and with `all` those of others (docs/approvals.md)."""
+        """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md)."""
         ...
 
     def decide_approval(
@@ -201,7 +201,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[Json]:
-        """Own and outside agents with this capability, ranked by words, reputation and liveness (docs/anp.md)."""
+        """Own and outside agents with this capability, ranked by words, reputation and liveness (docs/advanced/anp.md)."""
         ...
 
     def announce(self, card: Mapping[str, Any]) -> Json:
@@ -225,7 +225,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def agent(self, address: str) -> Json: ...
 
     def card(self, address: str) -> Json:
-        """The signed card of an agent: what strangers may know of it (docs/identity.md)."""
+        """The signed card of an agent: what strangers may know of it (docs/advanced/identity.md)."""
         ...
 
     def call(
@@ -308,7 +308,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def councils(self) -> list[Json]:
-        """Councils with their members and public keys (docs/councils.md)."""
+        """Councils with their members and public keys (docs/advanced/councils.md)."""
         ...
 
     def council(self, name: str) -> Json:
@@ -326,7 +326,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Json:
-        """The balance of a project, and what it has paid and received, by day (docs/economy.md)."""
+        """The balance of a project, and what it has paid and received, by day (docs/advanced/economy.md)."""
         ...
 
 

@@ -543,7 +543,7 @@ class Platform(PlatformAPI):
     def transcripts(
         self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
     ) -> dict[str, Any]:
-        """A page of the transcripts of durable work, the latest first (docs/transcripts.md)."""
+        """A page of the transcripts of durable work, the latest first (docs/guides/transcripts.md)."""
         return _transcripts(self.home).transcripts(
             run=run, task=task, agent=agent, limit=limit, before=before
         )
@@ -1131,7 +1131,7 @@ class StoredRuns(TaskReader):
     def transcripts(
         self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
     ) -> dict[str, Any]:
-        """A page of the transcripts of durable work, the latest first (docs/transcripts.md)."""
+        """A page of the transcripts of durable work, the latest first (docs/guides/transcripts.md)."""
         return _transcripts(self._home).transcripts(
             run=run, task=task, agent=agent, limit=limit, before=before
         )

@@ -357,7 +357,7 @@ class AgentApp:
                 methods |= route.methods or set()
         if methods:
             raise WrongMethod(request.method, path, sorted(methods))
-        raise NotFound(f"there is no {path}", hint="see docs/a2a.md")
+        raise NotFound(f"there is no {path}", hint="see docs/advanced/a2a.md")
 
 
 def check_type(request: Request) -> None:

@@ -199,9 +199,11 @@ async def error_response(request: Request, error: Exception) -> Response:
 async def _no_route(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     if error.status_code == 404:
-        return problem_response(NotFound(f"there is no {request.url.path}", hint="see docs/gateway.md"))
+        return problem_response(
+            NotFound(f"there is no {request.url.path}", hint="see docs/operate/gateway.md")
+        )
     return problem_response(
-        UsageError(f"{request.method} {request.url.path}: {error.detail}", hint="see docs/gateway.md")
+        UsageError(f"{request.method} {request.url.path}: {error.detail}", hint="see docs/operate/gateway.md")
     )
 
 

@@ -1,4 +1,4 @@
-"""Chat over HTTP: a person's conversations, their turns, and the events of a turn as Server-Sent Events (docs/chat.md)."""
+"""Chat over HTTP: a person's conversations, their turns, and the events of a turn as Server-Sent Events (docs/guides/chat.md)."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ async def read_body(request: Request, kind: type[M], most: int) -> M:
         if error.errors()[0]["type"] == "json_invalid":
             raise not_json(request, error.errors()[0]["msg"]) from None
         problems = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
-        raise UsageError(f"invalid request: {problems}", hint="see docs/gateway.md") from None
+        raise UsageError(f"invalid request: {problems}", hint="see docs/operate/gateway.md") from None
 
 
 def not_json(request: Request, why: str) -> InvalidPayload:

@@ -136,7 +136,7 @@ TOKENS = {
 
 
 class Payments(_Section):
-    """Where strangers pay for offers (docs/economy.md). To be paid needs no wallet's key."""
+    """Where strangers pay for offers (docs/advanced/economy.md). To be paid needs no wallet's key."""
 
     # It verifies and settles payments. Plain http only on this machine: who can change the answers can call for nothing.
     facilitator: Annotated[
@@ -206,5 +206,5 @@ def load(home: Home) -> GatewaySettings:
         return read_whole(home.root / FILE_NAME, GatewaySettings, FILE_BYTES_MAX)
     except SettingsInvalid as error:
         if error.hint == error.default_hint:  # That is about aip.yaml.
-            error.hint = "docs/gateway.md shows every setting"
+            error.hint = "docs/operate/gateway.md shows every setting"
         raise

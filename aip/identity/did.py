@@ -37,7 +37,8 @@ Keys = Mapping[str, Ed25519PublicKey]  # By the verification methods that proofs
 
 
 class ProofRefused(Refused):
-    """A document proves nothing here. `details["reason"]` says why, in one word that never changes (docs/identity.md)."""
+    """A document proves nothing here. `details["reason"]` says why, in one word that never changes
+    (docs/advanced/identity.md)."""
 
     code = "refused.proof"
 

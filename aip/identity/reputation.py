@@ -16,7 +16,7 @@ new one starts with the record of the one before it, which counts as ten observa
 
 One person counts as three observations of each factor of an agent at most, however many runs they have. Evidence from the runs
 of a person who brought the agent counts for that person alone. So reputations differ by who looks, and a person cannot raise
-their own agents in the eyes of others. docs/reputation.md says how many people it takes to do so together.
+their own agents in the eyes of others. docs/advanced/reputation.md says how many people it takes to do so together.
 
 `Beta.sample` is for Thompson sampling: whoever takes the agent with the highest sample takes each one as often as it is likely to
 be the best, so that good agents get the work and new ones a chance.

@@ -1,4 +1,4 @@
-"""Conversations, turns and their events as plain maps: the form in which clients see them (docs/chat.md)."""
+"""Conversations, turns and their events as plain maps: the form in which clients see them (docs/guides/chat.md)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """OpenAI's chat completions as values: requests, answers, and streamed answers. No I/O.
 
 The format is that of OpenAI's API reference, "Chat Completions", as its many imitators speak it. Their answers are not trusted:
-bytes that do not have the shape of an answer raise `Garbage` here, never a `KeyError` somewhere else. docs/models.md ("Endpoints
-that were tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this form with every API:
-`responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
+bytes that do not have the shape of an answer raise `Garbage` here, never a `KeyError` somewhere else. docs/guides/models.md
+("Endpoints that were tried") and `tests/models/vendors.py` list the differences between vendors. Callers use this form with every
+API: `responses.py` and `messages.py` translate from a `Request` and to an `Answer`.
 
 **Streams.** A streamed answer is a sequence of server-sent events (WHATWG HTML, 9.2) whose data are JSON chunks, ended by
 `[DONE]`. `StreamedAnswer` takes the bytes as they come, gives the deltas, and at the end the whole. A stream that ends before a

@@ -3,7 +3,8 @@
     answer = await ctx.model("search").embed(["a lamp", "a chair"])
     answer["vectors"], answer["usage"]["usd_micro"]
 
-One call is one request, under guarantees M1 to M5 (docs/models.md). Only the texts are paid for, at the model's input price.
+One call is one request, under guarantees M1 to M5 (docs/guides/models.md). Only the texts are paid for, at the model's input
+price.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ An ask is durable: after a crash, a question or an approval it gets the recorded
 behind them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
 (`runtime/tool_list.py`).
 
-In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/chat.md). An agent with
+In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). An agent with
 `memory.turns_max` keeps it by itself instead, and begins from that history.
 
 A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
@@ -590,7 +590,7 @@ def _settings_of(kind: type[LLMAgent]) -> dict[str, Any]:
         problem = error.errors(include_url=False)[0]
         raise UsageError(
             f"{kind.__name__}.{'.'.join(map(str, problem['loc']))}: {problem['msg']}",
-            hint="write it as in the `config` of a plan (docs/models.md), or give your attribute another name",
+            hint="write it as in the `config` of a plan (docs/guides/models.md), or give your attribute another name",
         ) from None
     return {name: getattr(read, name) for name in given}
 

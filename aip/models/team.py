@@ -1,4 +1,4 @@
-"""Teams: an `LLMAgent` delegates work to children, which it starts from agents of its plan (docs/teams.md).
+"""Teams: an `LLMAgent` delegates work to children, which it starts from agents of its plan (docs/guides/teams.md).
 
 Each member of a team is a tool of the model. Each call of that tool gets a child of its own:
 

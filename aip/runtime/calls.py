@@ -1,8 +1,8 @@
 """Open calls of a cell, with their callers and deadlines.
 
 A call is *open* from the guard's yes until its one outcome: the reply, an error made here, or the end of this cell. `OpenCalls`
-is the only place where outcomes are given, which is how "exactly one" holds (docs/semantics.md, D1): an outcome for a call that
-is not open is dropped. These end a call without its receiver:
+is the only place where outcomes are given, which is how "exactly one" holds (docs/reference/semantics.md, D1): an outcome for a
+call that is not open is dropped. These end a call without its receiver:
 
     deadline     one timer for all calls, which stands at the earliest deadline
     lost cell    the cell that it went to has left the membership (D5)

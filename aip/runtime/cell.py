@@ -12,9 +12,9 @@ Its parts, each with a state of its own:
 A cell is plain asyncio. Time, randomness, threads, transport, checkpoints and audit are handed in (`ports.py`), so the same code
 runs inside a Ray actor, in one process in a test, and on a virtual clock in the simulator.
 
-Guarantees (docs/semantics.md): every call ends in one outcome (D1), because `OpenCalls` gives outcomes once and three things
-watch every call: its deadline, the life of the cell it went to, and its caller's task. A cell does not know whether a message
-that was lost with its receiver was handled; nothing can.
+Guarantees (docs/reference/semantics.md): every call ends in one outcome (D1), because `OpenCalls` gives outcomes once and three
+things watch every call: its deadline, the life of the cell it went to, and its caller's task. A cell does not know whether a
+message that was lost with its receiver was handled; nothing can.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     [{"role": "user", "content": "Where is A17?"}, {"role": "assistant", "content": "On its way.", "extra": {…}}]
 
-`extra` has the fields that a model's endpoint wants back beside its answer (docs/models.md).
+`extra` has the fields that a model's endpoint wants back beside its answer (docs/guides/models.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The drain of a platform that is about to stop (docs/semantics.md, S1 to S3).
+"""The drain of a platform that is about to stop (docs/reference/semantics.md, S1 to S3).
 
 The orchestrator takes all processes through these steps, and asks again until each step is done everywhere:
 

@@ -1,4 +1,4 @@
-"""Fallback among models: a call that meets an outage goes to the next model of its `fallback` list (docs/models.md).
+"""Fallback among models: a call that meets an outage goes to the next model of its `fallback` list (docs/guides/models.md).
 
 Each further call is a message of the same turn. So the guard decides about it with the caller's rights, labels and budget, and
 trace and audit log show it. A recorded step has all of them within it: its record is the one answer.

@@ -10,8 +10,8 @@ together in the next. There is no timer: one message when idle, thousands under 
     refused              end in the refusal: the receiver's cell does not accept frames of this one
 
 `FrameReceiver` accepts the frames of other cells in their order. Frames are numbered over the life of the sending cell; one that
-is repeated, overtaken or of an older generation is refused whole (docs/semantics.md, D4). The numbers are remembered even while
-the sender is no member, since a cell that was taken for dead may be back. What its sender may not say is left out
+is repeated, overtaken or of an older generation is refused whole (docs/reference/semantics.md, D4). The numbers are remembered
+even while the sender is no member, since a cell that was taken for dead may be back. What its sender may not say is left out
 (`frame_auth.py`). Replies that are ready within a millisecond go back with the ack.
 """
 

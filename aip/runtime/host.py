@@ -1,8 +1,8 @@
 """The agents of a cell: how they start and leave, and how their mailboxes are served.
 
 Each agent handles one message at a time, unless it is reentrant, and each message ends in one answer. The one rule that carries
-the rest: *an activation acts only under an incarnation that its checkpoint shard granted* (docs/semantics.md, A2). The shard also
-says which cell holds the agent now. If that cell is alive it is asked to hand the agent over first (A4):
+the rest: *an activation acts only under an incarnation that its checkpoint shard granted* (docs/reference/semantics.md, A2). The
+shard also says which cell holds the agent now. If that cell is alive it is asked to hand the agent over first (A4):
 
     new owner                            old owner
     Claim ─────────────────────────────► finish running turns, `on_stop`, checkpoint

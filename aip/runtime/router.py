@@ -6,8 +6,8 @@
 
 A message whose receiver's mailbox is full, here or in another cell, goes to the *backlog* as well. It and every later message to
 the same receiver wait there in order and are offered again after a growing pause, so that one slow receiver holds up no other
-(docs/semantics.md, O3). Order per pair (O1) holds because a pair's messages take one path at a time: the mailbox, else the
-backlog, else one outbox.
+(docs/reference/semantics.md, O3). Order per pair (O1) holds because a pair's messages take one path at a time: the mailbox, else
+the backlog, else one outbox.
 """
 
 from __future__ import annotations

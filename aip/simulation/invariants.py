@@ -1,4 +1,4 @@
-"""Checks the promises of docs/semantics.md against what agents, callers and the outside world see.
+"""Checks the promises of docs/reference/semantics.md against what agents, callers and the outside world see.
 
 The checker does not look into the runtime. Agents report the messages that they got, callers the outcomes, the shard what it
 accepted, the outside world what was done to it. The checker keeps a much simpler model of each promise, and names the row that

@@ -1,8 +1,8 @@
 """The metrics of a platform: their table, their sums over processes, and their text for Prometheus.
 
-`METRICS` is the one table of names: `aip metrics`, the export through Ray, the table in docs/metrics.md, the dashboards and the
-alert rules are made from it or checked against it. A metric has at most one label, whose values come from a small set: a state, a
-code, a role, a unit. No label is an agent, a run or a pool, whose number grows with use.
+`METRICS` is the one table of names: `aip metrics`, the export through Ray, the table in docs/reference/metrics.md, the dashboards
+and the alert rules are made from it or checked against it. A metric has at most one label, whose values come from a small set: a
+state, a code, a role, a unit. No label is an agent, a run or a pool, whose number grows with use.
 
     COUNTER     only grows while its node agent lives; counts of ended processes stay in it
     GAUGE       the value now: the sum over the node's processes, or their greatest where `greatest` is set

@@ -1,4 +1,4 @@
-"""The steps of transcripts (docs/transcripts.md) as OpenTelemetry spans, within the trace of their run.
+"""The steps of transcripts (docs/guides/transcripts.md) as OpenTelemetry spans, within the trace of their run.
 
 A step that the trace has already, as a message from the audit log, adds its attributes to that span. All others are new spans
 below their attempt. Work that the trace lacks, such as a call to a service, gets a span for each attempt.

@@ -1,4 +1,4 @@
-# What to do about each alert stands under its name in docs/incidents.md. `page`: somebody looks now; `ticket`: today.
+# What to do about each alert stands under its name in docs/operate/incidents.md. `page`: somebody looks now; `ticket`: today.
 groups:
   - name: aip
     rules:

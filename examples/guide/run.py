@@ -1,4 +1,4 @@
-"""Runs a snippet of the architecture guide from docs/architecture-guide.md, unchanged, and prints what it found.
+"""Runs a snippet of the architecture guide from docs/internals/architecture-guide.md, unchanged, and prints what it found.
 
     python examples/guide/run.py              "Single Node": its `results`
     python examples/guide/run.py node1        the part of "Multi-Node Cluster" for that node; node3 prints its `card`
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "architecture-guide.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "internals" / "architecture-guide.md"
 SINGLE, MULTI = "### Single Node", "### Multi-Node Cluster"
 NODE = "# Node "
 

@@ -1,4 +1,5 @@
-"""`scripts/cluster/faults [--only NAME] [--json]`: hosts of a cluster fail, and the promises of docs/semantics.md are checked.
+"""`scripts/cluster/faults [--only NAME] [--json]`: hosts of a cluster fail, and the promises of docs/reference/semantics.md are
+checked.
 
 Each fault has a platform of its own: its control node on one host, agents on others, and clients that ask them all the time.
 What happened is printed as it happens, with each promise and whether it held; at the end, all faults in a line each.

@@ -1,4 +1,5 @@
-"""A node's lease over a slow link, on a virtual clock: it holds up to the round trip that docs/semantics.md names (K9)."""
+"""A node's lease over a slow link, on a virtual clock: it holds up to the round trip that docs/reference/semantics.md names
+(K9)."""
 
 from __future__ import annotations
 

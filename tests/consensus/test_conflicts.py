@@ -1,4 +1,4 @@
-"""The rules for conflicts in docs/semantics.md: what is merged may come in any order, and twice."""
+"""The rules for conflicts in docs/reference/semantics.md: what is merged may come in any order, and twice."""
 
 from __future__ import annotations
 

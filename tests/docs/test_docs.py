@@ -35,12 +35,12 @@ from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET, NOT_YET_USES, NOT
 from aip.settings import DEFAULT_LIMITS, Home
 
 ROOT = Path(__file__).parents[2]
-GUIDE = ROOT / "docs" / "architecture-guide.md"
-API = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
-COMMANDS = (ROOT / "docs" / "commands.md").read_text(encoding="utf-8")
-PLANS = (ROOT / "docs" / "plans.md").read_text(encoding="utf-8")
+GUIDE = ROOT / "docs" / "internals" / "architecture-guide.md"
+API = (ROOT / "docs" / "reference" / "api.md").read_text(encoding="utf-8")
+COMMANDS = (ROOT / "docs" / "reference" / "commands.md").read_text(encoding="utf-8")
+PLANS = (ROOT / "docs" / "reference" / "plans.md").read_text(encoding="utf-8")
 DOCUMENTS = sorted(
-    [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*/README.md")]
+    [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*/README.md")]
 )
 
 # Programs that documents may use beside `aip` and the scripts of this repository.
@@ -221,10 +221,10 @@ def test_every_link_between_documents_works(document: Path) -> None:
 
 
 def test_every_page_is_linked_from_the_readme_and_from_another_page() -> None:
-    pages = {page.name for page in (ROOT / "docs").glob("*.md")}
+    pages = {page.name for page in (ROOT / "docs").rglob("*.md")}
     linked = {
-        document: set(re.findall(r"\]\((?:docs/)?([\w-]+\.md)[)#]", document.read_text(encoding="utf-8")))
-        for document in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+        document: set(re.findall(r"\]\((?:[\w.]+/)*([\w-]+\.md)[)#]", document.read_text(encoding="utf-8")))
+        for document in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     }
     assert pages - linked.pop(ROOT / "README.md") == set()
     assert pages - set().union(*(names - {document.name} for document, names in linked.items())) == set()
@@ -322,7 +322,7 @@ def test_every_error_code_is_documented() -> None:
     for module in pkgutil.walk_packages(package.__path__, "aip."):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
-    pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
+    pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
     ours = {
         code for code, one in errors.AIPError.by_code.items() if one.__module__.partition(".")[0] == "aip"
     }

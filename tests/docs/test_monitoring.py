@@ -15,8 +15,8 @@ from aip.settings import DEFAULT_LIMITS
 from aip.telemetry.metrics import METRICS, metric_of
 
 ROOT = Path(__file__).parents[2]
-METRICS_PAGE = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
-INCIDENTS = (ROOT / "docs" / "incidents.md").read_text(encoding="utf-8")
+METRICS_PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
+INCIDENTS = (ROOT / "docs" / "operate" / "incidents.md").read_text(encoding="utf-8")
 RULES = yaml.safe_load((ROOT / "configs/prometheus/rules.yaml").read_text())["groups"][0]["rules"]
 DASHBOARDS = sorted((ROOT / "configs/grafana").glob("*.json"))
 

@@ -26,11 +26,15 @@ def loaded(folder: Path, text: str, encoding: str = "utf-8") -> GatewaySettings:
             ":4:5: `issuers.0` has no setting `audiance`",
             "did you mean `audience`?",
         ),
-        ("limits: {streams: 900}", ":1:19: `limits.streams` is 900; it must be 1 to 500", "docs/gateway.md"),
+        (
+            "limits: {streams: 900}",
+            ":1:19: `limits.streams` is 900; it must be 1 to 500",
+            "docs/operate/gateway.md",
+        ),
         ("public: [a]\npublic: [b]", ":2:1: `public` occurs twice", "line 1"),
-        ("public: greeter", ":1:9: `public` must be a list", "docs/gateway.md"),
+        ("public: greeter", ":1:9: `public` must be a list", "docs/operate/gateway.md"),
         ("limits:\n\tstreams: 3", ":2:1: here is a tab", "spaces"),
-        ("public: &all [*all]", "`public.0`", "docs/gateway.md"),
+        ("public: &all [*all]", "`public.0`", "docs/operate/gateway.md"),
     ],
 )
 def test_an_error_has_its_line_and_a_hint(tmp_path: Path, text: str, message: str, hint: str) -> None:

@@ -12,7 +12,7 @@ from kill_kit import Board, envelope, order
 from aip.governance.kill import LEVEL_RULES, Level, LevelRules, Treatment
 from aip.governance.kill.orders import level_table
 
-SEMANTICS = Path(__file__).parents[2] / "docs" / "semantics.md"
+SEMANTICS = Path(__file__).parents[2] / "docs" / "reference" / "semantics.md"
 
 
 def test_every_level_has_a_rung_and_they_are_in_order():

@@ -24,7 +24,13 @@ from aip.testing import configured, platform
 CALLS = 100
 MEGABYTE = 10**6
 # Words as people write them pack to about a third; a text of random letters would not, and one word again and again far better.
-WORDS = sorted(set((Path(__file__).parents[2] / "docs" / "semantics.md").read_text(encoding="utf-8").split()))
+WORDS = sorted(
+    set(
+        (Path(__file__).parents[2] / "docs" / "reference" / "semantics.md")
+        .read_text(encoding="utf-8")
+        .split()
+    )
+)
 
 
 def text(rng: random.Random, words: int) -> str:

@@ -1,4 +1,4 @@
-"""docs/plans.md is the reference of plan.yaml: its examples are plans, and it leaves out no key."""
+"""docs/reference/plans.md is the reference of plan.yaml: its examples are plans, and it leaves out no key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.vocabulary import KNOWN, NOT_YET
 
-PAGE = (Path(__file__).parents[2] / "docs" / "plans.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "plans.md").read_text()
 EXAMPLES = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
 REST = {  # What an example leaves out, since it is about something else.
     "apiVersion": "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: example}\n",

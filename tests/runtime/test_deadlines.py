@@ -1,4 +1,4 @@
-"""Deadlines of open calls, which one timer watches (docs/semantics.md, D1), tested in virtual time."""
+"""Deadlines of open calls, which one timer watches (docs/reference/semantics.md, D1), tested in virtual time."""
 
 from __future__ import annotations
 

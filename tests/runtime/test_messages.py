@@ -1,4 +1,4 @@
-"""Guarantees of docs/semantics.md in one process: calls, tells, streams, order, back-pressure and failure."""
+"""Guarantees of docs/reference/semantics.md in one process: calls, tells, streams, order, back-pressure and failure."""
 
 from __future__ import annotations
 

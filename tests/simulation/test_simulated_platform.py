@@ -1,4 +1,4 @@
-"""The simulated platform under every kind of fault keeps the guarantees of docs/semantics.md."""
+"""The simulated platform under every kind of fault keeps the guarantees of docs/reference/semantics.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`aip approve`: the list of what waits for a person, and their decisions (docs/approvals.md)."""
+"""`aip approve`: the list of what waits for a person, and their decisions (docs/guides/approvals.md)."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
         raise Unavailable(
             f"this machine gives no evidence: {reports}: {error.strerror}",
             hint="it has to be a SEV-SNP or TDX guest with Linux 6.7 or later, with configfs mounted, and this needs root;"
-            " Azure's virtual machines and the pods that `aip cluster` writes give none (docs/security.md)",
+            " Azure's virtual machines and the pods that `aip cluster` writes give none (docs/operate/security.md)",
         ) from None
     try:
         (request / "inblob").write_bytes(data)

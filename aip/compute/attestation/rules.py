@@ -30,7 +30,7 @@ from .evidence import Evidence
 IMAGES_MAX = 100  # Versions of an image that are in use at the same time.
 FILES_MAX = 100
 FILE_BYTES_MAX = 2**20
-EXAMPLE = "docs/security.md has an example; `aip attest show` on the machine prints rules for it"
+EXAMPLE = "docs/operate/security.md has an example; `aip attest show` on the machine prints rules for it"
 
 
 def _hex(digits: int) -> Callable[[Any], str]:
@@ -209,7 +209,7 @@ def _file(rules: Rules, name: str) -> bytes:
             data = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise NotFound(
-            f"{rules.path} names {path}: {error.strerror}", hint="docs/security.md says how to get it"
+            f"{rules.path} names {path}: {error.strerror}", hint="docs/operate/security.md says how to get it"
         ) from None
     if len(data) > FILE_BYTES_MAX:
         raise NotFound(

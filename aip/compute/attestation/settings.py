@@ -19,7 +19,9 @@ class NodeKind(Section):
 
     attest: Annotated[
         str,
-        Field(min_length=1, description="Rules for its evidence, a file in AIP_HOME (docs/security.md)."),
+        Field(
+            min_length=1, description="Rules for its evidence, a file in AIP_HOME (docs/operate/security.md)."
+        ),
     ]
 
 

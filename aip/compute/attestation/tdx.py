@@ -45,14 +45,14 @@ def verify(quote: bytes, collateral: str, at_s: float) -> Claims:
     if not collateral:
         raise NotAttested(
             "Intel's collateral for this quote is missing",
-            hint=f"fetch it, and name the file under `{TDX}.collateral` in the rules (docs/security.md)",
+            hint=f"fetch it, and name the file under `{TDX}.collateral` in the rules (docs/operate/security.md)",
         )
     at = int(at_s)
     try:
         known = library.QuoteCollateralV3.from_json(collateral)
     except ValueError as error:
         raise NotAttested(
-            f"the collateral is not valid: {error}", hint="fetch it anew (docs/security.md)"
+            f"the collateral is not valid: {error}", hint="fetch it anew (docs/operate/security.md)"
         ) from None
     try:
         verified = library.QuoteVerifier().verify_with_policy(

@@ -82,7 +82,7 @@ class HostFeatures:
             reasons = "; ".join(f"{feature} ({why})" for feature, why in missing.items())
             raise HostFeatureMissing(
                 f"isolation: container cannot be enforced here: missing {reasons}",
-                hint="run on a Linux where they are there (docs/sandbox.md); `aip doctor` lists what this machine has",
+                hint="run on a Linux where they are there (docs/guides/sandbox.md); `aip doctor` lists what this machine has",
                 missing=missing,
             )
 

@@ -59,7 +59,7 @@ def _read(found: dict[str, object]) -> HostFeatures:
     assert isinstance(why, dict)
     if HostFeature.USER in why and _filtered():
         why[HostFeature.USER] += (
-            "; the seccomp profile of this container? See docs/sandbox.md, In a container"
+            "; the seccomp profile of this container? See docs/guides/sandbox.md, In a container"
         )
     return HostFeatures(
         has=frozenset(HostFeature) - {HostFeature(name) for name in why},

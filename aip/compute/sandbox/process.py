@@ -53,7 +53,7 @@ _ENVIRONMENT = {
 
 _IMAGE_HINTS = {
     "python": "take an image with this machine's Python (same version, same libc), or one that has msgspec and pydantic",
-    "walls": "podman ignores limits that its control groups cannot hold: see docs/sandbox.md, or leave image out",
+    "walls": "podman ignores limits that its control groups cannot hold: see docs/guides/sandbox.md, or leave image out",
 }
 
 

@@ -170,7 +170,7 @@ def effects_in_doubt(entries: Iterable[Mapping[str, Any]]) -> list[dict[str, Any
     """Effects that began and did not end according to the log, in the order in which they began.
 
     An effect is entered before it begins, and again when it is done, failed or refused. A kill order may have cut it off between
-    the two: then a person has to look at the outside system (docs/semantics.md, E3).
+    the two: then a person has to look at the outside system (docs/reference/semantics.md, E3).
     """
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for entry in entries:

@@ -42,10 +42,10 @@ class StopOrder:
     by: str
     reason: str
     level: str
-    """How far it goes: throttle to lockdown (docs/semantics.md)."""
+    """How far it goes: throttle to lockdown (docs/reference/semantics.md)."""
     lifted: bool
     recorded_after_s: float | None
-    """From the order to its entry; the order was in force before (docs/semantics.md, K1)."""
+    """From the order to its entry; the order was in force before (docs/reference/semantics.md, K1)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class NotAllowed(Denied):
     """The connector's own allow-list or bounds refuse the request; nothing was done."""
 
     code = "refused.effect"
-    default_hint = "what a connector allows is in the operator's effects.yaml: see docs/effects.md"
+    default_hint = "what a connector allows is in the operator's effects.yaml: see docs/guides/effects.md"
 
 
 class ConnectorBusy(Refused):

@@ -1,9 +1,9 @@
 """Kill orders: their levels, their targets, and which of them stand. Pure.
 
-`LEVEL_RULES` defines what each level does; the guard, the cells and docs/semantics.md use it. From level to level no rule gets
-milder (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a message only
-the strictest matters. No level takes back what was done, or reaches a thread or process that acts outside AIP before its
-process is ended (terminate and above, `actors/nodes/agent.py`).
+`LEVEL_RULES` defines what each level does; the guard, the cells and docs/reference/semantics.md use it. From level to level no
+rule gets milder (`Treatment` is ordered from mild to strict, and a test checks the table), so of several orders that cover a
+message only the strictest matters. No level takes back what was done, or reaches a thread or process that acts outside AIP before
+its process is ended (terminate and above, `actors/nodes/agent.py`).
 
 An order names a target:
 
@@ -143,7 +143,7 @@ ENDING = Level.TERMINATE  # From this level on running turns are stopped, and ru
 
 
 def level_table() -> list[str]:
-    """The table of levels in docs/semantics.md."""
+    """The table of levels in docs/reference/semantics.md."""
     columns = [field.name.replace("_", " ") for field in fields(LevelRules)]
     lines = [f"| level | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
     for level, rules in LEVEL_RULES.items():

@@ -36,9 +36,7 @@ class UnclearApproval(PolicyError):
     """The obligation cannot be met by any person."""
 
     code = "policy.approval"
-    default_hint = (
-        'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/policies.md'
-    )
+    default_hint = 'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/guides/policies.md'
 
 
 class ApprovalObligation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -97,7 +97,7 @@ def unknown_connectors(plan: Plan, connectors: Collection[str]) -> Iterator[Prob
         for name in agent.effects:
             if name not in known:
                 hint = nearest(name, known) or (
-                    _listed(known) if known else "add it there, see docs/effects.md"
+                    _listed(known) if known else "add it there, see docs/guides/effects.md"
                 )
                 message = f"agents.{agent.name}.effects: the platform's effects.yaml has no {quoted(name)}"
                 yield _problem("check.effects", agent.position, message, hint)

@@ -240,7 +240,7 @@ TASK_KEYS = tuple(key for key in KNOWN["task"] if key not in ("agent", "capabili
 
 class MethodsInvalid(PlanInvalid):
     code = "plan.invalid.methods"
-    default_hint = "docs/planning.md has every key of methods.yaml"
+    default_hint = "docs/guides/planning.md has every key of methods.yaml"
 
 
 def parse_methods(

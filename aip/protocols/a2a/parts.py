@@ -1,4 +1,4 @@
-"""Parts of A2A messages and artifacts, and the parts of AIP's messages and answers (docs/tools.md). Pure.
+"""Parts of A2A messages and artifacts, and the parts of AIP's messages and answers (docs/guides/tools.md). Pure.
 
     AIP                                              A2A
     {"type": "text", "text"}                         text

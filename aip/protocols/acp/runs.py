@@ -13,7 +13,7 @@
 ACP's ids of runs are UUIDs. `run_id` writes the id of a message as one (version 7, RFC 9562: both begin with the time), and
 `message_id` reads it back.
 
-    part of ACP                                          part of AIP (docs/tools.md)
+    part of ACP                                          part of AIP (docs/guides/tools.md)
     text without a name                                  text, with `mime` unless it is text/plain
     application/json                                     data
     image/*, audio/* in base64                           image, audio

@@ -317,7 +317,9 @@ def create_app(problem: Problem, prefix: str) -> FastAPI:
         if isinstance(error, RequestValidationError):
             error = messages.invalid({**one, "loc": one["loc"][1:]} for one in error.errors())
         elif isinstance(error, HTTPException):
-            error = NotFound(f"there is no {request.method} {request.url.path}", hint="see docs/acp.md")
+            error = NotFound(
+                f"there is no {request.method} {request.url.path}", hint="see docs/advanced/acp.md"
+            )
         elif not isinstance(error, AIPError):
             error = AIPError("internal error: see the gateway's log")
         return problem(error)

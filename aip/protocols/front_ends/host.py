@@ -1,6 +1,6 @@
 """The conversations of one client, and what both protocols do alike with its history and its turns.
 
-Conversations, turns, events and interrupts are the maps of docs/chat.md.
+Conversations, turns, events and interrupts are the maps of docs/guides/chat.md.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ def parsed(kind: type[M], body: bytes) -> M:
         first = error.errors()[0]
         place = ".".join(map(str, first["loc"]))
         problem = f"{place}: {first['msg']}" if place else first["msg"]
-        raise UsageError(f"invalid request: {problem}", hint="see docs/front-ends.md", param=place) from None
+        raise UsageError(
+            f"invalid request: {problem}", hint="see docs/guides/front-ends.md", param=place
+        ) from None
 
 
 def text_in(content: str | Sequence[Part] | None) -> str:
