@@ -99,6 +99,8 @@ Covered = Callable[[Envelope], str]  # The level of the strictest order on a mes
 
 
 class UnknownObligation(PolicyError):
+    """The policy demands an obligation that this version of AIP does not know."""
+
     code = "policy.obligation"
     default_hint = "this version of AIP cannot meet what the policy obliges it to"
 

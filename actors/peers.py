@@ -53,7 +53,7 @@ NodeOf = Callable[[str], str | None]
 
 
 class NotOpen(PlatformUnavailable):
-    """An actor that has not restored its state yet, or is leaving. It has not handled the request."""
+    """A platform process has not restored its state yet, or is stopping. It did not handle the request."""
 
     code = "platform.unavailable.not_open"
 

@@ -50,13 +50,13 @@ Void = Callable[[Envelope, int], Killed | None]  # Whether a kill order revoked 
 
 
 class OtherProject(Denied):
-    """An agent of one project cannot reach those of another."""
+    """The message is addressed to an agent of another project."""
 
     code = "refused.project"
 
 
 class OtherPerson(Denied):
-    """A person's conversation answers nobody else."""
+    """The message is addressed to another person's conversation."""
 
     code = "refused.person"
     default_hint = "begin a conversation of your own, or call an agent that the project shares"

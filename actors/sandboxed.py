@@ -56,7 +56,7 @@ CAPABILITIES_MAX = 1_000
 
 
 class SandboxDown(Unavailable):
-    """The sandbox of this agent died repeatedly, and is not started for now."""
+    """The agent's sandbox died more than five times in a minute, and is not started for now."""
 
     code = "user.unavailable.sandbox_down"
 

@@ -28,7 +28,7 @@ from .launch.record import MARKER, read_record
 
 
 class PortTaken(UserError):
-    """Another program listens there."""
+    """Another platform or program listens on the gateway's port."""
 
     code = "user.port_taken"
     default_hint = "choose another port with --port, or end what has this one"

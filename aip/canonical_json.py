@@ -27,7 +27,7 @@ DEPTH_MAX = 100  # Deeper values could exhaust the stack of recursive readers.
 
 
 class NotCanonical(UserError):
-    """The value has no canonical form."""
+    """The value has no canonical JSON (RFC 8785): it holds invalid text, or a number that is not finite or too large."""
 
     code = "user.not_canonical"
 

@@ -66,30 +66,38 @@ class AIPError(Exception):
 
 
 class UserError(AIPError):
+    """The caller's input is wrong, and the same input fails again."""
+
     code = "user"
 
 
 class UsageError(UserError):
+    """The command or call cannot be executed as given."""
+
     code = "user.usage"
 
 
 class PlanInvalid(UserError):
-    """A plan that cannot be accepted. `details["problems"]` lists every problem found, each with line and column."""
+    """The plan is invalid. `details["problems"]` lists every problem, each with line and column."""
 
     code = "plan.invalid"
 
 
 class NotFound(UserError):
+    """The run, agent, secret or file does not exist."""
+
     code = "user.not_found"
 
 
 class InvalidPayload(UserError):
-    """A value that does not fit its schema, is too large, or cannot be serialised."""
+    """A value does not fit its schema, is too large, or cannot be serialised."""
 
     code = "payload.invalid"
 
 
 class UnknownCapability(UserError):
+    """The agent has no capability of this name."""
+
     code = "capability.unknown"
 
 
@@ -100,42 +108,58 @@ class Unavailable(UserError):
 
 
 class Refused(AIPError):
+    """The guard refused the message before it was sent."""
+
     code = "refused"
 
 
 class Killed(Refused):
+    """A kill order covers the sender, the receiver or the run."""
+
     code = "refused.killed"
     default_hint = "a kill order is in force: see `aip status`; `aip kill --lift` lifts one"
 
 
 class Denied(Refused):
+    """A rule or a person denied the request."""
+
     code = "refused.denied"
 
 
 class ApprovalNeeded(Refused):
-    """Allowed once a person approves. A run or the broker lets the work wait for that (`runtime/approval.py`)."""
+    """The call needs a person's approval, by its capability or by the policy. A client's call continues as the message
+    `details["message_id"]`.
+
+    A run or the broker lets the work wait for the decision (`runtime/approval.py`).
+    """
 
     code = "refused.approval"
     default_hint = "`aip approve` lists what waits for you"
 
 
 class ApprovalDenied(Denied):
-    """A person has denied this call, or nobody has approved it in time. Details: `by`, `comment`."""
+    """A person denied this call, or its approval expired. Details: `by`, `comment`."""
 
     code = "refused.denied.approval"
 
 
 class CircuitOpen(Refused):
+    """Calls to this capability kept failing, so its circuit breaker refuses calls for a while."""
+
     code = "refused.circuit_open"
     retryable = True
 
 
 class BulkheadFull(Refused):
+    """Too many calls to this capability are in progress."""
+
     code = "refused.bulkhead_full"
     retryable = True
 
 
 class BudgetExceeded(Refused):
+    """The budget has too little left for this work."""
+
     code = "refused.budget"
     default_hint = "raise the budget and resume: `aip resume RUN --budget UNIT=AMOUNT`"
 
@@ -149,10 +173,14 @@ class BudgetNotDrawn(BudgetExceeded):
 
 
 class Undelivered(AIPError):
+    """The platform could not finish the exchange."""
+
     code = "undelivered"
 
 
 class MailboxFull(Undelivered):
+    """The receiver's mailbox is full, and too many senders wait for it."""
+
     code = "undelivered.mailbox_full"
     retryable = True
     default_hint = "the receiver is slower than its senders: add replicas, or send less at once"
@@ -166,16 +194,20 @@ class AgentLost(Undelivered):
 
 
 class DeadlineExceeded(Undelivered):
+    """The deadline passed before the work ended."""
+
     code = "undelivered.deadline"
     retryable = True
 
 
 class Cancelled(Undelivered):
+    """The call or its run was cancelled."""
+
     code = "undelivered.cancelled"
 
 
 class Fenced(Undelivered):
-    """A newer incarnation of this agent exists, and actions of this one no longer count."""
+    """A newer incarnation of this agent exists, so checkpoints and effects of this one are refused."""
 
     code = "undelivered.fenced"
     retryable = True
@@ -189,12 +221,14 @@ class Upgraded(Undelivered):
 
 
 class Deadlock(Undelivered):
-    """Calls that wait for each other in a circle. `details["cycle"]` names the agents in order."""
+    """Calls wait for each other in a cycle. `details["cycle"]` names the agents in order."""
 
     code = "undelivered.deadlock"
 
 
 class PlatformUnavailable(Undelivered):
+    """The platform is not running, or does not answer."""
+
     code = "platform.unavailable"
     retryable = True
     default_hint = "start one with `aip up`, or see `aip doctor`"
@@ -215,9 +249,10 @@ class AgentFailed(AIPError):
 
 
 class InputNeeded(AIPError):
-    """An agent asks its caller (`runtime/question.py`). Call again with `answers`, and with the same idempotency key.
+    """The agent asks its caller a question. Details: `questions`, each with its `id`, `text` and the `schema` of its answer,
+    and the call's `idempotency_key`.
 
-    Details: `questions`, each with its `id`, `text` and the `schema` of its answer, and the call's `idempotency_key`.
+    Call again with `answers`, and with the same idempotency key (`runtime/question.py`).
     """
 
     code = "input.needed"
@@ -225,29 +260,37 @@ class InputNeeded(AIPError):
 
 
 class InputDeclined(AIPError):
-    """The caller does not answer an agent's question, or cannot."""
+    """The caller declined to answer an agent's question, or cannot answer."""
 
     code = "input.declined"
 
 
 class Sleeping(AIPError):
-    """Durable work waits in `ctx.sleep` until `details["until_s"]`. A run or the broker sends its message again then."""
+    """Durable work waits in `ctx.sleep` until `details["until_s"]`. A client's call continues as the message
+    `details["message_id"]`.
+
+    A run or the broker sends the message again at that time.
+    """
 
     code = "work.sleeping"
     default_hint = "the work continues by itself; call again with the same idempotency key for its outcome"
 
 
 class EffectInDoubt(AIPError):
+    """An effect began, and its outcome is unknown."""
+
     code = "effect.in_doubt"
     default_hint = "check the outside system, then resume with the effect's outcome or retry under a new key"
 
 
 class Corrupt(AIPError):
+    """Stored state is damaged: it does not verify."""
+
     code = "state.corrupt"
 
 
 class FromLater(AIPError):
-    """The stored state has the format of a later AIP. Nothing in it was changed."""
+    """A later version of AIP wrote this state. It was left unchanged."""
 
     code = "state.from_later"
     default_hint = "install the AIP that wrote it, or a later one"

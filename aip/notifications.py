@@ -162,9 +162,10 @@ class NotificationQueue:
 
 
 class NotDelivered(Undelivered):
-    """A receiver was not reached. `final`: give up. `left`: the addresses that were not reached, if others were.
+    """A notification did not reach its receiver.
 
-    `retry_after_s` is the pause that the receiver has asked for.
+    `final`: give up. `left`: the addresses that were not reached, if others were. `retry_after_s`: the pause that the receiver
+    has asked for.
     """
 
     code = "undelivered.notification"

@@ -23,36 +23,42 @@ CHAIN_MAX = 50  # Causes of causes that are looked through; a longer chain is a 
 
 
 class AdapterFailed(AgentFailed):
-    """The base of the errors that a framework raises by itself. Details: `framework`, `type`, `location`, `traceback`."""
+    """An agent framework raised an error of its own. Details: `framework`, `type`, `location`, `traceback`."""
 
     code = "adapter.failed"
     retryable = False
 
 
 class StepsExhausted(AdapterFailed):
+    """The framework reached its limit on steps."""
+
     code = "adapter.steps_exhausted"
     default_hint = "raise steps_max, or ask for less at once"
 
 
 class Misbehaved(AdapterFailed):
+    """The model's answer does not meet the framework's demands."""
+
     code = "adapter.misbehaved"
     retryable = True
     default_hint = "make the output type simpler, or take a better model"
 
 
 class GuardrailTripped(AdapterFailed):
+    """A guardrail of the OpenAI Agents SDK tripped."""
+
     code = "adapter.guardrail"
 
 
 class Interrupted(AdapterFailed):
-    """A graph that waits for a person. Details: `thread`, and `interrupts` as `[{"id", "value"}]`."""
+    """A LangGraph graph waits for a person. Details: `thread`, and `interrupts` as `[{"id", "value"}]`."""
 
     code = "adapter.interrupted"
     default_hint = "show the interrupts to a person, and call `resume` with the thread and the answer"
 
 
 class Unpriced(Refused):
-    """An agent with a model client of its own and without prices, under a budget that limits money."""
+    """The agent has a model client of its own and no prices, but a budget limits money."""
 
     code = "adapter.unpriced"
 

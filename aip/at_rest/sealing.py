@@ -27,7 +27,7 @@ OWNER_KEY_CHARS_MIN = 32
 
 
 class HomeKeyNeeded(UserError):
-    """Sealed files need the key of their owner, which is missing or another one. The files stay as they are."""
+    """The data directory is encrypted at rest, and its key is missing or wrong. The files are unchanged."""
 
     code = "user.home_key"
 

@@ -48,7 +48,7 @@ DOUBTS = (
 
 
 class NotBalanced(AIPError):
-    """The books do not add up."""
+    """The balances of the bank's accounts do not add up."""
 
     code = "bank.not_balanced"
     default_hint = "restore AIP_HOME/state/bank from a backup"

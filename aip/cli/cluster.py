@@ -32,7 +32,7 @@ class LaunchFailed(AIPError):
 
 
 class ManifestInvalid(AIPError):
-    """A launcher would refuse or misread this file."""
+    """`ray up` or KubeRay would refuse or misread this cluster file."""
 
     code = "cluster.invalid"
 

@@ -45,7 +45,7 @@ RS = "\x1e"
 
 
 class OtherVersion(PlatformUnavailable):
-    """The two ends of a submission have different versions of AIP."""
+    """Client and cluster have different versions of AIP."""
 
     code = "platform.unavailable.version"
     retryable = False

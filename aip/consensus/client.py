@@ -39,7 +39,7 @@ Span = tuple[File, File]  # The beginning of a file that is there already, and t
 
 
 class NotFetched(AIPError):
-    """No member that answers has an intact copy of a file."""
+    """No reachable member of the Raft group has an intact copy of a file."""
 
     code = "consensus.not_fetched"
     retryable = True

@@ -25,14 +25,14 @@ EMPTY = 1  # The checksum of no bytes.
 
 
 class Superseded(AIPError):
-    """Another home has written to the replicas since this one did."""
+    """Another data directory has taken over the replicas."""
 
     code = "consensus.superseded"
     default_hint = "end this platform with `aip down`; `aip up --restore` sets its state aside and takes that of the replicas"
 
 
 class OutOfStep(AIPError):
-    """A batch does not continue what the group has. Its writer has to begin a new term."""
+    """A write does not continue the file that the Raft group has, so its writer must begin a new term."""
 
     code = "consensus.out_of_step"
     retryable = True

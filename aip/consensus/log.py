@@ -21,13 +21,13 @@ NO_LIMIT = 2**62
 
 
 class Compacted(AIPError):
-    """An entry is no longer in the log: only a snapshot has what it led to."""
+    """The Raft log no longer has this entry: it was compacted into a snapshot."""
 
     code = "consensus.compacted"
 
 
 class LogBroken(AIPError):
-    """A member's log and what the others know of it contradict each other. The member must not go on."""
+    """A member's Raft log contradicts what the others know of it, so the member must stop."""
 
     code = "consensus.log_broken"
     default_hint = "remove this member and add an empty one"

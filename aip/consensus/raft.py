@@ -44,14 +44,14 @@ FROM_LEADER = frozenset({Kind.APPEND, Kind.HEARTBEAT, Kind.SNAPSHOT})
 
 
 class NotProposed(AIPError):
-    """The group did not take the entry: it has no leader, is changing it, or has too many entries under way."""
+    """The Raft group did not take the entry: it has no leader, is changing it, or has too many entries in flight."""
 
     code = "consensus.not_proposed"
     retryable = True
 
 
 class NoMember(AIPError):
-    """An answer came from somebody who does not belong to the group."""
+    """An answer came from a process that is no member of the Raft group."""
 
     code = "consensus.no_member"
 

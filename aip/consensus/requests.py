@@ -21,7 +21,7 @@ Transport = Callable[[int, bytes], Awaitable[bytes]]
 
 
 class NotNow(AIPError):
-    """A member cannot answer this now, mostly because it does not lead. `details["leader"]` may name the one that does."""
+    """This Raft member cannot answer now, usually because it is not the leader. `details["leader"]` may name the leader."""
 
     code = "consensus.not_now"
     retryable = True

@@ -25,7 +25,7 @@ from ..settings import Home
 
 
 class KeyReused(UserError):
-    """The idempotency key belongs to another submission."""
+    """The idempotency key belongs to another submission (422)."""
 
     code = "user.key_reused"
 

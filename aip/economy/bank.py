@@ -60,14 +60,14 @@ _MOVED, _HELD, _SETTLED, _CREDIT, _ASKED, _CLOSED = 1, 2, 3, 4, 5, 6
 
 
 class NoFunds(Refused):
-    """The account has less than was asked for. Nothing was moved."""
+    """The project's account has too little money for this payment."""
 
     code = "refused.funds"
     default_hint = "the platform's owner adds money: aip bank deposit PROJECT AMOUNT"
 
 
 class BankFull(Refused):
-    """The bank has as many accounts or open holds as it may have."""
+    """The bank has reached its limit of accounts or of open reservations."""
 
     code = "refused.bank_full"
     retryable = True

@@ -83,7 +83,7 @@ Note = Callable[[str, str, Mapping[str, Any]], None]
 
 
 class NotAllowed(Denied):
-    """The caller is known, and has not the role or the scope for the request."""
+    """The caller's role, or the scope of their key, does not allow the request."""
 
     code = "refused.role"
 

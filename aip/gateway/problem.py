@@ -62,7 +62,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class WrongMethod(UsageError):
-    """The path exists, and does not take this method."""
+    """The path does not take this HTTP method (405). The header `Allow` lists its methods."""
 
     code = "user.method"
 
@@ -73,29 +73,31 @@ class WrongMethod(UsageError):
 
 
 class TooLarge(InvalidPayload):
+    """The request body is too large for this path (413)."""
+
     code = "payload.too_large"
 
 
 class TooDeep(InvalidPayload):
-    """The body has lists in lists, or objects, beyond what agents take."""
+    """The request body is nested deeper than 64 levels (400)."""
 
     code = "payload.too_deep"
 
 
 class Malformed(InvalidPayload):
-    """The body is no JSON."""
+    """The request body is not JSON (400)."""
 
     code = "payload.malformed"
 
 
 class MediaType(InvalidPayload):
-    """The body has a format, or a compression, that no path takes."""
+    """The request body has an unsupported media type, or is compressed (415)."""
 
     code = "payload.media_type"
 
 
 class ForeignHost(Refused):
-    """A request for a host that is not known to be this gateway, or from a page on another one."""
+    """The request names a host that is not known to be this gateway, or comes from a page of another site (403)."""
 
     code = "refused.host"
 

@@ -30,7 +30,7 @@ IPV6_NETWORK_BITS = 64  # One IPv6 client has 2**64 addresses for itself.
 
 
 class TooOften(Refused):
-    """More requests a second than one caller may send."""
+    """A caller, or an address without a valid key, exceeded its rate limit (429, with `Retry-After`)."""
 
     code = "refused.rate"
     retryable = True

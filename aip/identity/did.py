@@ -37,8 +37,10 @@ Keys = Mapping[str, Ed25519PublicKey]  # By the verification methods that proofs
 
 
 class ProofRefused(Refused):
-    """A document proves nothing here. `details["reason"]` says why, in one word that never changes
-    (docs/advanced/identity.md)."""
+    """A credential, presentation or signed document does not verify. `details["reason"]` has a stable word for the cause.
+
+    docs/advanced/identity.md lists the words.
+    """
 
     code = "refused.proof"
 

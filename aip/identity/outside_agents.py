@@ -59,7 +59,7 @@ class Announced(msgspec.Struct, frozen=True):
 
 
 class RegistryFull(Refused):
-    """A project has as many outside agents as it may have, and none of them is lost."""
+    """The project has reached its limit of external agents, or of the bytes of their cards."""
 
     code = "refused.registry_full"
     retryable = True

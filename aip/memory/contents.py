@@ -50,7 +50,7 @@ RECORD_KIND = 1
 
 
 class MemoryFull(AIPError):
-    """The memory is full, and everything in it is pinned."""
+    """The memory is full and all its items are pinned, or one item has too many relations."""
 
     code = "memory.full"
     default_hint = "forget something, or begin another memory"

@@ -50,7 +50,7 @@ _ID = re.compile(r"(?!\.+\Z)[A-Za-z0-9_.:-]{1,128}")  # `..` is no part of a URL
 
 
 class ChatLimit(Refused):
-    """A conversation, those of a person or those of a project have reached a limit."""
+    """A conversation is full, or a person or project has too many conversations."""
 
     code = "refused.chat_limit"
     default_hint = "delete conversations that are no longer needed"

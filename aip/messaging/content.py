@@ -19,7 +19,7 @@ ASK = "ask"
 
 
 class UnfitContent(InvalidPayload):
-    """The message has files, and the capability takes none."""
+    """The message has files, but the capability takes none. Give it a parameter `message: aip.Message`."""
 
     code = "payload.content"
 

@@ -23,7 +23,7 @@ Future = asyncio.Future[None]
 
 
 class UpdatesLost(Undelivered):
-    """A watcher is too far behind."""
+    """A client reads the updates of a message more slowly than its agent writes them."""
 
     code = "undelivered.updates"
     retryable = True

@@ -35,7 +35,9 @@ TEXT_TOKENS = (
 
 
 class WrongDimensions(ModelFailed):
-    """The vectors have another length than was asked for, or one that does not fit into a message."""
+    """The endpoint ignored `dimensions`, or the vectors do not fit into a message. Leave out `dimensions`, or embed fewer
+    texts.
+    """
 
     code = "model.dimensions"
     retryable = False

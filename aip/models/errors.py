@@ -46,7 +46,9 @@ QUOTE_CHARS_MAX = 500
 
 
 class ModelFailed(AgentFailed):
-    """The base of endpoints' errors. `cost_unknown`: tokens may have been spent, and were not reported."""
+    """A model's endpoint failed: the base of the `model.*` errors. `cost_unknown`: tokens may have been spent, and were not
+    reported.
+    """
 
     code = "model.failed"
     retried: ClassVar[bool] = False
@@ -68,18 +70,24 @@ class ModelFailed(AgentFailed):
 
 
 class RateLimited(ModelFailed):
+    """The model's endpoint answered 429: too many requests."""
+
     code = "model.rate_limited"
     retried = True
     default_hint = "lower the model's concurrency, or ask its provider for more"
 
 
 class Unreachable(ModelFailed):
+    """The model's endpoint cannot be reached, or answered 5xx, 408, or an error in the body of a 200."""
+
     code = "model.unreachable"
     retried = True
     default_hint = "is base_url right, and the endpoint up?"
 
 
 class CutOff(ModelFailed):
+    """The model's answer broke off: a time-out, a broken connection or an incomplete stream."""
+
     code = "model.cut_off"
     retried = True
     default_hint = "raise timeout_s or idle_timeout_s of the model if it is only slow"
@@ -89,6 +97,8 @@ class CutOff(ModelFailed):
 
 
 class Garbage(ModelFailed):
+    """The answer of the model's endpoint is unreadable."""
+
     code = "model.garbage"
     retried = True
     default_hint = "does base_url speak the model's `api`? By default that is OpenAI's chat completions"
@@ -98,6 +108,8 @@ class Garbage(ModelFailed):
 
 
 class Rejected(ModelFailed):
+    """The model's endpoint rejected the request or the key. The message has its reason."""
+
     code = "model.rejected"
     retryable = False
 
@@ -118,6 +130,8 @@ class QuotaExhausted(ModelFailed):
 
 
 class PromptTooLong(ModelFailed):
+    """The prompt does not fit into the model's context window."""
+
     code = "model.too_long"
     retryable = False
     default_hint = (
@@ -159,13 +173,15 @@ class EmptyAnswer(ModelFailed):
 
 
 class Unstructured(ModelFailed):
+    """The model's answer does not fit the requested schema, even after one repair."""
+
     code = "model.unstructured"
     retryable = False
     default_hint = "make the schema simpler, raise max_output_tokens, or take a larger model"
 
 
 class Unpriced(Refused):
-    """A model without a price, asked under a budget that limits money."""
+    """The model has no `prices`, but a budget limits money. Set its prices, to zero if it is free."""
 
     code = "model.unpriced"
 

@@ -61,7 +61,7 @@ class Sender(Protocol):
 
 
 class CallLimitReached(Refused):
-    """The caller's own limit for one call, not an account: raising a budget does not help."""
+    """The `limit` of this model call is used up. Raise that limit: a larger budget does not help."""
 
     code = "refused.call_limit"
 

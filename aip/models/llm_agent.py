@@ -647,23 +647,29 @@ def _schema_of(output: Any) -> dict[str, Any] | None:
 
 
 class AskFailed(AgentFailed):
-    """The base of the errors that end an ask without an answer."""
+    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
 
     code = "llm.failed"
     retryable = False
 
 
 class Looped(AskFailed):
+    """The model made the same tool call with the same arguments a third time."""
+
     code = "llm.looped"
     default_hint = "say in the instructions what to do with that answer, or take a better model"
 
 
 class StepsExhausted(AskFailed):
+    """The model was called `steps_max` times without a final answer."""
+
     code = "llm.steps_exhausted"
     default_hint = "raise steps_max, or ask for less at once"
 
 
 class BadArguments(AskFailed):
+    """The model twice wrote arguments that are no JSON object or do not fit the tool."""
+
     code = "llm.bad_arguments"
     default_hint = "describe the tool's parameters better, or take a better model"
 

@@ -94,7 +94,7 @@ Members = Annotated[
 
 
 class PartSpent(AgentFailed):
-    """A team or a child has used up its part. Unlike `BudgetExceeded` it pauses no run: a larger budget would not help."""
+    """A team or a child agent has used up its part of the budget. Unlike `BudgetExceeded`, this pauses no run."""
 
     code = "llm.budget_spent"
     retryable = False
@@ -102,6 +102,8 @@ class PartSpent(AgentFailed):
 
 
 class TooManyChildren(Refused):
+    """An ask has delegated to more child agents than `children_max`."""
+
     code = "refused.children"
     default_hint = "raise children_max"
 

@@ -56,6 +56,8 @@ class ArtifactRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StorageFull(AIPError):
+    """The disk has no room for a result of a run."""
+
     code = "artifact.storage_full"
     default_hint = "free disk space, or delete old runs: `aip run list` shows them"
 

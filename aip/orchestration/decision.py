@@ -33,10 +33,14 @@ ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message 
 
 
 class GateDenied(Refused):
+    """A person denied the gate, or it expired with the default `deny`."""
+
     code = "gate.denied"
 
 
 class TooManyGates(Refused):
+    """The run has reached its limit of 256 approvals and questions, or of 2 Mi characters of arguments that await approval."""
+
     code = "gate.limit"
     default_hint = "ask less often (`when` of the approval), or divide the work among several runs"
 

@@ -55,7 +55,9 @@ class ResultExpired(UserError):
 
 
 class OutputInvalid(AgentFailed):
-    """Details: `pointer` (RFC 6901) to the invalid value, `position` of the rule in the plan."""
+    """An agent's answer does not match its task's `output`. Details: `pointer` (RFC 6901) to the invalid value, `position` of
+    the rule in the plan.
+    """
 
     code = "agent.output_invalid"
     default_hint = (

@@ -63,16 +63,22 @@ Ranking = Sequence[str]
 
 
 class NoQuorum(AIPError):
+    """A vote got fewer valid votes than its `quorum`."""
+
     code = "vote.no_quorum"
     default_hint = "find out why voters failed or answered without a `vote`, then retry from this task"
 
 
 class Undecided(AIPError):
+    """No answer of a vote passed its `threshold`."""
+
     code = "vote.undecided"
     default_hint = "use an odd number of voters, or a lower threshold"
 
 
 class NoBids(AIPError):
+    """A market got no valid bid within its `max_price`."""
+
     code = "market.no_bids"
     default_hint = "raise max_price, or find out why the agents made no valid bid"
 

@@ -26,7 +26,10 @@ from .quota import PoolAgents, SlotUsage
 
 
 class RunQueued(Refused):
-    """A run that is to continue waits for slots. It keeps its place in the queue while it is asked for again."""
+    """The run cannot continue yet, because other runs occupy the slots that it needs (429, with `Retry-After`).
+
+    It keeps its place in the queue while the request is repeated.
+    """
 
     code = "refused.turn"
     retryable = True

@@ -184,7 +184,10 @@ TEXT_CHARS_MAX = 200
 
 
 class KeyRefused(Refused):
-    """The key is unknown, wrong or no longer valid. The error never says which part of a key was wrong."""
+    """The key or token is missing, wrong or no longer valid (401).
+
+    The error never says which part of a key was wrong.
+    """
 
     code = "refused.key"
     default_hint = "log in again: aip login URL"

@@ -35,7 +35,9 @@ DAY_S = 86_400
 
 
 class QuotaExceeded(BudgetExceeded):
-    """The project has less left than this needs. `details` has the quota's name, its use, the request and the limit."""
+    """The project's quota has too little left for this run or call (429). `details` has the quota's name, its use, the request
+    and the limit.
+    """
 
     code = "refused.quota"
     retryable = True

@@ -32,7 +32,7 @@ SEALING_LOOK_S = 0.01
 
 
 class JournalHeld(AIPError):
-    """Another writer has this folder open. Details: `folder`, `holder`."""
+    """Another process has this journal open for writing. Details: `folder`, `holder`."""
 
     code = "journal.held"
     retryable = True

@@ -40,7 +40,7 @@ NAMES_MAX = 100_000  # Whose newest generation is remembered: every run of a pla
 
 
 class PeerNotAuthenticated(Refused):
-    """A request does not prove which process of this platform sends it."""
+    """The request does not prove which process of this platform sent it."""
 
     code = "refused.speaker"
     default_hint = "only processes of this platform may connect here: use `aip.connect()`, or `aip call`"

@@ -50,7 +50,7 @@ _LN2 = 0.6931471805599453
 
 
 class NoCell(PlatformUnavailable):
-    """The agent's type is deployed, and no living cell may own the agent just now."""
+    """The agent's type is deployed, but no live cell can host the agent at this moment."""
 
     code = "platform.unavailable.no_cell"
     default_hint = "its pool has no cell to give it; see `aip status`"

@@ -27,7 +27,7 @@ _STEP_KEYS = {"number", "kind", "name", "agent", "capability", "request", "resul
 
 
 class NotReplayed(Refused):
-    """A replay does not reach outside, and has no record to answer from."""
+    """A replay performs no effects, and has no recorded answer for this step."""
 
     code = "refused.not_replayed"
 

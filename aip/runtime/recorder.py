@@ -90,7 +90,7 @@ _parts = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 class StepsDiverged(AIPError):
-    """A repeated attempt wants to act otherwise than its records say. Nothing was done."""
+    """A repeated attempt would act differently from its recorded steps. The step was not performed."""
 
     code = "steps.diverged"
     default_hint = (

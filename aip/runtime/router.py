@@ -37,7 +37,7 @@ TAKEN_WITHIN_S = 1.0
 
 
 class Overtaken(Undelivered):
-    """A later message of the same sender was received first, so this one may not start any more (semantics O1)."""
+    """A later message of the same sender arrived first, so this one may no longer start (guarantee O1)."""
 
     code = "undelivered.overtaken"
     retryable = True

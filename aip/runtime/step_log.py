@@ -38,7 +38,7 @@ class Superseded(Undelivered):
 
 
 class StepsLost(AIPError):
-    """An entry did not reach the journal, so those behind it cannot be recorded."""
+    """A step did not reach the journal, so later steps cannot be recorded."""
 
     code = "steps.lost"
     retryable = True

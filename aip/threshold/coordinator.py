@@ -39,7 +39,7 @@ Transport = Callable[
 
 
 class TooFewHolders(PlatformUnavailable):
-    """Fewer holders of a key have done their part than it takes. Nothing was changed."""
+    """Too few nodes that hold shares of a key took part, so the key was neither used nor changed."""
 
     code = "platform.unavailable.too_few_holders"
     default_hint = "bring their nodes back (`aip keys` lists them); if they are lost, use `aip keys recover`"

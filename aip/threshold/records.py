@@ -27,7 +27,7 @@ encode = msgspec.msgpack.encode
 
 
 class HolderRefused(Refused):
-    """A holder does not take a step whose conditions it could not verify."""
+    """A node that holds a key share refused a step, because it could not verify its conditions."""
 
     code = "refused.holder"
 

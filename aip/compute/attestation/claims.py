@@ -11,7 +11,7 @@ SEV_SNP, TDX = "sev_snp", "tdx"
 
 
 class NotAttested(Refused):
-    """Evidence that does not prove what the owner's rules demand."""
+    """A node's attestation evidence does not meet the owner's rules."""
 
     code = "refused.attestation"
 

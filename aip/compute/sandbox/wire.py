@@ -33,7 +33,7 @@ Narrowed = Annotated[list[Name], Meta(min_length=1, max_length=PATTERNS_MAX)]
 
 
 class BrokenFrame(AIPError):
-    """Invalid bytes: their sender is broken or hostile, and nothing after them can be read."""
+    """A sandboxed process sent bytes that are no valid frame, so the rest of its output cannot be read."""
 
     code = "sandbox.broken_frame"
 

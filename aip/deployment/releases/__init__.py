@@ -39,12 +39,14 @@ ARCHIVE_BYTES_MAX = DEFAULT_LIMITS.bundle_bytes_max * 5 // 4
 
 
 class ReleaseRefused(AIPError):
-    """A release that this platform does not take."""
+    """The platform refuses a signed release: the base of the `release.*` errors."""
 
     code = "release"
 
 
 class ReleaseOlder(ReleaseRefused):
+    """The release is older than one that this platform has seen, or mixes parts of two."""
+
     code = "release.older"
     default_hint = (
         "the server has an old copy: publish again. To go back to older code, make a new release of it"
@@ -52,26 +54,38 @@ class ReleaseOlder(ReleaseRefused):
 
 
 class ReleaseExpired(ReleaseRefused):
+    """The release was not renewed in time, or the server hides newer ones."""
+
     code = "release.expired"
     default_hint = "its publisher renews it: aip release publish FOLDER --key FILE"
 
 
 class ReleaseUnsigned(ReleaseRefused):
+    """The release has too few valid signatures."""
+
     code = "release.unsigned"
     default_hint = "do not use this code before you know why; `aip release root FOLDER` shows who has signed"
 
 
 class ReleaseAltered(ReleaseRefused):
+    """The release was changed or truncated after it was signed."""
+
     code = "release.altered"
     default_hint = "try again in a minute, in case it was being published; then ask its publisher"
 
 
 class ReleaseTooLarge(ReleaseRefused):
+    """The release is longer than its signed length, or than 40 MiB."""
+
     code = "release.too_large"
     default_hint = "no release is that large: ask its publisher what the server sends"
 
 
 class ReleaseUnreachable(ReleaseRefused):
+    """The release cannot be fetched: no answer, more than five redirects or one to plain http, or more than ten minutes for a
+    file.
+    """
+
     code = "release.unreachable"
     retryable = True
     default_hint = "try again later; the agents go on as they are"

@@ -46,7 +46,7 @@ _NODE = repeat(b"\x01")
 
 
 class Unverified(AIPError):
-    """A proof or a signature does not hold."""
+    """A proof or a signature of the audit log does not verify."""
 
     code = "audit.unverified"
     default_hint = "treat the data as changed, and compare it with a checkpoint that was kept elsewhere"

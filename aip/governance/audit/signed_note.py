@@ -60,7 +60,7 @@ _PRIVATE = "PRIVATE+KEY"
 
 
 class KeyUnsafe(AIPError):
-    """The file of a signing key cannot be used."""
+    """The file of a signing key is invalid, or readable by other users."""
 
     code = "audit.key_unsafe"
 

@@ -35,12 +35,14 @@ from .signed_note import Checkpoint, Signer, Unverified, Verifier, open_note, pa
 
 
 class WitnessRefused(AIPError):
-    """The witness does not cosign this checkpoint."""
+    """The witness refuses to cosign this checkpoint of the audit log."""
 
     code = "witness.refused"
 
 
 class UnknownLog(WitnessRefused):
+    """The witness does not know the log that the checkpoint names."""
+
     code = "witness.unknown_log"
 
 
@@ -51,6 +53,8 @@ class NotTheLog(WitnessRefused):
 
 
 class BadRequest(WitnessRefused):
+    """The request to the witness is invalid."""
+
     code = "witness.bad_request"
 
 

@@ -45,14 +45,14 @@ _json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=Fa
 
 
 class NotAllowed(Denied):
-    """The connector's own allow-list or bounds refuse the request; nothing was done."""
+    """The connector's allow-list or bounds refuse the request. The effect was not performed."""
 
     code = "refused.effect"
     default_hint = "what a connector allows is in the operator's effects.yaml: see docs/guides/effects.md"
 
 
 class ConnectorBusy(Refused):
-    """Too many effects of one connector for its rate or its queue."""
+    """The connector's rate limit or queue is exhausted. Details: `retry_after_s`."""
 
     code = "refused.effect_busy"
     retryable = True
@@ -60,7 +60,7 @@ class ConnectorBusy(Refused):
 
 
 class EffectFailed(AIPError):
-    """The effect was certainly not done. It may be tried again under the same key."""
+    """The effect failed and changed nothing, so it may be tried again under the same key."""
 
     code = "effect.failed"
     retryable = True

@@ -39,9 +39,10 @@ ID_BITS = 90  # Of a message's id.
 
 
 class NotTaken(EffectFailed):
-    """The receiver does not take the effect now. `details["away"]`: it cannot be reached, so other effects need not try.
+    """The receiver does not accept the effect at this moment.
 
-    `details["retry_after_s"]` is the pause that it has asked for.
+    `details["away"]`: it cannot be reached, so other effects need not try. `details["retry_after_s"]` is the pause that it has
+    asked for.
     """
 
     code = "effect.not_taken"

@@ -57,7 +57,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class StampInvalid(Refused):
-    """The request for an effect does not prove which cell sends it."""
+    """The stamp of an effect request, which proves the sending cell, is forged, altered, expired or already used."""
 
     code = "refused.stamp"
     default_hint = "effects are asked for with ctx.effect(connector, …), by the cell that hosts the agent"

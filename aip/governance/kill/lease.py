@@ -56,7 +56,7 @@ def boot_ns() -> int:
 
 
 class LeaseLapsed(Refused):
-    """This node has not reached the kill switch, so an unknown order may stand."""
+    """This node has lost contact with the kill switch, so no effect begins on it (guarantee K9)."""
 
     code = "refused.lease"
     retryable = True
@@ -64,7 +64,7 @@ class LeaseLapsed(Refused):
 
 
 class SiteAlone(Refused):
-    """This platform is a site, and has not heard from its headquarters for too long."""
+    """This site has not heard from its headquarters for too long, so no effect begins (guarantee K11)."""
 
     code = "refused.alone"
     retryable = True
@@ -72,7 +72,10 @@ class SiteAlone(Refused):
 
 
 class FenceChanged(UsageError):
-    """The kill switch lost orders, or is another one than before. The node stores nothing and gets no term."""
+    """This node's kill fence has orders that the kill switch lacks, or comes from another kill switch.
+
+    The node stores nothing and gets no term.
+    """
 
     code = "user.fence_changed"
     default_hint = "restore state/kill on the kill switch's node from its snapshot"

@@ -49,6 +49,8 @@ KEY_FILE_BYTES_MAX = 4_096
 
 
 class ResetRefused(Denied):
+    """The reset of a kill order lacks signatures, has expired, was already used, or names another order or platform."""
+
     code = "refused.reset"
     default_hint = "see `aip kill status`, and `aip kill reset make TARGET` for a fresh one"
 

@@ -33,7 +33,7 @@ Approver = Annotated[str, Meta(pattern=r"^(user|role):[^\s:=]{1,128}$")]
 
 
 class UnclearApproval(PolicyError):
-    """The obligation cannot be met by any person."""
+    """No person can give the demanded approval: its role does not exist, it has no approvers, or its duration is invalid."""
 
     code = "policy.approval"
     default_hint = 'such as {"kind": "approval", "approvers": ["role:editor"], "expires": "24h"}; see docs/guides/policies.md'

@@ -39,18 +39,20 @@ UNDEFINED: Final = Undefined.UNDEFINED
 
 
 class PolicyError(AIPError):
-    """An engine could not evaluate. `engine.decide` turns it into a denial."""
+    """A policy engine could not evaluate the policy. The message is denied under the rule `policy.fault`."""
 
     code = "policy.error"
 
 
 class PolicyTimeout(PolicyError):
+    """A policy engine ran out of time. The message is denied under the rule `policy.fault`."""
+
     code = "policy.timeout"
     retryable = True
 
 
 class BundleRejected(UserError):
-    """The bundle is unreadable, unsigned or unparsable, or fails its own tests."""
+    """The policy bundle is unreadable, unsigned or unparsable, or fails its own tests."""
 
     code = "policy.bundle_rejected"
     default_hint = "`aip policy check FOLDER` lists every problem of a bundle"

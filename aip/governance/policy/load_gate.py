@@ -112,7 +112,7 @@ class Certificate(msgspec.Struct, frozen=True):
 
 
 class NotCertified(PolicyError):
-    """The faster engine decided differently. `details["differences"]` shows the first inputs."""
+    """The fast policy engine decided differently from the reference engine. `details["differences"]` shows the first inputs."""
 
     code = "policy.not_certified"
     default_hint = (
@@ -130,7 +130,7 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 class ChildDied(BundleRejected):
-    """The reference engine ended its process."""
+    """The process of the reference policy engine ended while it tested a policy."""
 
     code = "policy.engine_died"
 

@@ -119,7 +119,7 @@ def load_settings(home: Home) -> OpaSettings:
 
 
 class OpaUnanswered(Refused):
-    """The organisation's server gave no decision. Nothing was allowed, and it may be asked again."""
+    """The organisation's OPA server gave no decision, so the effect was not performed."""
 
     code = "refused.opa"
     retryable = True

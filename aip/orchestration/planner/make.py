@@ -59,7 +59,9 @@ FILE = "plan.yaml"
 
 
 class NoMethod(PlanInvalid):
-    """There is no plan. `details` has the `nearest` methods, the `missing` capabilities, and what was `refused` and why."""
+    """The planner found no way to the goal. `details` has the `nearest` methods, the `missing` capabilities, and the `refused`
+    ones with reasons.
+    """
 
     code = "plan.invalid.no_method"
 

@@ -239,6 +239,8 @@ TASK_KEYS = tuple(key for key in KNOWN["task"] if key not in ("agent", "capabili
 
 
 class MethodsInvalid(PlanInvalid):
+    """The planner's methods.yaml is invalid."""
+
     code = "plan.invalid.methods"
     default_hint = "docs/guides/planning.md has every key of methods.yaml"
 

@@ -49,7 +49,7 @@ class Complete(Protocol):
 
 
 class ProposalInvalid(PlanInvalid):
-    """No proposal has passed the checks. `details` has the text of the last one and its problems."""
+    """No plan that the model proposed passed the checks. `details` has the text of the last one and its problems."""
 
     code = "plan.invalid.proposal"
     default_hint = "use a larger model, write the goal in smaller steps, or add a method to methods.yaml"

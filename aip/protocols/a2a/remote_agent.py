@@ -68,13 +68,13 @@ AT_WORK = (TaskState.TASK_STATE_SUBMITTED, TaskState.TASK_STATE_WORKING)
 
 
 class RemoteAgentFailed(AgentFailed):
-    """The outside agent failed, or does not answer as the protocol says."""
+    """The external A2A agent failed, is busy, or broke the protocol."""
 
     code = "a2a.failed"
 
 
 class RemoteAgentRefused(AgentFailed):
-    """The outside agent does not do this: the same request is refused again."""
+    """The external A2A agent refuses the message, wants a login, redirects, or has no card of a supported version."""
 
     code = "a2a.refused"
     retryable = False

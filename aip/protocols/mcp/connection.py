@@ -68,9 +68,8 @@ Resolve = Callable[[str], str]
 
 
 class ToolServerLost(AgentLost):
-    """The server died or broke the protocol while calls were in flight. Details: `server`, `stderr`.
-
-    Whether the tool did its work before that is not known. Trying again can help.
+    """The MCP server died or broke the protocol during the call, so the tool may have done its work. Details: `server`,
+    `stderr`.
     """
 
     code = "tool.server_lost"

@@ -75,13 +75,15 @@ Redirected = Callable[[], Awaitable[AuthorizationCodeResult]]
 
 
 class LoginNeeded(AgentFailed):
-    """A person has to log in to the server. Details: the `scope` that it asks for."""
+    """The MCP server wants a person's login, or one with more rights. Details: the `scope` that it asks for."""
 
     code = "tool.login_needed"
     retryable = False
 
 
 class LoginFailed(AIPError):
+    """The login at an MCP server failed."""
+
     code = "tool.login_failed"
 
 

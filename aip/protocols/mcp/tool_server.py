@@ -56,7 +56,7 @@ BACKOFF = Backoff(initial_s=0.2, factor=2.0, max_s=10.0, jitter=0.0)
 
 
 class ToolServerDown(AgentFailed):
-    """The server was restarted too often and is given up for a while."""
+    """The MCP server died more than five times in a minute, and is not started until that minute has passed."""
 
     code = "tool.server_down"
     retryable = False  # Several starts have just failed; no retry is that patient.

@@ -86,13 +86,15 @@ _NEEDED = ("name", "inputSchema")
 
 
 class ToolServerUnusable(UserError):
-    """The configuration is wrong: no such program, or a tool is allowed that does not exist."""
+    """The entry of an MCP server is wrong: its program or folder does not exist, or `allow` names a tool that it lacks."""
 
     code = "tool.server_unusable"
 
 
 class ToolFailed(AgentFailed):
-    """The tool ran and failed; the text is its own. Details: `type` ("tool", "protocol", "return"), `tool`, `server`."""
+    """An MCP tool reported an error, or broke the protocol or its own schema. Details: `type` ("tool", "protocol", "return"),
+    `tool`, `server`.
+    """
 
     code = "tool.failed"
 

@@ -49,7 +49,7 @@ class Problem:
 
 
 class Rejected(AIPError):
-    """The request ends in one of OPA's errors."""
+    """A request to `aip policy serve` ended in one of OPA's errors."""
 
     code = "opa.rejected"
 

@@ -6,21 +6,23 @@ from ...errors import InvalidPayload, Refused, Undelivered
 
 
 class PaymentNeeded(Refused):
-    """No payment, or one that does not fit. `details["reason"]` names what is wrong: `missing` is a request without one."""
+    """An anonymous client's call has no payment, or one that does not fit (402). `details["reason"]` names the fault: `missing`
+    is a request without one.
+    """
 
     code = "refused.payment"
     default_hint = "pay as the header PAYMENT-REQUIRED says (x402 version 2)"
 
 
 class PaymentMalformed(InvalidPayload):
-    """The header of a payment cannot be read."""
+    """The header `PAYMENT-SIGNATURE` cannot be read (400)."""
 
     code = "payload.payment"
     default_hint = "PAYMENT-SIGNATURE has a PaymentPayload of x402 version 2 as JSON in base64"
 
 
 class FacilitatorFailed(Undelivered):
-    """The facilitator did not answer as x402 says. No money has moved."""
+    """The payment facilitator did not answer as x402 specifies. No money has moved."""
 
     code = "undelivered.facilitator"
     retryable = True
@@ -28,7 +30,7 @@ class FacilitatorFailed(Undelivered):
 
 
 class SettlementInDoubt(Undelivered):
-    """The facilitator was asked to settle a payment, and its answer is missing. It is asked again."""
+    """The facilitator's answer to a settlement is missing, so the payment is in doubt. AIP asks the facilitator again."""
 
     code = "undelivered.settlement"
     retryable = True

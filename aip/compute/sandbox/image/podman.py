@@ -59,7 +59,9 @@ _KEPT = (
 
 
 class ImageUnavailable(Unavailable):
-    """The image that a plan names cannot be used on this machine."""
+    """The plan's image cannot be used on this machine: podman or the image is missing, its Python is unsuitable, or limits are
+    not enforced.
+    """
 
     code = "user.unavailable.image"
 
