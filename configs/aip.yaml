@@ -99,7 +99,7 @@
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).
 
-# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/deployment.md). It holds for new connections.
+# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). It holds for new connections.
 #proxy:
 #  url: ""                                # http://HOST:PORT; empty: connections are direct.
 #  user: ""                               # For a proxy that needs a login (Basic).

@@ -1,4 +1,4 @@
-# A cluster on AWS, described for `aip cluster launch`. Every key is told in docs/operate/deployment.md.
+# A cluster on AWS, described for `aip cluster launch`. The keys are described in docs/operate/cluster.md.
 name: aip
 provider: aws
 region: eu-central-1

@@ -1,4 +1,4 @@
-# A cluster on Kubernetes, described for `aip cluster render`. Every key is told in docs/operate/deployment.md.
+# A cluster on Kubernetes, described for `aip cluster render`. The keys are described in docs/operate/cluster.md.
 name: aip
 provider: kuberay
 image: registry.example.com/aip:0.1.0 # Made with configs/Dockerfile, in a registry of yours.

@@ -59,7 +59,7 @@ def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) 
             offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
             raise NoSuchNode(
                 f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can come",
-                hint=f"start one with `ray start {offer}`, see docs/operate/deployment.md; or leave `node` out",
+                hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
             )
         raise NoSuchNode(
             f"{request.agents}: they want {request.slots} slots on one node, and the largest has {most}",

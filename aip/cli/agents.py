@@ -104,7 +104,7 @@ FOUND_COLUMNS = (
 def find(words: tuple[str, ...], capability: str, limit: int) -> None:
     """Find agents by what they do, also those of other platforms that were announced here.
 
-    The score is words × reputation × liveness (docs/advanced/anp.md).
+    The score is words × reputation × liveness (docs/advanced/acp-anp.md).
     """
     session = current_session()
     with session.platform() as platform:

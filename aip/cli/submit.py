@@ -315,7 +315,7 @@ class JobPlatform:
         output = "\n".join(text.line(line) for line in self._foreign_lines if line.strip())
         if "No module named" in output or "not found" in output:
             hint = (
-                "install AIP in the Python environment of the cluster's Ray: see docs/operate/deployment.md"
+                "install AIP in the Python environment of the cluster's Ray: see docs/operate/cluster.md"
             )
         else:
             hint = "if the run had started, it continues on the cluster"

@@ -159,7 +159,7 @@ def read(source: bytes | str, name: str, changes: dict[str, Any] | None = None) 
             for one in error.errors()
         ]
         raise UsageError(
-            f"{name} is not a valid cluster", hint="see docs/operate/deployment.md", problems=problems
+            f"{name} is not a valid cluster", hint="see docs/operate/cluster.md", problems=problems
         ) from None
 
 

@@ -133,7 +133,7 @@ def test_a_head_without_aip_is_recognised(here: Session) -> None:
     log = "Running entrypoint for job\n/usr/bin/python: No module named aip\n"
     with pytest.raises(PlatformUnavailable, match="No module named aip") as caught:
         submit.JobPlatform(here, Log(log)).run_id()  # type: ignore[arg-type]
-    assert "deployment.md" in caught.value.hint
+    assert "cluster.md" in caught.value.hint
 
 
 TASKS = st.dictionaries(st.sampled_from("abc"), st.sampled_from(["ready", "running", "succeeded"]))

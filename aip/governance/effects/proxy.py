@@ -74,7 +74,7 @@ def _range(text: str) -> str:
 
 
 class ProxySettings(Section):
-    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/deployment.md). It holds for new
+    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). It holds for new
     connections."""
 
     url: Annotated[

@@ -107,7 +107,7 @@ def respond(value: Any, status: int = 200) -> Response:
 def invalid(found: Iterable[Any]) -> UsageError:
     """The error for a body that pydantic has found these errors in."""
     text = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in found)
-    return UsageError(f"invalid request: {text}", hint="see docs/advanced/acp.md")
+    return UsageError(f"invalid request: {text}", hint="see docs/guides/messages.md")
 
 
 def with_receipt(message: Json) -> Json:
