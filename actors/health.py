@@ -41,11 +41,13 @@ class Health:
 
 
 class HealthPage:
-    def __init__(self, folder: Path, name: str) -> None:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    def __init__(self, folder: Path, name: str, *, create: bool = True) -> None:
+        """Without `create` it raises `FileNotFoundError` if the process has left."""
+        if create:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.name = name
         self.path = folder / name
-        fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+        fd = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o600)
         try:
             if os.fstat(fd).st_size < mmap.PAGESIZE:
                 os.ftruncate(fd, mmap.PAGESIZE)
@@ -90,7 +92,10 @@ def read_all(folder: Path) -> list[Health]:
     """All pages of the node, by name."""
     found = []
     for path in sorted(folder.iterdir()) if folder.is_dir() else []:
-        page = HealthPage(folder, path.name)
+        try:
+            page = HealthPage(folder, path.name, create=False)
+        except FileNotFoundError:
+            continue
         health = page.read()
         page.close()
         if health is not None:

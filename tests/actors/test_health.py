@@ -5,6 +5,9 @@ from __future__ import annotations
 import itertools
 import multiprocessing
 import os
+from pathlib import Path
+
+import pytest
 
 from aip.actors.health import HealthPage, read_all
 
@@ -41,3 +44,12 @@ def test_a_reader_never_sees_half_a_page(tmp_path):
     finally:
         writer.kill()
         writer.join()
+
+
+def test_a_reader_does_not_bring_back_the_page_of_a_process_that_has_just_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", lambda folder: iter([folder / "run-r-1"]))
+        assert read_all(tmp_path) == []
+    assert list(tmp_path.iterdir()) == []
