@@ -30,7 +30,9 @@ from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.conversations import conversation_owner
 from aip.runtime.disk import NO_ROOM, DiskStorage
+from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import DiskFull
+from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import Clock
 from aip.runtime.spending import Charge
 from aip.runtime.state_journal import StateJournal
@@ -448,6 +450,33 @@ class StepStore:
                 await self._compact()
                 await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
         return len(erased)
+
+    async def forget_runs(self, runs: list[str], whatever_plans_say: bool) -> None:
+        """Remove the transcripts of runs that are being removed, for the orchestrator.
+
+        Those whose plan has a `transcripts` of its own are kept for that long, unless `whatever_plans_say`.
+        """
+        if (peer := PEER.get()) is not None and peer.name != "orchestrator":
+            raise SenderNotAllowed(f"{peer} may not remove the transcripts of runs")
+        if self._journal is None:
+            return
+
+        def after(log: Log) -> Log | None:
+            work = log.work
+            # Another agent may take up again what the run has sent it.
+            is_over = lifetime.is_in_run(work) or lifetime.is_of_task(work) or log.state == "succeeded"
+            is_wanted = lifetime.LABEL in work.labels and not whatever_plans_say
+            return None if work.run in runs and is_over and not is_wanted else log
+
+        def filed() -> list[str]:
+            return [
+                id for run in runs for kind in ("run", "awaits") for id in self.files.index.ids((kind, run))
+            ]
+
+        async with self._filing:
+            at_hand = [id for id, log in self.table.logs.items() if log.work.run in runs]
+            if await self._change([*await asyncio.to_thread(filed), *at_hand], after):
+                await self._compact()
 
     async def _change(self, ids: Sequence[str], after: Callable[[Log], Log | None]) -> int:
         """Replace or remove transcripts, and return how many were removed. `after` runs in a thread, and gives the same log to

@@ -1,9 +1,10 @@
 """Session labels: the labels of data that each session has seen, on disk and visible to every process of the node at once.
 
-A session is a run, or a conversation outside of one. Labels are only added, so their order does not matter. A label is durable
-before the message that brings the data is delivered.
+A session is a run, or a conversation outside of one. Labels are only added, so their order does not matter; those of a removed
+run are forgotten. A label is durable before the message that brings the data is delivered.
 
-    file    one line of JSON for each fact, appended under a lock and synced; a torn last line does not count
+    file    one line of JSON for each fact, appended under a lock and synced; a torn last line does not count.
+            `forget` replaces the file by a shorter one, whose first line says how many facts are gone
     page    one 64-bit word in a memory-mapped file, the number of facts; a process reads new facts when it changed
 
 A check compares two words. A new label of a session costs one fsync; the same label again costs nothing.
@@ -17,13 +18,16 @@ from __future__ import annotations
 import fcntl
 import mmap
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from ..errors import Corrupt
+from ..private_file import write_private
 
 LABELS_MAX = 64  # Of one session. Labels are classes of data, of which a company has a dozen.
 
@@ -32,6 +36,13 @@ class Fact(msgspec.Struct, frozen=True):
     session: str
     label: str
     at: float
+
+
+class _Head(Fact, frozen=True):
+    """The first line of a file that was shortened. It is the fact of no session to other readers."""
+
+    forgotten: int = 0  # Facts, in all.
+    size_bytes: int = 0  # Of the facts that were left.
 
 
 _encoder = msgspec.json.Encoder()
@@ -76,18 +87,18 @@ class SessionLabels:
 
     def recount(self) -> None:
         """Count the facts of a file that came without its page, as in a restored home."""
-        self._words[0] = len(self.since(0))
+        with open(self._path, "rb") as file:
+            self._words[0] = _head(file).forgotten + sum(line.endswith(b"\n") for line in file)
 
     def since(self, count: int) -> list[Fact]:
-        """The facts behind the first `count`."""
+        """The facts behind the first `count`; if some were forgotten, perhaps earlier ones too."""
         with open(self._path, "rb") as file:
-            return [_decoder.decode(line) for line in islice(file, count, None) if line.endswith(b"\n")]
+            lines = islice(file, max(0, count - _head(file).forgotten), None)
+            return [_decoder.decode(line) for line in lines if line.endswith(b"\n")]
 
     def merge(self, facts: Iterable[Fact]) -> None:
         """Add facts of another node, which are durable and visible when this returns."""
-        fcntl.flock(self._fd, fcntl.LOCK_EX)
-        try:
-            self._cut_torn_line()
+        with self._locked():
             self._read()
             fresh = []
             for fact in facts:
@@ -99,8 +110,45 @@ class SessionLabels:
                 os.write(self._fd, b"".join(fresh))
                 os.fdatasync(self._fd)
                 self._words[0] += len(fresh)
+
+    # Retention --------------------------------------------------------------------------------------------------------
+
+    def has_doubled(self) -> bool:
+        """Whether the file has twice the size that `forget` has left, so that another pass is worth its time."""
+        with open(self._path, "rb") as file:
+            return os.fstat(file.fileno()).st_size > 2 * _head(file).size_bytes
+
+    def forget(self, is_over: Callable[[str], bool]) -> None:
+        """Remove the facts of sessions that never go on. The count stays, since other nodes compare it with their own."""
+        self.seen("")
+        over = set(filter(is_over, self._seen))  # Not under the lock, for which messages wait.
+        with self._locked(), open(self._path, "rb") as file:
+            forgotten, lines = _head(file).forgotten, file.readlines()
+            kept = [line for line in lines if _decoder.decode(line).session not in over]
+            if len(kept) < len(lines):
+                head = _Head("", "", 0.0, forgotten + len(lines) - len(kept), sum(map(len, kept)))
+                write_private(self._path, b"".join([_encoder.encode(head), b"\n", *kept]), replace=True)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Lock the file that has the name now, and cut its torn line off."""
+        fcntl.flock(self._fd, fcntl.LOCK_EX)
+        while self._reopened():
+            fcntl.flock(self._fd, fcntl.LOCK_EX)
+        try:
+            self._cut_torn_line()
+            yield
         finally:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
+
+    def _reopened(self) -> bool:
+        """Whether `forget` has replaced the file. Then the new one is read from its beginning."""
+        if os.path.samestat(os.fstat(self._fd), os.stat(self._path)):
+            return False
+        replaced, self._fd = self._fd, os.open(self._path, os.O_RDWR | os.O_APPEND)
+        os.close(replaced)
+        self._known, self._size, self._seen = -1, 0, {}
+        return True
 
     def _cut_torn_line(self) -> None:
         size = os.fstat(self._fd).st_size
@@ -110,6 +158,7 @@ class SessionLabels:
     def _read(self) -> None:
         """Read new facts. The word is read first, so that a fact added meanwhile causes another read."""
         known = self._words[0]
+        self._reopened()
         body = os.pread(self._fd, os.fstat(self._fd).st_size - self._size, self._size)
         whole = body.rfind(b"\n") + 1
         for number, line in enumerate(body[:whole].splitlines(), 1):
@@ -118,10 +167,19 @@ class SessionLabels:
             except msgspec.DecodeError as error:
                 raise Corrupt(f"{self._path}, line {number} after byte {self._size}: {error}") from None
             seen = self._seen.get(fact.session, ())
-            if fact.label not in seen:
+            if fact.label and fact.label not in seen:
                 self._seen[fact.session] = tuple(sorted((*seen, fact.label)))
         self._size += whole
         self._known = known
 
     def close(self) -> None:
         os.close(self._fd)
+
+
+def _head(file: BinaryIO) -> _Head:
+    """Read the head of a file, and leave it at its first fact."""
+    line = file.readline()
+    if line.startswith(b'{"session":"","label":"",') and b'"forgotten"' in line:
+        return msgspec.json.decode(line, type=_Head)
+    file.seek(0)
+    return _Head("", "", 0.0)

@@ -65,3 +65,19 @@ async def test_two_nodes_that_tell_each_other_the_same_come_to_rest(cluster: Clu
         await cluster.send(sender, receiver)
     assert cluster.asked == 2, "each has asked the other once for what it did not know"
     assert cluster.labels["a"].count() == cluster.labels["b"].count() == 1
+
+
+def test_forgotten_sessions_leave_the_others_and_the_positions_of_nodes_as_they_were(tmp_path: Path) -> None:
+    one, other = SessionLabels(tmp_path), SessionLabels(tmp_path)
+    for session in ("gone", "kept", "gone too", "kept too"):
+        one.add(session, ("secret",), 0.0)
+    assert other.seen("gone") == ("secret",)
+    one.forget(lambda session: session.startswith("gone"))
+    assert (one.count(), one.has_doubled()) == (4, False)
+    other.add("kept", ("personal",), 0.0)
+    assert (one.seen("kept"), one.seen("gone"), one.seen("")) == (("personal", "secret"), (), ())
+    assert [(fact.session, fact.label) for fact in one.since(4)] == [("kept", "personal")]
+    assert [fact.session for fact in one.since(1)] == ["kept", "kept too", "kept"]
+    one.forget(lambda session: session == "kept too")
+    other.recount()
+    assert (other.count(), other.since(5), len(other.since(0))) == (5, [], 2)

@@ -230,3 +230,18 @@ async def test_no_request_sweep_or_start_reads_more_when_ten_times_as_many_are_k
         counts.append((len(done), sum(one.stat().st_size for one in (made.home.state / "steps").iterdir())))
         made.kill()
     assert counts[0] == counts[1]
+
+
+async def test_a_removed_run_takes_its_transcripts_but_those_that_are_wanted_or_may_go_on(
+    shard: Shard,
+) -> None:
+    plain, wanted = work("plain", task="a"), work("wanted", task="b", keep=str(400 * DAY_S))
+    failed, other = work("failed", run=RUN, agent="support@p/any"), work("other", task="a", run=OTHER_RUN)
+    for one in (plain, wanted, failed, other):
+        await shard.attempt(one, f"words of {one.id}", "failed" if one is failed else "succeeded")
+    await shard.store.file()
+    await shard.store.forget_runs([RUN], whatever_plans_say=False)
+    assert set(shard.listed()) == {wanted.id, failed.id, other.id}
+    assert not shard.on_disk(f"words of {plain.id}")
+    await shard.store.forget_runs([RUN], whatever_plans_say=True)
+    assert set(shard.listed()) == {failed.id, other.id}
