@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -25,6 +25,7 @@ Json = dict[str, Any]
 
 INDEX_FILE = "runs.index"
 FORMAT = 1  # Changes with the keys of a row.
+RECENT_MAX = 20_000  # Rows of pages and of open runs that stay in memory, with about a kilobyte each.
 KEPT_EVERY = (
     100  # New entries until the file is written again: reading so many views takes some milliseconds.
 )
@@ -77,6 +78,7 @@ class RunIndex:
         self._path = home.state / INDEX_FILE
         self._keeps = keeps
         self._entries: dict[str, _Entry] | None = None
+        self._recent: dict[str, _Entry] = {}  # Of `rows_of`.
         self._new = 0  # Entries that the file does not have.
         self._lock = threading.Lock()
 
@@ -98,24 +100,35 @@ class RunIndex:
             if self._entries is None:
                 self._entries = self._read()
             runs = str(self._home.runs)
-            rows = [self._row(runs, run, live(run)) for run in names if only(run)]
+            rows = [self._row(self._entries, runs, run, live(run)) for run in names if only(run)]
+            for removed in self._entries.keys() - names:
+                del self._entries[removed]
             if self._keeps and self._new >= KEPT_EVERY:
                 self._write(self._entries)
         return rows
 
-    def _row(self, runs: str, run: str, live: Json | None) -> Json:
+    def rows_of(
+        self, names: Sequence[str], live: Callable[[str], Json | None] = lambda run: None
+    ) -> list[Json]:
+        """The rows of some runs, without the file of the index. Those that were removed meanwhile are left out."""
+        if len(self._recent) > RECENT_MAX:
+            self._recent = {}
+        runs = str(self._home.runs)
+        there = (run for run in names if os.path.lexists(f"{runs}/{run}"))
+        return [self._row(self._recent, runs, run, live(run)) for run in there]
+
+    def _row(self, entries: dict[str, _Entry], runs: str, run: str, live: Json | None) -> Json:
         if live is not None:
             return {**msgspec.convert(live, ShortView).row(run), "project": project_of_run(self._home, run)}
-        assert self._entries is not None
         try:
             found = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # A `Path` takes five times as long.
         except OSError:  # It has no last view, or is no run.
             return {**self._short(run).row(run), "project": project_of_run(self._home, run)}
-        known = self._entries.get(run)
+        known = entries.get(run)
         if known is None or (known.mtime_ns, known.size_bytes) != (found.st_mtime_ns, found.st_size):
             row = {**self._short(run).row(run), "project": project_of_run(self._home, run)}
-            known = self._entries[run] = _Entry(found.st_mtime_ns, found.st_size, row)
-            self._new += 1
+            known = entries[run] = _Entry(found.st_mtime_ns, found.st_size, row)
+            self._new += entries is self._entries
         return known.row
 
     def _short(self, run: str) -> ShortView:

@@ -1,0 +1,65 @@
+"""Removes Ray's logs of the platform's ended processes, but for the latest. Each run is a process, and Ray removes none.
+
+Ray names the files of a worker by its id and its pid, and writes the actor's `repr` to the beginning of its output. Workers of
+other programs on the same Ray are left alone. Source: `get_worker_log_file_name` and `default_worker.py` of Ray 2.61.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import ray
+
+EVERY_S = 60.0
+ENDED_KEPT_MAX = 100  # Processes, with some 30 KB each.
+HEAD_BYTES = 4_096
+OURS = b":actor_name:aip:"  # See `Process.__repr__`.
+
+_OUTPUT = re.compile(r"worker-([0-9a-f]{56})-(?:[0-9a-f]+-)?([0-9]+)\.out\Z")
+_WORKER = re.compile(r"[0-9a-f]{56}")
+
+
+async def keep_trimming() -> None:
+    """Trim the logs of this node, after log collectors have had time to read them."""
+    seen: set[str] = set()
+    while True:
+        await asyncio.sleep(EVERY_S)
+        with suppress(OSError):  # It is tried again.
+            seen = await asyncio.to_thread(trim, await asyncio.to_thread(_folder), seen)
+
+
+def _folder() -> Path:
+    here = ray.get_runtime_context().get_node_id()
+    node = next(node for node in ray.nodes() if node["NodeID"] == here)
+    return Path(node["RayletSocketName"]).parent.parent / "logs"
+
+
+def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.pid_exists) -> set[str]:
+    """Remove logs of workers that were `seen` ended by the last call. Returns the ids of those that are ended now."""
+    names = os.listdir(folder)
+    outputs = (found for name in names if (found := _OUTPUT.match(name)) and not is_alive(int(found[2])))
+    ended = sorted(
+        ((at_s, found[1], found[2]) for found in outputs if (at_s := _ours_since(folder / found[0]))),
+        reverse=True,
+    )
+    going = {worker: pid for _, worker, pid in ended[ENDED_KEPT_MAX:] if worker in seen}
+    for pid in going.values():
+        (folder / "events" / f"event_CORE_WORKER_{pid}.log").unlink(missing_ok=True)
+    for name in names:
+        if (found := _WORKER.search(name)) and found[0] in going:
+            (folder / name).unlink(missing_ok=True)
+    return {worker for _, worker, _ in ended}
+
+
+def _ours_since(output: Path) -> float:
+    """When a process of the platform last wrote to its output or its errors; 0 for the worker of another program."""
+    with suppress(FileNotFoundError), output.open("rb") as file:
+        if OURS in file.read(HEAD_BYTES):
+            return max(path.stat().st_mtime for path in (output, output.with_suffix(".err")) if path.exists())
+    return 0.0
