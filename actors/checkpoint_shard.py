@@ -15,16 +15,17 @@ that no crash loses it.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
 from aip.errors import AIPError, ErrorRecord, to_record
 from aip.ids import project_of
-from aip.runtime.checkpoint import FORM, CheckpointTable, Record, decode_record, encode_record
-from aip.runtime.conversations import is_of
+from aip.runtime.checkpoint import FORM, Record, ShardState, encode_record
+from aip.runtime.conversations import is_of, owner_name
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
-from aip.runtime.journal_format import Record as JournalRecord
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership
 from aip.runtime.ports import Activated, CellLost, EffectGrant, NotSent
@@ -58,22 +59,6 @@ _end = msgspec.msgpack.Decoder(tuple[str, str, bytes | None])
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class ShardState:
-    """The table of checkpoints, as the shard's journal keeps it."""
-
-    def __init__(self) -> None:
-        self.table = CheckpointTable()
-
-    def restore(self, snapshot: bytes) -> None:
-        self.table = CheckpointTable.restore(snapshot)
-
-    def apply(self, record: JournalRecord) -> None:
-        self.table.apply(decode_record(record.payload))
-
-    def snapshot(self) -> bytes:
-        return self.table.snapshot()
-
-
 class CheckpointShard(Process):
     role = "checkpoint"
 
@@ -100,6 +85,7 @@ class CheckpointShard(Process):
             save=self._save,
             release=self._release,
             steps=self._steps.serve,
+            forget_transcripts=rpc(self._steps.forget_runs),
             begin=self._durably(self._begin_after_steps),
             end=self._durably(self._end),
             begin_soon=self._begin,
@@ -111,6 +97,7 @@ class CheckpointShard(Process):
             successor=rpc(self._successor),
             staying=rpc(self._staying),
             standing=rpc(self._standing),
+            forget=rpc(self._forget),
             erase_conversations=rpc(self._erase_conversations),
             erase_transcripts=rpc(self._erase_transcripts),
         )
@@ -212,6 +199,20 @@ class CheckpointShard(Process):
             self._keep(*pending.values())
             pending.clear()
 
+    async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> dict[str, Any]:
+        """Forget the agents of runs, and of conversations by the marks in their keys, durably.
+
+        Returns the number of `agents`, and the conversations that stay because one of their agents is `held` by a cell.
+        """
+        _only("forgotten agents", ROOT)
+        before = len(self._table)
+        records, held = self._table.decide_forget(runs, conversations)
+        for record in records:
+            self._keep(record)
+        count = before - len(self._table)
+        await self._journal.durable()
+        return {"agents": count, "held": held}
+
     async def _erase_conversations(
         self, person: str, tenant: str, by: str, mark: str = ""
     ) -> tuple[int, int]:
@@ -221,7 +222,8 @@ class CheckpointShard(Process):
         """
         _only(person, VISITOR.name)
         erased = self._table.erase(
-            lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant
+            lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
+            mark or owner_name(person).partition(".")[0],  # A service escapes the dots of a key.
         )
         self._outdated.set()
         await self._journal.compact()

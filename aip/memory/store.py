@@ -30,7 +30,7 @@ from ..ids import project_of
 from ..runtime.disk import DiskStorage, JournalHeld
 from ..runtime.journal import DiskFull, Journal
 from ..runtime.replicated_journal import open_journal, wait_for_majority
-from ..runtime.state_journal import replay
+from ..runtime.state_journal import SNAPSHOT_BYTES, replay
 from ..settings import Home
 from .contents import (
     FORM,
@@ -105,8 +105,9 @@ class MemoryStore:
     def _load(self) -> None:
         self.contents = Contents()
         self.index = self._index()
+        self._snapshot_bytes = self._behind_bytes = 0  # Of the newest snapshot, and of the records behind it.
         if self._folder.is_dir():
-            replay(self._open(), self.contents)
+            self._snapshot_bytes, self._behind_bytes = replay(self._open(), self.contents)
             self.index.add(list(self.contents.current()))
             for relation in self.contents.relations.values():
                 self.index.relate(relation)
@@ -239,16 +240,19 @@ class MemoryStore:
         if not records:
             return
         journal = self._open()
-        journal.append_many((RECORD_KIND, encode(record)) for record in records)
+        encoded = [encode(record) for record in records]
+        journal.append_many((RECORD_KIND, data) for data in encoded)
+        self._behind_bytes += sum(map(len, encoded))
         journal.sync()
         for record in records:
             self._apply(record)
-        if journal.last_index - journal.snapshot_index >= SNAPSHOT_RECORDS:
+        is_large = self._behind_bytes >= max(SNAPSHOT_BYTES, self._snapshot_bytes)
+        if is_large or journal.last_index - journal.snapshot_index >= SNAPSHOT_RECORDS:
             with suppress(DiskFull):  # The records are all there, and the next ones try again.
                 if self.contents.has_forgotten:  # An ordinary snapshot keeps an older one.
                     self._compact(journal)
                 else:
-                    journal.snapshot(self.contents.snapshot())
+                    self._store(journal.snapshot)
 
     def _apply(self, record: Record) -> None:
         self.contents.fold(record)
@@ -271,8 +275,12 @@ class MemoryStore:
         self._load()
 
     def _compact(self, journal: Journal) -> None:
-        journal.compact(self.contents.snapshot())
+        self._store(journal.compact)
         self.contents.has_forgotten = False
+
+    def _store(self, write: Callable[[bytes], None]) -> None:
+        write(data := self.contents.snapshot())
+        self._snapshot_bytes, self._behind_bytes = len(data), 0
 
     def _end(self) -> None:
         if self._journal is not None and self._let_go is not None:

@@ -31,30 +31,46 @@ goes on as the older version with its state of now, or with that from `before`. 
 effect that was done is not done again. An agent at work finishes its turn; if the state from before is wanted, what it still
 saves is accepted and forgotten.
 
+An agent can be *forgotten*, with its run or its conversation. All that still runs of it is Fenced, and an agent that begins under
+its address gets an incarnation above the forgotten one's.
+
 A state is journaled whole, or, where that is much shorter, as the one place in which it differs from the state before: an agent
-whose state grows at one end writes only the addition.
+whose state grows at one end writes only the addition. Agents that sleep leave the table's memory (`agent_store.py`).
 """
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from ..errors import Corrupt, Fenced, NotFound, UsageError
-from ..ids import base_type, is_standing, lineage, type_of
+from ..ids import base_type, lineage, type_of
+from .agent_store import AgentStore, StoredAgent
 from .journal_format import Form, Lift
+from .journal_format import Record as JournalRecord
 from .ports import Activated, EffectGrant
+from .sleepers import BEFORE, HELD, STATE, Directory
 from .succession import ALL, Succession, Upgrade, Watch
+
+if TYPE_CHECKING:
+    from .journal_pages import Pages
 
 EFFECTS_KEPT_MAX = (
     4_096  # Outcomes one agent remembers; the oldest *finished* ones go first, an open one never.
 )
 
 WHOLE_BYTES = 256  # A state this small is journaled whole: comparing it saves nothing.
-RETURN_S = 86_400.0  # After this long with all agents an upgrade is final. Their older states take up memory until then.
+RETURN_S = (
+    86_400.0  # After this long with all agents an upgrade is final. Their older states are kept until then.
+)
+FORGOTTEN_AT_ONCE = 1_000  # Runs, or agents, of one record.
+
+_MARK = re.compile(r"\+([0-9a-f]{32})")  # Of a conversation, in the keys of its agents (`conversations.py`).
 
 
 class ActivationRecord(msgspec.Struct, frozen=True, array_like=True, tag="a"):
@@ -123,6 +139,13 @@ class WatchRecord(msgspec.Struct, frozen=True, array_like=True, tag="w"):
     watch: Watch | None
 
 
+class ForgetRecord(msgspec.Struct, frozen=True, array_like=True, tag="x"):
+    """All agents of these runs, and these agents, are gone."""
+
+    runs: list[str]
+    agents: list[str]
+
+
 Record = (
     ActivationRecord
     | StateRecord
@@ -133,37 +156,56 @@ Record = (
     | ReturnRecord
     | FinalRecord
     | WatchRecord
+    | ForgetRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 
 
-class _Agent(msgspec.Struct, array_like=True):
-    incarnation: int = 0
-    cell: str = ""
-    state: bytes | None = None
-    effects: dict[str, tuple[str, bytes | None]] = {}
-    epoch: int = 0  # The membership that its cell knew when it was granted the agent.
-    written_by: str = ""  # The older type that wrote the state, until this one has saved its own.
-    # The state that the last upgrade took over, and the type that wrote it.
-    before: tuple[bytes, str] | None = None
-    forgets: bool = False  # Its upgrade was taken back during a turn: what it still saves does not count.
+class _Forgotten(msgspec.Struct, array_like=True):
+    """The highest incarnations of forgotten agents, in a size that does not grow with their number."""
 
+    by_type: dict[str, int] = {}  # Of standing agents.
+    of_runs: int = 0
+    last_run: str = ""  # Ids sort by time: later runs have lost no agent.
 
-_Agents = dict[str, _Agent]
+    def add(self, agent: str, incarnation: int) -> None:
+        kind, _, run = lineage(agent).partition("/")
+        if run:
+            self.of_runs, self.last_run = max(self.of_runs, incarnation), max(self.last_run, run)
+        else:
+            self.by_type[kind] = max(self.by_type.get(kind, 0), incarnation)
+
+    def incarnation(self, agent: str) -> int:
+        """No forgotten agent of this address had a higher one."""
+        if not self.by_type and not self.last_run:
+            return 0
+        kind, _, run = lineage(agent).partition("/")
+        if run:
+            return self.of_runs if run <= self.last_run else 0
+        return self.by_type.get(kind, 0)
 
 
 class _Snapshot(msgspec.Struct, array_like=True):
-    agents: _Agents
+    agents: dict[str, StoredAgent]
     successors: dict[str, str]
     upgrades: dict[str, Upgrade] = {}
+    forgotten: _Forgotten = msgspec.field(default_factory=_Forgotten)
+    sleepers: Directory | None = None
 
 
 class CheckpointTable:
-    def __init__(self) -> None:
-        self._agents: _Agents = {}
+    """Without `pages` all agents stay in memory."""
+
+    def __init__(self, pages: Pages | None = None) -> None:
+        self._agents = AgentStore(pages)
         self._succession = Succession()
+        self._forgotten = _Forgotten()
+
+    @property
+    def store(self) -> AgentStore:
+        return self._agents
 
     def __len__(self) -> int:
         return len(self._agents)
@@ -187,6 +229,8 @@ class CheckpointTable:
         if predecessors:
             known = self._inherited(agent, predecessors)
         incarnation = (known.incarnation if known else 0) + 1
+        if known is None or predecessors:
+            incarnation = max(incarnation, self._forgotten.incarnation(agent) + 1)
         state, written_by = (known.state, known.written_by) if known else (None, "")
         answer = Activated(incarnation, state, written_by=written_by)
         return answer, ActivationRecord(agent, incarnation, cell, epoch)
@@ -231,7 +275,24 @@ class CheckpointTable:
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
 
-    def _check(self, agent: str, incarnation: int) -> _Agent:
+    def decide_forget(
+        self, runs: Sequence[str], conversations: Collection[str]
+    ) -> tuple[list[ForgetRecord], list[str]]:
+        """Records that forget the agents of runs and of conversations, and the conversations that are left alone.
+
+        A conversation is named by the mark in its key. It is left alone if a cell holds one of its agents.
+        """
+        found = list(self._agents.marked(_MARK, set(conversations))) if conversations else []
+        held = {mark for mark, _, flags in found if flags & HELD}
+        agents = list(dict.fromkeys(agent for mark, agent, _ in found if mark not in held))
+        step = FORGOTTEN_AT_ONCE
+        records = [
+            ForgetRecord(list(runs[at : at + step]), agents[at : at + step])
+            for at in range(0, max(len(runs), len(agents)), step)
+        ]
+        return records, sorted(held)
+
+    def _check(self, agent: str, incarnation: int) -> StoredAgent:
         known = self._agents.get(agent)
         if known is None or known.incarnation != incarnation:
             current = known.incarnation if known else 0
@@ -352,7 +413,9 @@ class CheckpointTable:
         )
         if len(in_charge) < 2:
             return next(iter(in_charge), known.before if known else "")
-        sizes = Counter(self._succession.in_charge(lineage(agent)) for agent in self._agents)
+        sizes: Counter[str] = Counter()
+        for kind, (count, _) in self.standing().items():
+            sizes[self._succession.in_charge(kind)] += count
         return max(in_charge, key=sizes.__getitem__)
 
     def _predecessors(self, agent: str) -> list[str]:
@@ -365,7 +428,7 @@ class CheckpointTable:
             return []
         return found
 
-    def _inherited(self, agent: str, predecessors: Sequence[str]) -> _Agent:
+    def _inherited(self, agent: str, predecessors: Sequence[str]) -> StoredAgent:
         """The agent as it begins: with the newest state, all effects, and an incarnation that none of them had."""
         family = {one: self._agents[one] for one in (agent, *predecessors) if one in self._agents}
         effects: dict[str, tuple[str, bytes | None]] = {}
@@ -377,7 +440,7 @@ class CheckpointTable:
                 else (status, result)
                 for key, (status, result) in one.effects.items()
             }
-        successor = _Agent(max(one.incarnation for one in family.values()), "", None, effects)
+        successor = StoredAgent(max(one.incarnation for one in family.values()), "", None, effects)
         if last := self._last(predecessors):
             left = self._agents[last]
             author = left.written_by or type_of(last)
@@ -404,9 +467,8 @@ class CheckpointTable:
     def _return(self, record: ReturnRecord) -> None:
         """Choose the states with which the agents of a version go on as the one before it."""
         older = self._succession.upgrades[record.successor].before
-        for agent, known in self._agents.items():
-            if lineage(agent) != record.successor:
-                continue
+        for agent in list(self._agents.of_lineages({record.successor})):
+            known = self._agents[agent]
             left = self._agents.get(f"{older}/{agent.partition('/')[2]}")
             if left is not None and left.state is not None:
                 if known.state is None:
@@ -422,17 +484,18 @@ class CheckpointTable:
     def _keep_before(self, successor: str) -> None:
         """Keep the states that agents of this version have from earlier upgrades and calls, before it is to continue them."""
         is_new = successor not in self._succession.upgrades
-        for agent, known in self._agents.items():
-            if lineage(agent) != successor or known.state is None:
-                continue
+        for agent in list(self._agents.of_lineages({successor}, STATE)):
             if is_new or self._succession.successor(agent):
+                known = self._agents[agent]
+                assert known.state is not None
                 known.before = known.state, known.written_by or successor
 
     def _forget_before(self, successor: str) -> None:
         """Forget the states that agents had before the last upgrade."""
-        for agent, known in self._agents.items():
-            if known.before is not None and self._succession.in_charge(lineage(agent)) == successor:
-                known.before = None
+        kinds = {successor, *self._succession.older(successor)}
+        in_charge = {kind for kind in kinds if self._succession.in_charge(kind) == successor}
+        for agent in list(self._agents.of_lineages(in_charge, BEFORE)):
+            self._agents[agent].before = None
 
     def outdated(self, among: Iterable[str] | None = None) -> dict[str, dict[str, int]]:
         """Cell -> its agents, with their incarnations, that must stop so that their successors can begin.
@@ -440,21 +503,24 @@ class CheckpointTable:
         After an upgrade there are only ever fewer: `among` limits the search to those that were found before.
         """
         found: dict[str, dict[str, int]] = {}
-        for agent in self._agents if among is None else among:
-            known = self._agents.get(agent)
-            if not known or not known.cell:
-                continue
-            if known.forgets or self._succession.successor(agent) or self._predecessors(agent):
-                found.setdefault(known.cell, {})[agent] = known.incarnation
+        if among is None:
+            # Without an upgrade only those are outdated that forget, and they never sleep.
+            among = self._agents.held(sleepers_too=bool(self._succession.successors))
+        for agent in among:
+            if self._agents.forgets(agent) or self._succession.successor(agent) or self._predecessors(agent):
+                known = self._agents.get(agent)
+                if known is not None and known.cell:
+                    found.setdefault(known.cell, {})[agent] = known.incarnation
         return found
 
     def count_inherited(self, successor: str) -> tuple[int, int]:
         """How many agents of this type inherit from older ones, and how many have a state of their own instead."""
-        found = {
-            one for agent in self._agents if lineage(one := self._succession.successor(agent)) == successor
-        }
-        goes_on = sum(1 for agent in found if self._predecessors(agent))
-        return goes_on, len(found) - goes_on
+        versions = self._succession
+        head = versions.in_charge(successor)
+        others = self._agents.of_lineages({head, *versions.older(head)} - {successor})
+        found = {one for agent in others if lineage(one := versions.successor(agent)) == successor}
+        own = sum(agent in found for agent in self._agents.of_lineages({successor}, STATE))
+        return len(found) - own, own
 
     def count_staying(self, types: Container[str]) -> int:
         """How many agents of these types are still held by a cell, though another version is to continue them."""
@@ -462,13 +528,7 @@ class CheckpointTable:
 
     def standing(self) -> dict[str, list[int]]:
         """Type -> number of its agents that belong to no run, and how many of those a cell holds."""
-        found: dict[str, list[int]] = {}
-        for agent, known in self._agents.items():
-            if is_standing(agent):
-                count = found.setdefault(type_of(agent), [0, 0])
-                count[0] += 1
-                count[1] += bool(known.cell)
-        return found
+        return self._agents.standing()
 
     # Apply ----------------------------------------------------------------------------------------------------------
 
@@ -476,11 +536,16 @@ class CheckpointTable:
         if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
             self._apply_upgrade(record)
             return
+        if isinstance(record, ForgetRecord):
+            for agent, incarnation in self._agents.forget(record.runs, record.agents):
+                self._forgotten.add(agent, incarnation)
+            self._succession.forget(set(record.runs))
+            return
         if isinstance(record, ActivationRecord):
             self._inherit(record.agent)
         known = self._agents.get(record.agent)
         if known is None:
-            known = self._agents[record.agent] = _Agent(effects={})
+            known = self._agents[record.agent] = StoredAgent(effects={})
         match record:
             case ActivationRecord():
                 known.incarnation, known.cell, known.epoch = record.incarnation, record.cell, record.epoch
@@ -495,6 +560,7 @@ class CheckpointTable:
                 known.written_by = ""
             case ReleaseRecord():
                 known.cell, known.forgets = "", False
+                self._agents.released(known)
             case EffectRecord(status="failed"):
                 known.effects.pop(record.key, None)
             case EffectRecord():
@@ -520,12 +586,14 @@ class CheckpointTable:
             case WatchRecord():
                 self._succession.watch(record.successor, record.watch)
 
-    def erase(self, is_meant: Callable[[str], bool]) -> list[str]:
+    def erase(self, is_meant: Callable[[str], bool], containing: str = "") -> list[str]:
         """Drop the states of these agents, and the results of their effects. Only a snapshot keeps that.
+
+        `containing` is a part of all their keys, by which they are found faster.
 
         One that a cell holds saves nothing more, and is `outdated` until it has stopped. Its effects stay done.
         """
-        erased = [agent for agent in self._agents if is_meant(agent)]
+        erased = self._agents.take_from_disk(is_meant, containing)
         for agent in erased:
             known = self._agents[agent]
             known.state, known.before, known.written_by, known.forgets = None, None, "", bool(known.cell)
@@ -549,15 +617,18 @@ class CheckpointTable:
         return known.state if known else None
 
     def snapshot(self) -> bytes:
+        awake, sleepers = self._agents.contents()
+        versions = self._succession
         return _encoder.encode(
-            _Snapshot(self._agents, self._succession.successors, self._succession.upgrades)
+            _Snapshot(awake, versions.successors, versions.upgrades, self._forgotten, sleepers)
         )
 
     @classmethod
-    def restore(cls, snapshot: bytes) -> CheckpointTable:
+    def restore(cls, snapshot: bytes, pages: Pages | None = None) -> CheckpointTable:
         table = cls()
         found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
-        table._agents, table._succession = found.agents, Succession(found.successors, found.upgrades)
+        table._agents = AgentStore(pages, found.agents, found.sleepers)
+        table._succession, table._forgotten = Succession(found.successors, found.upgrades), found.forgotten
         return table
 
 
@@ -568,7 +639,8 @@ def _with_successors(state: bytes) -> bytes:
 
 
 # Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
-FORM = Form((Lift(state=_with_successors), Lift()))
+# Version 4 has forgotten agents, and sleeping ones in pages.
+FORM = Form((Lift(state=_with_successors), Lift(), Lift()))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:
@@ -590,6 +662,40 @@ def encode_record(record: Record) -> bytes:
 
 def decode_record(data: bytes) -> Record:
     return _decoder.decode(data)
+
+
+class ShardState:
+    """The table of checkpoints, as the shard's journal keeps it: a `PagedState`."""
+
+    def __init__(self) -> None:
+        self._pages: Pages | None = None
+        self.table = CheckpointTable()
+
+    @property
+    def pages(self) -> Pages | None:
+        return self._pages
+
+    @pages.setter
+    def pages(self, pages: Pages | None) -> None:
+        self._pages, self.table = pages, CheckpointTable(pages)
+
+    def restore(self, snapshot: bytes) -> None:
+        self.table = CheckpointTable.restore(snapshot, self._pages)
+
+    def apply(self, record: JournalRecord) -> None:
+        self.table.apply(decode_record(record.payload))
+
+    def snapshot(self) -> bytes:
+        return self.table.snapshot()
+
+    def waiting_bytes(self) -> int:
+        return self.table.store.waiting_bytes()
+
+    def page_out(self) -> None:
+        self.table.store.page_out()
+
+    def named_pages(self) -> frozenset[int]:
+        return self.table.store.named_pages()
 
 
 class MemoryCheckpoints:

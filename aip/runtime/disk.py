@@ -231,7 +231,7 @@ def _journals(home: Home) -> list[Path]:
 
 def _is_of_journal(name: str) -> bool:
     """The folder may have other files, such as kill orders."""
-    return name.startswith(("segment-", "snapshot-"))
+    return name.startswith(("segment-", "snapshot-", "page-"))
 
 
 def _write_all(file: int, data: bytes) -> None:

@@ -50,7 +50,7 @@ import asyncio
 import random
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
@@ -78,6 +78,8 @@ from .journal_format import (
     encode_record,
     encode_snapshot,
     needed,
+    page_name,
+    pages,
     segment_name,
     segments,
     snapshot_name,
@@ -88,7 +90,6 @@ from .sealed_journal import opened
 from .simulated_disk import SimulatedDisk
 
 SNAPSHOTS_KEPT = 2  # One to fall back on should the newest rot; the segments behind the older one stay too.
-SNAPSHOT_BYTES_MAX = 2**30  # A state this large does not fit an actor's memory twice: shard it.
 COPY_TRIES_MAX = 5  # A snapshot comes every few thousand records, and not twice while a folder is read.
 # An fsync that is faster may run on the event loop: the way through a thread and back would take about as long.
 FAST_SYNC_S = 0.001
@@ -344,6 +345,36 @@ class Journal:
                 self._state = "closed"
                 self._storage.close()
 
+    # Pages (`journal_pages.py`)
+
+    def pages(self) -> list[int]:
+        return list(pages(self._storage.names()))
+
+    def read_page(self, number: int) -> bytes:
+        try:
+            return self._storage.read(page_name(number))
+        except FileNotFoundError:
+            raise corrupt(page_name(number), 0, "the page is missing") from None
+
+    def write_pages(self, by_number: Mapping[int, bytes]) -> None:
+        """Write pages durably, each whole or not at all."""
+        self._check_open()
+        for number, page in by_number.items():
+            self._place(page_name(number), page)
+        if by_number:
+            self._sync_folder()
+
+    def keep_pages(self, numbers: Container[int]) -> None:
+        """Remove all other pages, durably."""
+        going = [name for number, name in pages(self._storage.names()).items() if number not in numbers]
+        try:
+            for name in going:
+                self._storage.remove(name)
+        except OSError as error:
+            self._fail(error)
+        if going:
+            self._sync_folder()
+
     # Recovery
 
     def _recover(self) -> Recovery:
@@ -468,14 +499,14 @@ class Journal:
         self._turn_page = self._is_earlier = False
 
     def _write_snapshot(self, snapshot: Snapshot) -> None:
-        if len(snapshot.state) > SNAPSHOT_BYTES_MAX:
-            raise InvalidPayload(
-                f"a snapshot of {len(snapshot.state)} bytes; the limit is {SNAPSHOT_BYTES_MAX}"
-            )
         self._publish(snapshot_name(snapshot.index), *encode_snapshot(snapshot))
 
     def _publish(self, name: str, *parts: bytes) -> None:
         """A file that is there whole or not at all, under its name, after a power cut too."""
+        self._place(name, *parts)
+        self._sync_folder()
+
+    def _place(self, name: str, *parts: bytes) -> None:
         temporary = name + _TEMPORARY
         try:
             self._storage.write(temporary, *parts)
@@ -483,6 +514,11 @@ class Journal:
             self._refuse_or_fail(error, name)
         try:
             self._storage.rename(temporary, name)
+        except OSError as error:
+            self._fail(error)
+
+    def _sync_folder(self) -> None:
+        try:
             self._storage.sync_folder()
         except OSError as error:
             self._fail(error)
@@ -585,6 +621,23 @@ class GroupCommit:
         self._blocks = self._may_block and time.monotonic() - began < FAST_SYNC_S
 
 
+class _Copy(SimulatedDisk):
+    """Segments and snapshots of a folder in memory. Pages never change, and are read when they are needed."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(random.Random(0))  # It is never made to fail: no chance is drawn from it.
+        self._folder = folder
+        for path in journal_files(folder):
+            if not path.name.startswith("page-"):
+                self.write(path.name, self._read_original(path.name))
+
+    def read(self, name: str) -> bytes:
+        return self._read_original(name) if name.startswith("page-") else super().read(name)
+
+    def _read_original(self, name: str) -> bytes:
+        return opened(self._folder, name, (self._folder / name).read_bytes())
+
+
 def open_copy(folder: Path, form: Form = FIRST) -> Journal:
     """Read the journal of `folder` beside its writer, from a copy of its files in memory; an empty one where there is no folder.
 
@@ -592,10 +645,8 @@ def open_copy(folder: Path, form: Form = FIRST) -> Journal:
     old segments; then the copy is begun anew. Raises `Corrupt` as the journal does.
     """
     for _ in range(COPY_TRIES_MAX):
-        disk = SimulatedDisk(random.Random(0))  # It is never made to fail: no chance is drawn from it.
         try:
-            for path in journal_files(folder):
-                disk.write(path.name, opened(folder, path.name, path.read_bytes()))
+            disk = _Copy(folder)
         except FileNotFoundError:
             continue
         return Journal(disk, form=form)

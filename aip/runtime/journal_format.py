@@ -7,6 +7,8 @@ Files of a journal's folder (numbers are little-endian; CRC is zlib's CRC-32)
                                  u8 | payload
     snapshot-<index>.snap
         magic 8s | index u64 | term u64 | length u64 | CRC u32 | state
+    page-<number>.page
+        a part of the state that a snapshot names (`journal_pages.py`)
 
 A record's CRC covers all that follows it and starts from the CRC of its segment's head, so that a record is
 valid in its own segment only; each head names the CRC of the record before it, so that a segment is valid
@@ -109,6 +111,15 @@ def snapshot_name(index: int) -> str:
     return f"snapshot-{index:020d}.snap"
 
 
+def page_name(number: int) -> str:
+    return f"page-{number:020d}.page"
+
+
+def pages(names: Iterable[str]) -> dict[int, str]:
+    """The pages among these names by their number, ascending."""
+    return _numbered(names, "page-", ".page")
+
+
 def segments(names: Iterable[str]) -> dict[int, str]:
     """The segments among these names by their first index, ascending."""
     return _numbered(names, "segment-", ".log")
@@ -132,6 +143,8 @@ def needed(by_first_index: dict[int, str], base: int) -> dict[int, str]:
 def _numbered(names: Iterable[str], prefix: str, suffix: str) -> dict[int, str]:
     found = {}
     for name in names:
+        if not name.startswith(prefix):
+            continue
         digits = name[len(prefix) : -len(suffix)]
         if name == f"{prefix}{digits}{suffix}" and digits.isascii() and digits.isdigit():
             found[int(digits)] = name

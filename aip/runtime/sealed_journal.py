@@ -23,8 +23,9 @@ from ..at_rest.sealing import VERSION, Cipher, is_sealed
 from .journal_format import corrupt, encode_record, record_at, valid_behind
 
 SALT_BYTES = 16
-CLEAR_BYTES = 24  # Of a segment and of a snapshot.
-FAMILY = b"AIP"  # Segments and snapshots begin with it.
+CLEAR_BYTES = 24  # Of a segment, a snapshot and a page.
+FAMILY = b"AIP"  # All of them begin with it.
+FRAME_BYTES_MAX = 64 * 2**20  # Of a new file. The cipher takes less than 2 GiB at once.
 HEAD_BYTES = len(VERSION) + SALT_BYTES + CLEAR_BYTES
 
 
@@ -48,7 +49,9 @@ def sealed(folder: Path, data: bytes) -> bytes:
     if cipher is None:
         return data
     head = VERSION + salt + data[:CLEAR_BYTES]
-    return head + SealedFile(cipher, head).frame(data[CLEAR_BYTES:])
+    frame = SealedFile(cipher, head).frame
+    starts = range(CLEAR_BYTES, max(len(data), CLEAR_BYTES + 1), FRAME_BYTES_MAX)
+    return b"".join([head, *(frame(data[at : at + FRAME_BYTES_MAX]) for at in starts)])
 
 
 def continued(folder: Path, name: str) -> SealedFile | None:

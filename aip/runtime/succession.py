@@ -19,7 +19,7 @@ whichever version a message names:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from hashlib import blake2b
 
 import msgspec
@@ -98,6 +98,14 @@ class Succession:
 
     def watch(self, successor: str, watch: Watch | None) -> None:
         self.upgrades[successor] = msgspec.structs.replace(self.upgrades[successor], watch=watch)
+
+    def forget(self, runs: Container[str]) -> None:
+        """Drop the successors that the agents of these runs have."""
+        gone = [old for old in self.successors if _key(old).partition(".")[0] in runs]
+        for old in gone:
+            del self.successors[old]
+        if gone:
+            self._index()
 
     def _index(self) -> None:
         self._predecessors = {

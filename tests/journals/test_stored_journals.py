@@ -38,7 +38,7 @@ from aip.orchestration.parse import parse
 from aip.orchestration.run import RunMachine
 from aip.orchestration.run_view import short_view, view
 from aip.runtime import checkpoint
-from aip.runtime.checkpoint import RETURN_S, CheckpointTable, decode_record
+from aip.runtime.checkpoint import RETURN_S
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal, open_copy
 from aip.runtime.journal_format import Form, Lift
@@ -167,12 +167,9 @@ def test_what_agents_can_do(folder: Path) -> None:
 
 @pytest.mark.parametrize("folder", of("checkpoint"))
 def test_what_agents_left(folder: Path) -> None:
-    journal = open_copy(folder, checkpoint.FORM)
-    snapshot = journal.newest_snapshot()
-    assert snapshot is not None
-    table = CheckpointTable.restore(snapshot.state)
-    for record in journal.replay():
-        table.apply(decode_record(record.payload))
+    shard = checkpoint.ShardState()
+    assert replay(open_copy(folder, checkpoint.FORM), shard)[0], "it has a snapshot"
+    table = shard.table
     ada, state = "clerk@000000000000/ada", b"whole " * 60 + b"and more"
     assert (table.state(ada), table.incarnation(ada)) == (state, 1)
     assert table.holder("clerk@000000000000/bob") == "cell-0-0"
@@ -188,7 +185,12 @@ def test_what_agents_left(folder: Path) -> None:
     table.apply(granted)
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
-    if folder.name == f"checkpoint-{checkpoint.FORM.version}":
+    if folder.name >= "checkpoint-4":
+        assert shard.named_pages()
+        assert table.state("bear@000000000000/winter") == b"honey " * 20
+        forgotten = f"bear@000000000000/r-{'0' * 18}.bear.0"
+        assert table.decide_activate(forgotten, "cell-0-1", 8, False)[0] == Activated(2)
+    if folder.name >= "checkpoint-3":
         assert table.upgrades() == {
             "clerk@3f2a9c01d2e4": Upgrade("clerk@000000000000", 100, 1_000.0 + RETURN_S),
             "guide@000000000002": Upgrade("guide@000000000000", 50),

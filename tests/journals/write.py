@@ -12,6 +12,7 @@ import random
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -51,7 +52,7 @@ from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.schedules import Progress, Schedule
-from aip.runtime import checkpoint
+from aip.runtime import checkpoint, sleepers
 from aip.runtime.approval import DIGEST_CHARS, Asked
 from aip.runtime.chat_history import Exchange
 from aip.runtime.checkpoint import CheckpointTable
@@ -201,6 +202,29 @@ def shard(journal: Journal) -> None:
         keep(table.decide_succeed(f"guide@{number:012}", ["guide@000000000000"], share))
         if share == 100:
             keep(table.decide_return(f"guide@{number:012}", before=True))
+
+
+def sleeping(journal: Journal) -> None:
+    """The story of `shard`, then an agent that sleeps in a page, and the agent of a run that is forgotten."""
+    shard(journal)
+    state = checkpoint.ShardState()
+    replay(journal, state)
+    table = state.table
+
+    def keep(record: checkpoint.Record | None) -> None:
+        assert record is not None
+        journal.append(1, checkpoint.encode_record(record))
+        table.apply(record)
+
+    for agent in ("bear@000000000000/winter", f"bear@000000000000/r-{'0' * 18}.bear.0"):
+        keep(table.decide_activate(agent, "cell-0-0", 7, False)[1])
+        keep(table.decide_save(agent, 1, b"honey " * 20))
+        keep(table.decide_release(agent, 1))
+    with mock.patch.object(sleepers, "PAGE_BYTES", 300):
+        state.page_out()
+    assert state.pages is not None
+    state.pages.storing(state.named_pages(), lambda: journal.snapshot(state.snapshot()), is_alone=False)()
+    keep(table.decide_forget([f"r-{'0' * 18}"], [])[0][0])
 
 
 def memory(journal: Journal) -> None:
@@ -406,7 +430,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "service": (ev.FORM, service),
     "root": (declarations.FORM, root),
     "registry": (deployed_types.FORM, types),
-    "checkpoint": (checkpoint.FORM, shard),
+    "checkpoint": (checkpoint.FORM, sleeping),
     "memory": (contents.FORM, memory),
     "reputation": (reputation.FORM, reputations),
     "broker": (messages.FORM, letters),

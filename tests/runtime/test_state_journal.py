@@ -110,6 +110,24 @@ async def test_a_start_replays_what_stands_behind_the_last_snapshot(tmp_path: Pa
     await journal.close()
 
 
+@pytest.mark.parametrize("count", [10, 100])
+async def test_few_large_records_are_replaced_by_a_snapshot(
+    count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_journal, "SNAPSHOT_BYTES", 2_500)
+    disk, total, tasks = SimulatedDisk(random.Random(0)), Total(), []
+    journal = StateJournal(disk, total, start_task=tasks.append)
+    for _ in range(count):
+        journal.append((1, b"1".ljust(1_000)))
+        total.add(1)
+        await tasks.pop()
+    await journal.close()
+    assert sum(len(disk.read(name)) for name in disk.names()) < 3 * 3_200
+    again = Total()
+    StateJournal(disk, again)
+    assert again.count == count
+
+
 class Padded(Total):
     """A state whose snapshots are large."""
 

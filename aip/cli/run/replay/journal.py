@@ -30,8 +30,8 @@ from ....orchestration.run_state import Run
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Load, Scopes, encoded_arguments
 from ....orchestration.run_view import view
-from ....runtime import codec
-from ....runtime.checkpoint import FORM, CheckpointTable, decode_record
+from ....runtime import codec, state_journal
+from ....runtime.checkpoint import FORM, CheckpointTable, ShardState
 from ....runtime.journal import open_copy
 from ....settings import DEFAULT_LIMITS, Home
 from ....stored_runs import VIEW_FILE
@@ -75,12 +75,9 @@ class StoredRun:
 
 def recorded_effects(home: Home) -> CheckpointTable:
     """The state of the checkpoint shard, from its journal."""
-    journal = open_copy(home.state / SHARD, FORM)
-    snapshot = journal.newest_snapshot()
-    table = CheckpointTable.restore(snapshot.state) if snapshot else CheckpointTable()
-    for record in journal.replay():
-        table.apply(decode_record(record.payload))
-    return table
+    state = ShardState()
+    state_journal.replay(open_copy(home.state / SHARD, FORM), state)
+    return state.table
 
 
 @dataclass(slots=True)

@@ -1,0 +1,102 @@
+"""The process of a checkpoint shard forgets and erases agents, also those that sleep on disk."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from aip.actors.checkpoint_shard import CheckpointShard
+from aip.actors.nodes.paths import NodePaths
+from aip.errors import Fenced
+from aip.ids import served_key
+from aip.runtime import sleepers
+from aip.runtime.conversations import conversation_key
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER, PeerIdentity
+
+RUN = "r-" + "1" * 18
+ADA = "user:ada@example.org"
+TALK = conversation_key(ADA, "one")
+KEYS = {
+    "run": f"{RUN}.clerk.0",
+    "talk": TALK,
+    "served": served_key("r-" + "2" * 18, "desk", TALK),
+    "other": "bob",
+}
+
+
+class Shard:
+    def __init__(self, site: NodePaths) -> None:
+        self.site = site
+
+    async def open(self) -> None:
+        self.process = CheckpointShard(self.site, "checkpoint-0", 1)
+        await self.process.open()
+
+    async def close(self) -> None:
+        tasks = list(self.process._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.process.closing()
+        await self.process.endpoint.close()
+
+    async def ask(self, method: str, request: Any) -> Any:
+        answer = await self.process.methods[method](msgspec.msgpack.encode(request))
+        return answer and msgspec.msgpack.decode(answer)
+
+    def states(self) -> set[str]:
+        return {name for name, key in KEYS.items() if self.process._table.state(f"clerk/{key}")}
+
+
+@pytest.fixture
+async def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shard]:
+    """A shard that was restarted, and whose agents sleep."""
+    monkeypatch.setattr(sleepers, "PAGE_BYTES", 1)
+    with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
+        site = NodePaths("p", str(tmp_path), sockets)
+        site.home.make()
+        site.health.mkdir(parents=True, exist_ok=True)
+        shard = Shard(site)
+        await shard.open()
+        for name, key in KEYS.items():
+            await shard.ask("activate", [(f"clerk/{key}", "cell", 0, False)])
+            await shard.ask("save", (f"clerk/{key}", 1, f"state of {name}".encode()))
+            await shard.ask("release", (f"clerk/{key}", 1))
+        await shard.close()
+        await shard.open()
+        assert shard.process._table.store.contents()[0] == {}
+        yield shard
+        await shard.close()
+
+
+async def test_agents_of_runs_and_conversations_are_forgotten_for_good(shard: Shard) -> None:
+    request = {"runs": [RUN], "conversations": [TALK.rpartition("+")[2]]}
+    assert await shard.ask("forget", request) == {"agents": 3, "held": []}
+    assert await shard.ask("forget", request) == {"agents": 0, "held": []}
+    with pytest.raises(Fenced):
+        await shard.ask("save", (f"clerk/{KEYS['run']}", 1, b"late"))
+    await shard.close()
+    await shard.open()
+    assert shard.states() == {"other"}
+
+
+async def test_a_cell_cannot_have_agents_forgotten(shard: Shard) -> None:
+    before = PEER.set(PeerIdentity("cell-0123456789ab-0", 1))
+    with pytest.raises(SenderNotAllowed):
+        await shard.ask("forget", {"runs": [RUN]})
+    PEER.reset(before)
+    assert shard.states() == set(KEYS)
+
+
+async def test_erasing_a_person_reaches_sleeping_conversations(shard: Shard) -> None:
+    assert await shard.ask("erase_conversations", {"person": ADA, "tenant": "", "by": "user:root"}) == [2, 0]
+    stored = b"".join(path.read_bytes() for path in (shard.site.home.state / "checkpoint-0").iterdir())
+    assert {name for name in KEYS if f"state of {name}".encode() in stored} == {"run", "other"}
+    assert shard.states() == {"run", "other"}
