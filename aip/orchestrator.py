@@ -30,8 +30,8 @@ from .settings import Home
 class Orchestrator:
     """Runs plans with registered agents. The first `execute` starts the platform, if none is running."""
 
-    def __init__(self, home: Home | None = None) -> None:
-        self._home = home or Home.find()
+    def __init__(self, home: Home | Path | str | None = None) -> None:
+        self._home = Home.find(home)
         self._agents: dict[str, type[Agent]] = {}
         self._entries: dict[str, str] = {}
         self._folder: Path | None = None

@@ -137,7 +137,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def submit(
         self,
-        plan_path: Path,
+        plan_path: Path | str,
         inputs: Json,
         *,
         idempotency_key: str = "",
@@ -201,7 +201,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[Json]:
-        """Own and outside agents with this capability, ranked by words, reputation and liveness (docs/advanced/anp.md)."""
+        """Own and outside agents with this capability, ranked by words, reputation and liveness (docs/advanced/acp-anp.md)."""
         ...
 
     def announce(self, card: Mapping[str, Any]) -> Json:

@@ -91,15 +91,15 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def connect(
-    home: Home | None = None,
+    home: Home | Path | str | None = None,
     *,
     start: bool = False,
     on_progress: Callable[[str], None] | None = None,
     options: LaunchOptions | None = None,
     idle_stop_s: float | None = None,
 ) -> Platform:
-    """Connect to the platform of this home. With `start`, start one if none runs. Raises `PlatformUnavailable`."""
-    home = home or Home.find()
+    """Connect to the platform of this data directory. With `start`, start one if none runs. Raises `PlatformUnavailable`."""
+    home = Home.find(home)
     say = on_progress or (lambda _: None)
     home.make()
     record = find(home)
@@ -365,7 +365,7 @@ class Platform(PlatformAPI):
 
     def submit(
         self,
-        plan_path: Path,
+        plan_path: Path | str,
         inputs: dict[str, Any],
         *,
         idempotency_key: str = "",
@@ -376,6 +376,7 @@ class Platform(PlatformAPI):
         from ..deployment.build import prepare, read_plan
         from ..deployment.idempotency import first_run
 
+        plan_path = Path(plan_path)
         folder = plan_path.resolve().parent
         source = read_plan(plan_path)
         spec = prepare(
@@ -652,13 +653,15 @@ class Platform(PlatformAPI):
     # Schedules ------------------------------------------------------------------------------------------------------
 
     def create_schedule(
-        self, plan_path: Path, inputs: dict[str, Any], schedule: Schedule, *, by: str = ""
+        self, plan_path: Path | str, inputs: dict[str, Any], schedule: Schedule, *, by: str = ""
     ) -> dict[str, Any]:
         """Check a plan and ship its code now; the schedule submits it. Raises `PlanInvalid`, `UsageError`."""
         from ..deployment.schedule import prepare_schedule
 
         density = self.record.in_force.density
-        spec, declared = prepare_schedule(self.home, plan_path, inputs, schedule, by or whoami(), density)
+        spec, declared = prepare_schedule(
+            self.home, Path(plan_path), inputs, schedule, by or whoami(), density
+        )
         return self._schedule(
             "create",
             schedule=msgspec.to_builtins(declared),
@@ -692,11 +695,11 @@ class Platform(PlatformAPI):
 
     # Published plans ------------------------------------------------------------------------------------------------
 
-    def publish_plan(self, plan_path: Path, *, by: str = "") -> dict[str, Any]:
+    def publish_plan(self, plan_path: Path | str, *, by: str = "") -> dict[str, Any]:
         """Check a plan and ship its code now; clients call it as an agent. Raises `PlanInvalid`, `UsageError`."""
         from ..deployment.publish import publish
 
-        return publish(self, plan_path, by or whoami(), self.record.in_force.density)
+        return publish(self, Path(plan_path), by or whoami(), self.record.in_force.density)
 
     def unpublish_plan(self, name: str) -> dict[str, Any]:
         """Withdraw a published plan. Its runs go on."""
@@ -997,13 +1000,13 @@ class Platform(PlatformAPI):
         )
         return found
 
-    def deploy(self, folder: Path, target: str, isolation: Isolation | None = None) -> str:
+    def deploy(self, folder: Path | str, target: str, isolation: Isolation | None = None) -> str:
         """Deploy `module:Class` of a folder; the address of one of its agents."""
         from ..deployment.build import single
         from ..orchestration.plan import Isolation
 
         entry, _, key = target.partition("/")
-        spec, manifests = single(self.home, folder, entry, isolation or Isolation.CELL)
+        spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
         self.ask("orchestrator", "declare_pool", spec=msgspec.to_builtins(spec), manifests=manifests)
         return f"{next(iter(spec.types))}/{key or 'any'}"
 

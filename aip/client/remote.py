@@ -368,7 +368,7 @@ class RemotePlatform(PlatformAPI):
 
     def submit(
         self,
-        plan_path: Path,
+        plan_path: Path | str,
         inputs: Json,
         *,
         idempotency_key: str = "",
@@ -377,6 +377,7 @@ class RemotePlatform(PlatformAPI):
         update: bool = False,
     ) -> str:
         """Send the plan with the files beside it."""
+        plan_path = Path(plan_path)
         body = {
             "plan": read_plan(plan_path).decode(errors="replace"),
             "file": plan_path.name,

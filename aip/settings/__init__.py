@@ -75,8 +75,11 @@ class Home:
     root: Path
 
     @classmethod
-    def find(cls) -> Home:
-        return cls(Path(os.environ.get("AIP_HOME") or Path.home() / ".aip").expanduser().absolute())
+    def find(cls, given: Home | Path | str | None = None) -> Home:
+        """The given data directory, else that of `AIP_HOME`, else `~/.aip`."""
+        if isinstance(given, Home):
+            return given
+        return cls(Path(given or os.environ.get("AIP_HOME") or Path.home() / ".aip").expanduser().absolute())
 
     def make(self) -> None:
         """Create the folder, for its owner only: it has the inputs and answers of agents."""
