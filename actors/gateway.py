@@ -24,6 +24,7 @@ from typing import Any
 
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
+from aip.system import require_linux
 
 from . import shared_port
 from .launch import launcher, record
@@ -72,6 +73,10 @@ def up(home: Home, wanted: Deployment) -> None:
 
     After a failure the former deployment is restored.
     """
+    if wanted.replicas > 1:  # Only Linux distributes connections among the listeners of a shared port.
+        require_linux("several replicas of the gateway", "leave out --replicas")
+    if wanted.serve_port:  # Ray brings HAProxy only there.
+        require_linux("--serve-port", "leave it out")
     former = read(home)
     _check_ports(home, wanted)
     try:

@@ -29,6 +29,7 @@ from aip.errors import AIPError
 from aip.orchestration.breaker import Breakers, BreakerState
 from aip.runtime.cell import Cell
 from aip.runtime.ports import CellLost, NotSent
+from aip.system import resident_bytes
 from aip.telemetry.metrics import (
     Measure,
     MetricsReport,
@@ -49,7 +50,6 @@ TELL_TIMEOUT_S = 1.0  # A frozen node agent delays neither the process nor its e
 EXPORT_EVERY_S = 5.0  # Ray exports every 10 s.
 SCRAPE_EVERY_S = 300.0  # A scrape takes Ray's agent a tenth of a second or more.
 SCRAPE_TIMEOUT_S = 30.0
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 _encode = msgspec.msgpack.Encoder().encode
 _report = msgspec.msgpack.Decoder(MetricsReport)
@@ -99,15 +99,6 @@ class MetricsReporter:
         yield Measure("aip_process_cpu_seconds_total", time.process_time(), role)
         yield Measure("aip_audit_lag_seconds", feed.lag_s())
         yield Measure("aip_audit_dropped_total", feed.dropped)
-
-
-def resident_bytes(process: int | str = "self") -> int:
-    """Resident memory of a process; 0 if it has ended."""
-    try:
-        with open(f"/proc/{process}/statm", "rb") as statm:
-            return int(statm.read().split()[1]) * PAGE_BYTES
-    except (FileNotFoundError, ProcessLookupError):
-        return 0
 
 
 def exporter() -> str:

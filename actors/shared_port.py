@@ -22,6 +22,7 @@ import psutil
 
 from aip.errors import UsageError, UserError
 from aip.settings import Home
+from aip.system import process_errors, tcp_listeners
 
 from .launch.processes import owned_processes
 from .launch.record import MARKER, read_record
@@ -73,11 +74,9 @@ def refuse_foreign_listener(home: Home, host: str, port: int) -> None:
 def listeners(host: str, port: int) -> Iterator[Listener]:
     """The listeners that clients of this address may reach."""
     address = resolved(host)
-    for line in psutil.net_connections("tcp"):
-        if line.status != psutil.CONN_LISTEN or not line.laddr or line.laddr.port != port:
-            continue
-        if overlap(line.laddr.ip, address):
-            yield Listener(line.laddr.ip, line.pid)
+    for ip, pid in tcp_listeners(port):
+        if overlap(ip, address):
+            yield Listener(ip, pid)
 
 
 def resolved(host: str) -> str:
@@ -108,7 +107,7 @@ def described(pid: int | None) -> str:
         return f"the platform of {home} (process {pid})"
     try:
         return f"{psutil.Process(pid).name()} (process {pid})"
-    except psutil.Error:
+    except process_errors():
         return f"process {pid}"
 
 
@@ -119,6 +118,6 @@ def _home_of(pid: int) -> str:
             environment = psutil.Process(one).environ()
             if MARKER in environment:
                 return environment.get("AIP_HOME", "")
-    except (psutil.Error, OSError):  # It has ended, or is another user's.
+    except process_errors():  # It has ended, or is another user's.
         return ""
     return ""

@@ -15,6 +15,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
+from .system import sync_file
+
 DRAFT_AGE_MAX_S = 3_600  # Since its last change. A living writer, such as a long export, rests for less.
 FOLDERS_MAX = 1_000  # Folders that a process remembers as cleared.
 _DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
@@ -41,7 +43,7 @@ def private_file(
             yield file
             file.flush()
             if sync:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         if replace:
             draft.replace(path)
         else:
@@ -90,7 +92,7 @@ def append_private(path: Path, data: bytes) -> None:
     with open(descriptor, "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def cut_file(descriptor: int, size_bytes: int) -> None:
@@ -104,7 +106,7 @@ def shred(path: Path) -> None:
     with path.open("r+b") as file:
         file.write(bytes(os.fstat(file.fileno()).st_size))
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     path.unlink()
     sync_folder(path.parent)
 
@@ -118,6 +120,6 @@ def sync_folder(folder: Path) -> None:
     """Make renames and removals in a folder durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

@@ -25,6 +25,7 @@ from .at_rest.sealing import OVERHEAD_BYTES
 from .errors import Denied, NotFound, UsageError
 from .private_file import write_private
 from .settings import Home
+from .system import other_spelling
 
 PREFIX = "secret:"
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.
@@ -69,7 +70,14 @@ def resolve(reference: str, home: Home | None = None) -> str:
 
 
 def file_of(name: str, home: Home | None = None) -> Path:
-    return (home or Home.find()).root / "secrets" / check_name(name)
+    """Raises `UsageError` if this disk takes the name for that of another secret."""
+    path = (home or Home.find()).root / "secrets" / check_name(name)
+    if other := other_spelling(path):
+        raise UsageError(
+            f"this disk cannot tell the secret {name} from the existing {other}",
+            hint=f"write {other}, or choose a name that differs by more than case",
+        )
+    return path
 
 
 def in_file(name: str, home: Home | None = None) -> str:

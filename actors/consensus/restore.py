@@ -31,6 +31,7 @@ from aip.governance.audit.signed_note import KEY_BYTES, Signer, signer_of
 from aip.governance.session_labels import SessionLabels
 from aip.private_file import append_private, sync_folder, write_private
 from aip.settings import GROUP_RECORD, Home
+from aip.system import sync_file
 
 from ..launch.replicas import RESTORE
 
@@ -166,7 +167,7 @@ async def _write_files(home: Home, files: dict[str, File], group: GroupClient, i
 
     def sync(whole: File) -> None:
         with paths[whole.blob].open("rb") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     await group.fetch(index, files.values(), write, sync)
     for folder in {parent for path in files for parent in Path(path).parents}:

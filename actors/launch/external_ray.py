@@ -29,10 +29,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import psutil
-
 from aip.errors import PlatformUnavailable, UsageError
 from aip.settings import Home
+from aip.system import all_processes, process_errors
 
 from . import record
 from .processes import Stopped, end, owned_processes, signal_all, wait_until_gone
@@ -120,7 +119,7 @@ def _is_at(head: Raylet, host: str, port: str) -> bool:
 
 def _heads() -> Iterator[Raylet]:
     """Raylets of heads that this user may inspect."""
-    for process in psutil.process_iter():
+    for process in all_processes():
         try:
             if process.name() != "raylet" or "--head" not in (command := process.cmdline()):
                 continue
@@ -133,7 +132,7 @@ def _heads() -> Iterator[Raylet]:
                 flags["--python_worker_command"].split()[0],
                 process.environ(),
             )
-        except psutil.Error:
+        except process_errors():
             continue
 
 

@@ -11,7 +11,7 @@ Guarantees
     No code of a plan       runs in the fork server: a process reads its request after the fork.
     The policy              is analysed, and not followed: each process verifies and loads the one in force.
     No second thread        exists in it when it forks, so that no lock is copied while it is held.
-    Not needed              When it has ended, workers start as Ray starts them, only slower.
+    Not needed              When it has ended, workers start as Ray starts them, only slower. On macOS they always do.
     Ends with `ray start`   whose end of a pipe closes, even after SIGKILL.
 
 Source: ray_config_def.h of Ray 2.61, whose settings are read once, by `import ray`.
@@ -37,6 +37,7 @@ from typing import NoReturn
 
 from aip.errors import AIPError
 from aip.settings import Home
+from aip.system import is_linux, raise_open_files
 
 from .worker import FORK_SERVER, TAKEN, WORKER
 
@@ -57,6 +58,8 @@ LATE_IMPORTS = (
     "concurrent.futures.process",
     "multiprocessing.pool",
 )
+# The raylet needs 3 per worker. The usual limit is 1,024 on Linux, and 256 on macOS.
+OPEN_FILES_WANTED = 65_536
 TITLE = "aip: fork server"
 REQUESTS_MAX = 128  # Waiting ones; the fork takes a millisecond.
 # The kernel ends workers before Ray itself when memory is short. Ray sets this for the process that it has started.
@@ -151,8 +154,7 @@ def _drain(home: Home) -> None:
         drain(platform, DRAIN_S, print)
 
 
-def main() -> None:
-    """Fork the fork server, then go on as `ray`."""
+def _fork_server() -> None:
     os.environ |= {RAYLET_PID: str(os.getpid()), JOB: NO_JOB}
     import ray  # noqa: F401
 
@@ -166,6 +168,13 @@ def main() -> None:
         serve(listener, ended)
     listener.close()
     os.close(ended)
+
+
+def main() -> None:
+    """Fork the fork server, then go on as `ray`."""
+    raise_open_files(OPEN_FILES_WANTED)
+    if is_linux():  # On macOS Ray loads Apple's frameworks, which may crash in a forked child.
+        _fork_server()
     # None makes their import fail, as where these optional parts of Ray are not installed.
     sys.modules |= dict.fromkeys(UNUSED_COMMANDS)  # type: ignore[arg-type]
     from ray.scripts import scripts  # Not before the fork: workers need none of its libraries.

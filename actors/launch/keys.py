@@ -10,6 +10,7 @@ from aip.at_rest.settings import key_name
 from aip.consensus.settings import folder_of
 from aip.errors import UsageError
 from aip.settings import RECOVERY_RECORD, Home
+from aip.system import require_linux
 
 from ..nodes.paths import SHARES, last_node_with
 from . import step
@@ -44,7 +45,10 @@ def before_ray(home: Home, *, may_restore: bool) -> None:
         raise another_key(sealing, name)
     if not needs_nodes(home):
         seal(home)
-    elif sealing is None and not may_restore:
+        return
+    # The key would have to stay in shared memory, which macOS does not offer as files.
+    require_linux("`at_rest: {key: nodes}`", "encrypt the data directory with a secret as its key")
+    if sealing is None and not may_restore:
         from ..keys.files import require_recovery
 
         require_recovery(home)

@@ -56,7 +56,6 @@ from .ray_head import (
     free_port,
     head_command,
     head_environment,
-    raise_open_files,
     temp_root,
     wait_until_ready,
 )
@@ -291,7 +290,6 @@ def _bring_up(
         )
     # A daemon thread reaps the head when it ends, so that a long-lived caller keeps no zombie.
     threading.Thread(target=head.wait, name="aip-head-reaper", daemon=True).start()
-    raise_open_files(head.pid)
     starting = replace(starting, pid=head.pid)
     write_record(home, starting)
     running = wait_until_ready(head, starting, log_path, options.start_timeout_s, on_progress)

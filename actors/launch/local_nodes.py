@@ -42,7 +42,6 @@ from .ray_head import (
     fork_server_socket,
     node_environment,
     prepare_node,
-    raise_open_files,
     ray_start_command,
 )
 from .record import LOOPBACK, POLL_S, LocalNode, PlatformRecord, nodes_of
@@ -139,7 +138,6 @@ def begin(
     (folder / "pid").write_text(str(process.pid))
     # A daemon thread reaps it when it ends, so that a long-lived caller keeps no zombie.
     threading.Thread(target=process.wait, name="aip-node-reaper", daemon=True).start()
-    raise_open_files(process.pid)
     return process, LocalNode(number, process.pid, "", str(folder))
 
 

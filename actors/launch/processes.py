@@ -30,6 +30,7 @@ from dataclasses import dataclass
 import psutil
 
 from aip.settings import Home
+from aip.system import all_processes, process_errors, proportional_bytes, shared_memory_files
 
 from ..nodes.paths import NODE_NUMBER
 from .record import MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path
@@ -90,7 +91,7 @@ def process_costs(home: Home) -> list[ProcessCost]:
 def carries_marker(process: psutil.Process, value: str, marker: str = MARKER) -> bool:
     try:
         return process.environ().get(marker) == value
-    except (psutil.Error, OSError):  # It has ended, or belongs to another user.
+    except process_errors():  # It has ended, or belongs to another user.
         return False
 
 
@@ -98,7 +99,7 @@ def owned_processes(record: PlatformRecord) -> list[psutil.Process]:
     """All running processes that provably descend from the record's head, the head first, without this one."""
     if record.is_guest:
         return _guests(record)
-    every = [process for process in psutil.process_iter() if process.pid != os.getpid()]
+    every = [process for process in all_processes() if process.pid != os.getpid()]
     sessions = {pid: leader_is_alive(pid, record.platform_id) for pid in _leaders(record)}
     ours = {
         process.pid: process
@@ -175,9 +176,10 @@ def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mappi
         return True
     if process.pid == session:
         return False  # The pid was reused by a foreign process.
+    folder = os.path.realpath(record.temp_dir)  # The kernel reports real paths, and a Mac's /tmp is a link.
     try:
         paths = [process.cwd(), *(file.path for file in process.open_files())]
-        return any(path.startswith(record.temp_dir + os.sep) or path == record.temp_dir for path in paths)
+        return any(path.startswith(folder + os.sep) or path == folder for path in paths)
     except (psutil.Error, OSError):
         return False
 
@@ -224,13 +226,11 @@ def _use(process: psutil.Process, record: PlatformRecord) -> ProcessCost | None:
     try:
         with process.oneshot():
             times = process.cpu_times()
-            what, is_ray = role(process.cmdline())
+            what, is_ray = role(_command(process))
             rss_bytes = process.memory_info().rss
-        pss_bytes: int | None = process.memory_full_info().pss
-    except psutil.AccessDenied:
-        pss_bytes = None
-    except psutil.Error:
+    except process_errors():
         return None  # It has just ended.
+    pss_bytes = proportional_bytes(process)
     if process.pid == record.pid:
         what, is_ray = "head", True
     return ProcessCost(process.pid, what, is_ray, rss_bytes, pss_bytes, times.user + times.system)
@@ -276,7 +276,7 @@ def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
 def _command(process: psutil.Process) -> list[str]:
     try:
         return process.cmdline()
-    except psutil.Error:
+    except process_errors():
         return []
 
 
@@ -296,11 +296,7 @@ def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[ps
 
 def _shared_memory(ours: Iterable[psutil.Process]) -> set[str]:
     """Named shared memory of our processes. Ray unlinks its store at once, so that even kill -9 leaves none."""
-    found: set[str] = set()
-    for process in ours:
-        with contextlib.suppress(psutil.Error, OSError):
-            found |= {area.path for area in process.memory_maps() if area.path.startswith("/dev/shm/")}  # noqa: S108
-    return {path for path in found if not path.endswith(" (deleted)")}
+    return {path for process in ours for path in shared_memory_files(process)}
 
 
 def _remove_files(home: Home, record: PlatformRecord) -> None:

@@ -17,6 +17,7 @@ from aip.consensus.settings import SIZES, folder_of, group_of, settings_of, writ
 from aip.errors import AIPError, ErrorRecord, NoMajority, UsageError, from_record
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import GROUP_RECORD, Home
+from aip.system import require_linux
 
 from ..nodes.paths import last_node_with, lasting_folders
 from ..peers import REPLICATOR, Peers
@@ -49,6 +50,8 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
         raise UsageError(f"a platform cannot have {replicas} replicas", hint="choose 1, 3 or 5")
     if folder and lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
         raise UsageError("`consensus.folder` is inside the home", hint="choose a folder beside it")
+    if options.restore or (replicas or (known.replicas if known else 1)) > 1:
+        require_linux("replicas", "start without them: aip up --replicas 1")
     if options.restore:
         if replicas == 1:
             raise UsageError("a restore needs replicas, and 1 is asked for", hint="add --replicas 3")

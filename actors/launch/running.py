@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from aip.settings import Home
+from aip.system import has_argument, has_variable
 
 from .record import MARKER, PlatformRecord, read_record
 
@@ -23,20 +24,12 @@ def find(home: Home) -> PlatformRecord | None:
 def head_is_alive(record: PlatformRecord) -> bool:
     """Whether the recorded pid is a running process with the record's id; on a foreign Ray, the joined raylet."""
     if record.is_guest:
-        return f"--node_id={record.host_node_id}".encode() in _strings(record.pid, "cmdline")
+        return has_argument(record.pid, f"--node_id={record.host_node_id}")
     return leader_is_alive(record.pid, record.platform_id)
 
 
 def leader_is_alive(pid: int, platform_id: str) -> bool:
-    return pid > 0 and f"{MARKER}={platform_id}".encode() in _strings(pid, "environ")
-
-
-def _strings(pid: int, name: str) -> list[bytes]:
-    """The arguments or the environment of a process, proc(5). Empty if it has ended, is a zombie, or belongs to another user."""
-    try:
-        return Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0")
-    except OSError:
-        return []
+    return pid > 0 and has_variable(pid, MARKER, platform_id)
 
 
 def sockets_of(platform: PlatformRecord) -> Path:

@@ -52,13 +52,14 @@ from aip.runtime import platform_time
 from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
+from aip.system import resident_bytes
 from aip.telemetry.metrics import Measure
 
 from ..audit_witnesses import serve_witness
 from ..health import Health, read_all
 from ..label_sync import METHOD as LABELS
 from ..membership import decode
-from ..metrics import MetricsCollector, keep_scraping, resident_bytes
+from ..metrics import MetricsCollector, keep_scraping
 from ..peers import NotOpen, relay
 from ..platform_keys import forget_key, link_key, link_key_of, store_key
 from ..process import AUDIT_LOG, Process, rpc

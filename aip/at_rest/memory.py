@@ -10,8 +10,7 @@ from pathlib import Path
 from ..errors import Unavailable
 from ..private_file import write_private
 from ..settings import Home
-
-SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - `_is_own` checks the folder
+from ..system import SHARED_MEMORY
 
 
 def keep(home: Home, key: str) -> None:

@@ -17,6 +17,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 
+from ..system import is_linux
 from . import inspection
 
 IMPORTED = ("aip.agent", "aip.runtime.activation", "aip.models.llm_agent", "pydantic.json_schema")
@@ -25,6 +26,9 @@ IMPORTED = ("aip.agent", "aip.runtime.activation", "aip.models.llm_agent", "pyda
 @contextlib.contextmanager
 def serving() -> Iterator[None]:
     """Have a server do the inspections of this process meanwhile, one at a time."""
+    if not is_linux():  # On macOS the imports of a plan may crash in a forked child.
+        yield
+        return
     server = subprocess.Popen(
         [sys.executable, "-P", "-m", "aip.compute.inspection_server"],
         env=inspection.environment(),

@@ -21,6 +21,7 @@ import msgspec
 
 from ..private_file import sync_folder
 from ..runtime.journal import Journal, Storage
+from ..system import sync_data
 from .file_table import FileTable, decode_table
 from .log import Compacted, LogBroken, size_bytes
 from .messages import Entry, HardState, MemberIds, Snapshot
@@ -76,7 +77,7 @@ class BlobFolder:
     def sync(self, blobs: Iterable[int]) -> None:
         for blob in blobs:
             with open(f"{self._folder}/{blob}", "rb") as file:
-                os.fdatasync(file.fileno())
+                sync_data(file.fileno())
         sync_folder(self._folder)
 
     def remove(self, is_unused: Callable[[int], bool]) -> None:

@@ -28,6 +28,7 @@ import msgspec
 
 from ..errors import Corrupt
 from ..private_file import write_private
+from ..system import sync_data
 
 LABELS_MAX = 64  # Of one session. Labels are classes of data, of which a company has a dozen.
 
@@ -108,7 +109,7 @@ class SessionLabels:
                     fresh.append(_encoder.encode(fact) + b"\n")
             if fresh:
                 os.write(self._fd, b"".join(fresh))
-                os.fdatasync(self._fd)
+                sync_data(self._fd)
                 self._words[0] += len(fresh)
 
     # Retention --------------------------------------------------------------------------------------------------------

@@ -26,12 +26,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
+from ..errors import UsageError
 from ..ids import project_of
 from ..runtime.disk import DiskStorage, JournalHeld
 from ..runtime.journal import DiskFull, Journal
 from ..runtime.replicated_journal import open_journal, wait_for_majority
 from ..runtime.state_journal import SNAPSHOT_BYTES, replay
 from ..settings import Home
+from ..system import other_spelling
 from .contents import (
     FORM,
     RECORD_KIND,
@@ -102,7 +104,16 @@ class MemoryStore:
         with self._lock:
             self._load()
 
+    def _refuse_other_spelling(self) -> None:
+        """On a disk that ignores case, `memory/Ann` would read and erase the contents of `memory/ann`."""
+        if other_spelling(self._folder):
+            raise UsageError(
+                f"this disk cannot tell the memory {self._folder.name} from one whose name differs only in case",
+                hint="choose another name, or keep the data directory on a case-sensitive volume",
+            )
+
     def _load(self) -> None:
+        self._refuse_other_spelling()
         self.contents = Contents()
         self.index = self._index()
         self._snapshot_bytes = self._behind_bytes = 0  # Of the newest snapshot, and of the records behind it.
@@ -118,6 +129,7 @@ class MemoryStore:
             # An instance that is dropped without its end must not hold the folder.
             self._let_go = weakref.finalize(self, storage.close)
             try:
+                self._refuse_other_spelling()  # Again: another memory may have made the folder meanwhile.
                 self._journal = open_journal(storage, name=self._folder.name, form=FORM)
             except BaseException:
                 self._let_go()
@@ -270,6 +282,7 @@ class MemoryStore:
 
     def _clear(self) -> None:
         self._end()
+        self._refuse_other_spelling()
         if self._folder.is_dir():
             shutil.rmtree(self._folder)
         self._load()

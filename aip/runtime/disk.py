@@ -20,6 +20,7 @@ from ..at_rest.places import JOURNALS
 from ..errors import AIPError
 from ..private_file import cut_file
 from ..settings import Home
+from ..system import sync_data, sync_file
 from . import sealed_journal
 from .sealed_journal import SealedFile
 
@@ -75,7 +76,7 @@ class DiskStorage:
         try:
             for part in parts:
                 _write_all(file, part)
-            os.fsync(file)
+            sync_file(file)
         except OSError:
             self.remove(name)  # Half a file is useless, and the disk may be full.
             raise
@@ -95,12 +96,12 @@ class DiskStorage:
         file = os.open(name, os.O_WRONLY | _FLAGS, dir_fd=self._folder_fd)
         try:
             cut_file(file, size_bytes)
-            os.fsync(file)
+            sync_file(file)
         finally:
             os.close(file)
 
     def sync_folder(self) -> None:
-        os.fsync(self._folder_fd)
+        sync_file(self._folder_fd)
 
     def open(self, name: str) -> int:
         file = os.open(name, os.O_WRONLY | os.O_APPEND | _FLAGS, dir_fd=self._folder_fd)
@@ -121,7 +122,7 @@ class DiskStorage:
         self._size_bytes += len(data)
 
     def sync(self) -> None:
-        os.fdatasync(self._file)
+        sync_data(self._file)
 
     def touch(self) -> None:
         """Set the times of the folder and of the one above it to now."""
@@ -173,7 +174,7 @@ class DiskStorage:
         for path in missing:
             parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(parent)
+                sync_file(parent)
             finally:
                 os.close(parent)
 

@@ -35,6 +35,7 @@ from ..governance.audit.signed_note import COSIGNATURE, KEY_BYTES, Checkpoint, S
 from ..governance.audit.witness import Witness, WitnessFolder, WitnessStore
 from ..identity.proof import LEEWAY_S, Signable, read_document
 from ..private_file import is_draft, shred, sync_folder, write_private
+from ..system import sync_file
 from . import frost, requests
 from .dealing import Participant, Terms, is_box_key
 from .groups import Entropy, GroupName
@@ -300,7 +301,7 @@ class HolderFolder:
             write_private(path, msgspec.json.encode(holding), replace=True)
             if not (found := os.fstat(old.fileno())).st_nlink:  # A backup of hard links stays whole.
                 old.write(bytes(found.st_size))
-                os.fsync(old.fileno())
+                sync_file(old.fileno())
         for draft in filter(is_draft, list(path.parent.iterdir())):
             shred(draft)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...errors import Corrupt, NotFound
+from ...system import usable_cpus
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
@@ -88,7 +89,7 @@ def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...]
             known.append(_read_checkpoint(path, keys))
         except signed_note.Unverified as error:
             unsigned.append(f"signature: {path}: {error.message}")
-    report = verify_entries(log, known, processes=len(os.sched_getaffinity(0)))
+    report = verify_entries(log, known, processes=usable_cpus())
     for problem in unsigned:
         report.problem(problem)
     if trusted:

@@ -26,6 +26,7 @@ import msgspec
 
 from ...errors import NotFound, Unavailable, UsageError
 from ...private_file import write_private
+from ...system import require_linux
 from ...text_file import NotText, decoded
 from .claims import NotAttested
 
@@ -46,6 +47,9 @@ class Evidence(msgspec.Struct, frozen=True):
 
 def ask_kernel(data: bytes, reports: Path = REPORTS) -> Evidence:
     """Evidence of this machine over 64 bytes. Takes up to some seconds. Raises `Unavailable` on a machine that has none."""
+    require_linux(
+        "attestation of this machine", "`aip attest verify` checks the evidence of other machines here too"
+    )
     try:
         request = Path(tempfile.mkdtemp(prefix="aip-", dir=reports))
     except OSError as error:

@@ -205,6 +205,8 @@ def _bind(source: str, target: str) -> None:
 
 def identity(spec: LaunchSpec) -> None:
     """Give up groups, capabilities and the uid, for one that owns nothing. In a user namespace `enter` has mapped the uid."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     if spec.user == TRANSIENT:
         os.setgroups([])
         os.setresgid(spec.uid, spec.uid, spec.uid)
@@ -218,6 +220,8 @@ def identity(spec: LaunchSpec) -> None:
 
 def limit(spec: LaunchSpec) -> None:
     """Set the limits of resources."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     limits = spec.limits
     wanted = {
         resource.RLIMIT_AS: limits.memory_bytes,
@@ -284,6 +288,8 @@ def restrict(abi: int, readable: Iterable[str], usable: Iterable[str], writable:
 
 
 def _allow(ruleset: int, rights: int, path: str) -> None:
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     place = os.open(path, os.O_PATH | os.O_CLOEXEC)
     try:
         kernel.landlock_beneath(ruleset, rights if os.path.isdir(path) else rights & _FILE_ONLY, place)

@@ -27,6 +27,7 @@ from enum import StrEnum
 from typing import Any
 
 from ...errors import Unavailable, UsageError
+from ...system import require_linux
 
 
 class HostFeature(StrEnum):
@@ -77,6 +78,9 @@ class HostFeatures:
 
     def require(self, demand: Demand) -> None:
         """Raise `HostFeatureMissing` where this machine lacks a required feature."""
+        require_linux(
+            "`isolation: container`", "for code that you trust, use `isolation: process`", HostFeatureMissing
+        )
         missing = {feature.value: self.why.get(feature, "not there") for feature in self.missing(demand)}
         if missing:
             reasons = "; ".join(f"{feature} ({why})" for feature, why in missing.items())

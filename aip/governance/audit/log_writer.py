@@ -40,6 +40,7 @@ from ...errors import AIPError, Corrupt
 from ...private_file import cut_file, sync_folder, write_private
 from ...runtime.audit_note import PERSONAL
 from ...settings import Home
+from ...system import sync_data
 from .entry import DROPPED, ERASED, AuditChain, Batch
 from .erasure import Vault
 from .merkle_tree import FileLevels, Tree
@@ -348,7 +349,7 @@ class LogWriter:
     def _sync_locked(self) -> int:
         upto = self._chain.index  # Read before the fdatasync, which does not cover later writes.
         try:
-            os.fdatasync(self._file)
+            sync_data(self._file)
         except OSError as error:
             self._fail(error)
         self._durable = upto

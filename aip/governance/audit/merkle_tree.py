@@ -33,6 +33,7 @@ from typing import Protocol
 
 from ...errors import AIPError, Corrupt, UsageError
 from ...private_file import cut_file
+from ...system import sync_data
 
 HASH_BYTES = 32
 TILE_HEIGHT = 8
@@ -155,7 +156,7 @@ class FileLevels:
 
     def sync(self) -> None:
         for file in list(self._open.values()):
-            os.fdatasync(file)
+            sync_data(file)
 
     def close(self) -> None:
         while self._open:

@@ -27,6 +27,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from ...system import sync_file
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
 from .vault import Vault
 
@@ -165,8 +166,8 @@ class _Write:
 
     def _sync(self) -> None:
         if self._wish.mode == "append":
-            os.fsync(self._file)
-        os.fsync(self._folder)
+            sync_file(self._file)
+        sync_file(self._folder)
 
     def _close(self) -> None:
         if self._has_draft:
@@ -196,7 +197,7 @@ class _Write:
         view = memoryview(self._data)
         while view:
             view = view[os.write(self._file, view) :]
-        os.fsync(self._file)
+        sync_file(self._file)
 
 
 def _walk(config: FileConfig, folders: list[str]) -> int:

@@ -32,6 +32,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
+from ...system import is_linux
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
 from .vault import Vault
 
@@ -40,6 +41,7 @@ WORDS_MAX = 64
 VALUE_CHARS_MAX = 4_096
 PATTERN_CHARS_MAX = 500
 OUTPUT_BYTES_MAX = 4 * 2**20
+MEMORY_BYTES = 2 * 2**30
 START_S = 10.0  # For an interpreter to reach its gate on a busy machine.
 _POLL_S = 0.02
 _GATE = Path(__file__).with_name("process_gate.py")
@@ -93,7 +95,7 @@ class ProcessConfig(ConnectorConfig):
     # Of each of its two outputs.
     output_bytes_max: int = Field(default=256 * 2**10, ge=0, le=OUTPUT_BYTES_MAX)
     cpu_s: int = Field(default=60, ge=1, le=36_000)
-    memory_bytes: int = Field(default=2 * 2**30, ge=2**24)  # Of address space.
+    memory_bytes: int = Field(default=MEMORY_BYTES, ge=2**24)  # Of address space.
     file_bytes: int = Field(default=2**30, ge=0)  # Of one file that it writes.
     files: int = Field(default=256, ge=8, le=65_536)
     concurrency: int = Field(default=4, ge=1, le=64)  # A program costs a core, not a socket.
@@ -109,8 +111,10 @@ class ProcessConfig(ConnectorConfig):
     @property
     def limits(self) -> str:
         """As `process_gate.py` takes them."""
+        # On Apple's processors each process starts with 400 GB of address space, and macOS refuses a lower limit.
+        memory = f"RLIMIT_AS={self.memory_bytes}," if is_linux() else ""
         return (
-            f"RLIMIT_CPU={self.cpu_s},RLIMIT_AS={self.memory_bytes},RLIMIT_FSIZE={self.file_bytes},"
+            f"RLIMIT_CPU={self.cpu_s},{memory}RLIMIT_FSIZE={self.file_bytes},"
             f"RLIMIT_NOFILE={self.files},RLIMIT_CORE=0"
         )
 
@@ -164,6 +168,8 @@ async def _start(
     config: ProcessConfig, words: list[str], environment: dict[str, str], vault: Vault
 ) -> _GatedProcess:
     """Start a process that waits at its gate."""
+    if config.memory_bytes != MEMORY_BYTES and not is_linux():
+        raise NotAllowed("only Linux enforces `memory_bytes`", hint="remove it from this connector")
     gate_read, gate = os.pipe()
     fault, fault_write = os.pipe()
     try:
@@ -253,7 +259,8 @@ class _GatedProcess:
 
     def _end_group(self) -> None:
         """Kill the group: the processes that the program started end with it."""
-        with contextlib.suppress(ProcessLookupError):
+        # macOS answers EPERM for a group that has only zombies.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     async def _read(self, stream: asyncio.StreamReader) -> tuple[bytes, bool]:

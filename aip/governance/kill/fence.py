@@ -37,6 +37,7 @@ import msgspec
 
 from ...errors import Corrupt
 from ...private_file import cut_file, write_private
+from ...system import sync_file
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
@@ -257,7 +258,7 @@ class History:
                 cut_file(fd, size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
             written()
-            os.fsync(fd)
+            sync_file(fd)
         finally:
             os.close(fd)
 

@@ -19,7 +19,7 @@ has them.
                             a time within a term       effects may begin until then
                             anything else              lapsed; also a word from before the machine was booted
 
-The clock also counts while a machine sleeps (`CLOCK_BOOTTIME`), and is only compared with itself. Two cases are not covered: a
+The clock also counts while a machine sleeps (`BOOT_CLOCK`), and is only compared with itself. Two cases are not covered: a
 virtual machine that is stopped from outside together with its clock, and a process that gets no processor for more than
 `MARGIN_S` between its last check and the commit. An order raised on a disconnected node holds there at once, and elsewhere
 after it reconnects.
@@ -36,6 +36,7 @@ from typing import Protocol
 import msgspec
 
 from ...errors import Refused, UsageError
+from ...system import BOOT_CLOCK
 from .orders import KillOrder
 
 LIFE_S = 2.0  # The longest time until an order holds on a disconnected node.
@@ -48,11 +49,9 @@ ALONE_WORD = 510  # That of the time when the effects of a site end (`site.py`).
 _NANO = 1_000_000_000
 _NEEDED = 1  # A time long past.
 
-CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
 
 def boot_ns() -> int:
-    return time.clock_gettime_ns(CLOCK)
+    return time.clock_gettime_ns(BOOT_CLOCK)
 
 
 class LeaseLapsed(Refused):

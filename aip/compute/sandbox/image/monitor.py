@@ -46,6 +46,8 @@ _FILTERED = "2"  # SECCOMP_MODE_FILTER
 
 
 def main() -> None:
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     spec = msgspec.json.decode(sys.stdin.buffer.readline(SPEC_BYTES_MAX), type=ContainerSpec)
     os.nice(NICE)
     reports, reporter = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -91,6 +93,8 @@ def _start_pause(spec: ContainerSpec) -> subprocess.Popen[bytes]:
 
 
 def _start_podman(spec: ContainerSpec, first: int) -> subprocess.Popen[bytes]:
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     filter_ = os.memfd_create("profile")
     os.write(filter_, container_profile(machine()))
     command = run_command(
@@ -132,6 +136,8 @@ def _follow(
     podman: subprocess.Popen[bytes], reports: socket.socket, container: _Container, limits: SandboxLimits
 ) -> Event:
     """Report `ready`, then wait until the container has ended, by itself, by its cell or by us."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     over = os.pidfd_open(podman.pid)
     waiting = select.poll()
     for descriptor in (0, over, reports.fileno()):
@@ -165,6 +171,8 @@ def _follow(
 
 def _read_status(reports: socket.socket, container: _Container, limits: SandboxLimits) -> Event:
     """The first message of the image's Python, after a check of its sender's limits. `gone` where it ended without one."""
+    if sys.platform != "linux":
+        raise OSError("Linux only")
     data, about, _, _ = reports.recvmsg(STATUS_BYTES_MAX, socket.CMSG_SPACE(_CREDENTIALS.size))
     if not data:
         return Event("gone")

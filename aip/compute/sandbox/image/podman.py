@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ....errors import Unavailable
+from ....system import require_linux
 from ..confinement import CODE, TMP
 from ..limits import IMAGE_CORES, IMAGE_FILES_MAX, IMAGE_PROCESSES_MAX, IMAGE_SHARED_BYTES, SandboxLimits
 from ..wire import line
@@ -190,6 +191,7 @@ def runtime_here() -> str:
 
 def require_image(podman: str, image: str) -> None:
     """Raise `ImageUnavailable` unless podman and the image are on this machine."""
+    require_linux(f"image: {image}", "leave image out", ImageUnavailable)
     if not podman:
         raise ImageUnavailable(
             f"image: {image} cannot be used here: podman is not on this machine",
