@@ -67,6 +67,7 @@ from . import secrets
 from .admission import JoiningNode, signed_data
 from .clock import ClockSync
 from .paths import CONTROL, NodePaths
+from .ray_logs import keep_trimming
 from .sync import NodeSyncClient, NodeSyncServer, SyncRequest
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ class NodeAgent(Process):
         self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
         self.task(MetricsCollector(self).export())
         self.task(keep_scraping())
+        self.task(keep_trimming())
         self.task(self._watch_cells())
         self.task(self._enforce())
         if self.name == CONTROL:
