@@ -99,7 +99,7 @@
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).
 
-# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). It holds for new connections.
+# An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md), for new connections.
 #proxy:
 #  url: ""                                # http://HOST:PORT; empty: connections are direct.
 #  user: ""                               # For a proxy that needs a login (Basic).
@@ -107,7 +107,7 @@
 #  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
 #  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
 
-# The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md). A change holds for the next request.
+# The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md), read for each request.
 #facilitator:
 #  url: ""                                # The facilitator, as in gateway.yaml. No other gets this login.
 #  headers: {}                            # Sent with each request; values may contain secret:NAME.

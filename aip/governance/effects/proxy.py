@@ -74,8 +74,7 @@ def _range(text: str) -> str:
 
 
 class ProxySettings(Section):
-    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md). It holds for new
-    connections."""
+    """An HTTP proxy for effects, webhooks, A2A, notifications and payments (docs/operate/cluster.md), for new connections."""
 
     url: Annotated[
         str, AfterValidator(_proxy_url), Field(description="http://HOST:PORT; empty: connections are direct.")

@@ -25,8 +25,7 @@ def _headers(headers: dict[str, str]) -> dict[str, str]:
 
 
 class FacilitatorSettings(Section):
-    """The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md). A change holds for the next
-    request."""
+    """The login at the facilitator of payments that gateway.yaml names (docs/advanced/economy.md), read for each request."""
 
     url: Annotated[
         str,
