@@ -1,15 +1,10 @@
-"""Writes docs/reference/commands.md: every command of `aip` with its options, as its own `--help` describes them.
-
-`scripts/commands` runs it after a command or its help changed; a test compares the page with what this module makes.
-"""
+"""Makes docs/reference/commands.md: every command of `aip` with its options, as its own `--help` describes them."""
 
 from __future__ import annotations
 
 import inspect
 import re
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 
@@ -17,8 +12,6 @@ from aip.cli.main import aip
 
 HEAD = """\
 # Commands
-
-<!-- Written by scripts/commands from the help texts of the command line. Edit those, or the head in scripts/commands_main.py. -->
 
 In a checkout the command is `scripts/aip`, installed it is `aip`. `aip COMMAND --help` shows the same with examples.
 
@@ -29,19 +22,21 @@ In a checkout the command is `scripts/aip`, installed it is `aip`. `aip COMMAND 
 - Forms of `kubectl`, `docker` and `gh` work too: `aip ps` and `aip get runs` are `aip run list`, `aip describe run last` is
   `aip run show last`, `aip run plan.yaml` is `aip submit plan.yaml`, `aip help run show` is `aip run show --help`.
 
+## Exit codes
+
 | exit | meaning |
 |---|---|
 | 0 | ok |
 | 1 | the run or the agent failed; with `diff`: there are differences |
 | 2 | usage: it cannot be done as typed |
 | 3 | the plan is invalid |
-| 4 | denied, or held: a person has to decide first |
+| 4 | denied, or awaiting approval |
 | 5 | cancelled or killed |
 | 6 | out of time or out of budget |
-| 7 | no platform runs or answers |
+| 7 | the platform is not running, or does not answer |
 | 8 | verification failed: stored state is not what was written |
 | 70 | a defect of AIP |
-| 130 | Ctrl-C before anything had begun |
+| 130 | interrupted by Ctrl-C before any work began |
 """
 
 
@@ -88,7 +83,3 @@ def _options(ctx: click.Context, shared: set[str | None]) -> Iterator[str]:
         )
         if record:
             yield f"- `{record[0]}`: {' '.join(record[1].split())}" if record[1] else f"- `{record[0]}`"
-
-
-if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(page(), encoding="utf-8")

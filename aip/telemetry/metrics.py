@@ -1,6 +1,6 @@
 """The metrics of a platform: their table, their sums over processes, and their text for Prometheus.
 
-`METRICS` is the one table of names: `aip metrics`, the export through Ray, the table in docs/reference/metrics.md, the dashboards
+`METRICS` is the one table of names: `aip metrics`, the export through Ray, docs/reference/metrics.md, the dashboards
 and the alert rules are made from it or checked against it. A metric has at most one label, whose values come from a small set: a
 state, a code, a role, a unit. No label is an agent, a run or a pool, whose number grows with use.
 
@@ -85,50 +85,50 @@ METRICS: Mapping[str, Metric] = {
     metric.name: metric
     for metric in (
         # Processes
-        Metric("aip_processes", _G, "Processes of ours that live.", "role"),
-        Metric("aip_process_memory_bytes", _G, "Their resident memory.", "role"),
-        Metric("aip_process_cpu_seconds_total", _C, "Processor time that they have used.", "role"),
-        Metric("aip_processes_lost_total", _C, "Processes that ended unasked; a supervisor starts the next.", "role", _CHILDREN),
+        Metric("aip_processes", _G, "Live processes of the platform.", "role"),
+        Metric("aip_process_memory_bytes", _G, "Resident memory of the platform's processes.", "role"),
+        Metric("aip_process_cpu_seconds_total", _C, "Processor time used by the platform's processes.", "role"),
+        Metric("aip_processes_lost_total", _C, "Processes that died; a supervisor restarts them.", "role", _CHILDREN),
         Metric("aip_supervisors_gave_up_total", _C, "Supervisors that stopped restarting for a while, after too many restarts."),
-        Metric("aip_root_started_seconds", _G, "When the root began, in Unix time; it moves when the root is restarted."),
+        Metric("aip_root_started_seconds", _G, "Unix time at which the orchestrator last started."),
         Metric("aip_clock_ahead_seconds", _G, "How far the node's wall clock is ahead of the control node's; behind is below 0."),
         Metric("aip_consensus_members_missing", _G, "Replicas that are wanted, and have no voting member that answers."),
         Metric("aip_consensus_majority_lost", _G, "1 while the replicas have no majority, and durable work waits."),
-        Metric("aip_consensus_failing", _G, "1 while an error keeps the home from being replicated."),
+        Metric("aip_consensus_failing", _G, "1 while an error blocks the replication of the data directory."),
         # Agents and messages
         Metric("aip_agents", _G, "Agents in memory."),
         Metric("aip_agents_started_total", _C, "Agents that were activated."),
         Metric("aip_agents_ended_total", _C, "Activations that ended: idle, handed over, or their run was over."),
         Metric("aip_agent_start_failures_total", _C, "Agents whose start failed."),
-        Metric("aip_loops_blocked_total", _C, "Agents that held up the loop of their cell."),
-        Metric("aip_turns", _G, "Turns at work."),
-        Metric("aip_turn_seconds", _H, "From a message leaving its mailbox to the end of its turn."),
+        Metric("aip_loops_blocked_total", _C, "Times that an agent blocked the event loop of its cell."),
+        Metric("aip_turns", _G, "Turns in progress."),
+        Metric("aip_turn_seconds", _H, "Time from a message leaving its mailbox to the end of its turn."),
         Metric("aip_calls", _G, "Calls between agents that wait for their answer."),
-        Metric("aip_call_seconds", _H, "From a call passing its guard to its outcome, whatever that was."),
-        Metric("aip_mailbox_messages", _G, "Messages that wait for agents at work."),
-        Metric("aip_mailbox_messages_max", _G, "Messages in the fullest of these mailboxes.", greatest=True),
+        Metric("aip_call_seconds", _H, "Time from a call passing the guard to its answer or error."),
+        Metric("aip_mailbox_messages", _G, "Messages queued in the mailboxes of busy agents."),
+        Metric("aip_mailbox_messages_max", _G, "Messages in the fullest mailbox.", greatest=True),
         Metric("aip_messages_admitted_total", _C, "Messages that passed the guard."),
         Metric("aip_messages_refused_total", _C, "Messages that were refused.", "code"),
         Metric("aip_messages_lost_total", _C, "Tells that were lost with their receiver."),
-        Metric("aip_circuits", _G, "Circuits of cells that do not let everything through.", "state"),
+        Metric("aip_circuits", _G, "Circuit breakers that are not closed.", "state"),
         # Governance
-        Metric("aip_kill_orders", _G, "Kill orders that stand.", "level"),
-        Metric("aip_notifications_failed_total", _C, "Attempts to tell a receiver of an order that failed."),
+        Metric("aip_kill_orders", _G, "Kill orders in force.", "level"),
+        Metric("aip_notifications_failed_total", _C, "Failed attempts to notify a receiver of a kill order."),
         Metric("aip_effects_begun_total", _C, "Effects whose intent was recorded."),
-        Metric("aip_effects_total", _C, "Effects by what came of them; `unknown` is in doubt.", "outcome", _OUTCOMES),
-        Metric("aip_effects_under_way", _G, "Effects that the gateway is at."),
-        Metric("aip_effects_kept", _G, "Effects that wait for a receiver which cannot be reached, or for others.", "connector"),
-        Metric("aip_speakers_refused_total", _C, "Requests of processes that did not prove who they are, or spoke for others."),
-        Metric("aip_policies_refused_total", _C, "Policies that did not come into force."),
+        Metric("aip_effects_total", _C, "Effects by outcome; `unknown` is in doubt.", "outcome", _OUTCOMES),
+        Metric("aip_effects_under_way", _G, "Effects in progress at the effect gateway."),
+        Metric("aip_effects_kept", _G, "Effects queued for an unreachable receiver, or behind others.", "connector"),
+        Metric("aip_speakers_refused_total", _C, "Requests between processes that failed authentication."),
+        Metric("aip_policies_refused_total", _C, "Policies that were rejected."),
         Metric("aip_audit_entries", _G, "Entries of the audit log."),
         Metric("aip_audit_unsigned", _G, "Entries that no signed checkpoint covers yet."),
         Metric("aip_audit_lag_seconds", _G, "Age of the oldest entry that has not reached the log.", greatest=True),
-        Metric("aip_audit_dropped_total", _C, "Entries that were given up because the log was away too long."),
+        Metric("aip_audit_dropped_total", _C, "Entries dropped because the audit log was unavailable too long."),
         # Runs and money
-        Metric("aip_runs", _G, "Runs that have a process; one that rests has none.", "state"),
+        Metric("aip_runs", _G, "Runs that have a process; a run that only waits has none.", "state"),
         Metric("aip_runs_ended_total", _C, "Runs that ended.", "state"),
-        Metric("aip_attempts", _G, "Attempts of tasks under way."),
-        Metric("aip_spent_total", _C, "What runs with a budget have spent; `usd_micro` is millionths of a dollar.", "unit"),
+        Metric("aip_attempts", _G, "Attempts of tasks in progress."),
+        Metric("aip_spent_total", _C, "Spending of runs with a budget; `usd_micro` is millionths of a dollar.", "unit"),
     )
 }  # fmt: skip
 _BY_SERIES = {

@@ -12,10 +12,9 @@ import pytest
 import yaml
 
 from aip.settings import DEFAULT_LIMITS
-from aip.telemetry.metrics import METRICS, metric_of
+from aip.telemetry.metrics import metric_of
 
 ROOT = Path(__file__).parents[2]
-METRICS_PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
 INCIDENTS = (ROOT / "docs" / "operate" / "incidents.md").read_text(encoding="utf-8")
 RULES = yaml.safe_load((ROOT / "configs/prometheus/rules.yaml").read_text())["groups"][0]["rules"]
 DASHBOARDS = sorted((ROOT / "configs/grafana").glob("*.json"))
@@ -50,17 +49,6 @@ def test_the_dashboards_are_as_their_script_writes_them(tmp_path: Path) -> None:
     assert {path.name for path in DASHBOARDS} == {path.name for path in tmp_path.iterdir()}
     for path in DASHBOARDS:
         assert path.read_text() == (tmp_path / path.name).read_text(), "run scripts/dashboards"
-
-
-def test_the_page_tells_every_metric_as_the_table_does() -> None:
-    told = {
-        row[0]: row[1:]
-        for row in re.findall(r"^\| `(aip_\w+)` \| (\w+) \| (.*?) \| (.*?) \|$", METRICS_PAGE, re.M)
-    }
-    assert told == {
-        name: (str(metric.kind), metric.label and f"`{metric.label}`", metric.help)
-        for name, metric in METRICS.items()
-    }
 
 
 def test_every_alert_says_what_to_do() -> None:

@@ -1,0 +1,67 @@
+"""The pages that `scripts/commands` writes are current and complete."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+import aip
+from aip.errors import AIPError
+from aip.settings.file import SECTIONS
+
+ROOT = Path(__file__).parents[2]
+REFERENCE = ROOT / "docs" / "reference"
+
+
+@pytest.fixture
+def pages(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.syspath_prepend(ROOT / "scripts")
+    return importlib.import_module("reference_pages")
+
+
+@pytest.mark.parametrize("name", ["commands.md", "errors.md", "metrics.md", "settings.md"])
+def test_a_generated_page_is_current(pages: Any, name: str) -> None:
+    assert pages.page(name) == (REFERENCE / name).read_text(encoding="utf-8"), "run scripts/commands"
+
+
+def test_every_error_code_is_on_the_page_of_errors() -> None:
+    for module in pkgutil.walk_packages(aip.__path__, "aip."):
+        if not module.name.endswith("__main__"):
+            importlib.import_module(module.name)
+    listed = re.findall(r"^\| `([\w.]+)` \|", (REFERENCE / "errors.md").read_text(encoding="utf-8"), re.M)
+    ours = [code for code, one in AIPError.by_code.items() if one.__module__.startswith("aip.")]
+    assert sorted(listed) == sorted([AIPError.code, *ours])
+
+
+def test_the_row_of_an_error_has_its_first_paragraph_and_its_hint(pages: Any) -> None:
+    class Late(aip.errors.DeadlineExceeded):
+        """The answer came
+        late | never.
+
+        A remark for maintainers.
+        """
+
+        default_hint = "wait longer"
+
+    assert pages.error_row(Late) == (
+        r"| `undelivered.deadline` | `Late` | yes | 6 | The answer came late \| never. *Hint:* wait longer |"
+    )
+
+
+def test_an_error_without_a_docstring_is_named(pages: Any) -> None:
+    class Mute(AIPError):
+        pass
+
+    with pytest.raises(ValueError, match="Mute has no docstring"):
+        pages.error_row(Mute)
+
+
+def test_the_page_of_settings_has_every_section_as_yaml() -> None:
+    blocks = re.findall(r"```yaml\n(.*?)```", (REFERENCE / "settings.md").read_text(encoding="utf-8"), re.S)
+    assert [name for block in blocks for name in yaml.safe_load(block)] == list(SECTIONS)
