@@ -20,6 +20,7 @@ from aip.errors import PlatformUnavailable
 from aip.settings import SHARED_KEYS
 from aip.threshold.coordinator import Coordinator, TooFewHolders
 from aip.threshold.dealing import Fault
+from aip.threshold.groups import group_named
 from aip.threshold.records import HOLDERS_MIN, Committee, KeyRecord, encode, name_of
 from aip.threshold.requests import Request
 
@@ -35,6 +36,7 @@ LOOK_EVERY_S = 1.0
 
 async def unseal(site: NodePaths, folder: str) -> None:
     """Raises `TooFewHolders`, `Unavailable`, `UsageError` and `HomeKeyNeeded`."""
+    group_named("bls12-381")  # Without its extra, fail here rather than on each node.
     home, holders = site.home, _Holders(site, folder)
     record = files.record_of(home, files.HOME)
     if record is None and sealing_of(home) is not None:

@@ -73,7 +73,9 @@ class StaticModel:
 
         spec = importlib.util.find_spec("wordllama")  # Its own `load` would go to the network.
         if spec is None or not spec.submodule_search_locations:
-            raise Unavailable("the package wordllama is not installed", hint="pip install wordllama")
+            raise Unavailable(
+                "the package wordllama is not installed", hint="install AIP again, with its dependencies"
+            )
         place = Path(spec.submodule_search_locations[0])
         self.tokenizer = _tokenizer(place / "tokenizers" / "l2_supercat_tokenizer_config.json")
         self._known = lru_cache(WORDS_MAX)(self._encode)

@@ -149,9 +149,11 @@ class AgentType:
             except AttributeError as error:
                 raise UserError(f"{self.entry}: {error}") from error
             except Exception as error:
+                from ..extras import hint_for
+
                 raise UserError(
                     f"{self.entry} cannot be imported: {type(error).__name__}: {error}",
-                    hint="run `python -c 'import " + module + "'` beside the plan",
+                    hint=hint_for(error) or f"run `python -c 'import {module}'` beside the plan",
                 ) from error
         return self.cls
 

@@ -177,6 +177,10 @@ def _hint(error: BaseException, code_root: str) -> str:
             return "sys.exit() fails the task that calls it: raise an error that says why; what was printed is in `aip logs`"
         if isinstance(raised, FileNotFoundError) and (hint := _beside_the_plan(raised, code_root)):
             return hint
+    if isinstance(error, ImportError):
+        from ..extras import hint_for
+
+        return hint_for(error)
     return ""
 
 

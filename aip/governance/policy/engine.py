@@ -51,7 +51,6 @@ from .decision import (
 from .spellings import with_all_spellings
 
 REGORUS_PACKAGE = "gordon-to-regorus"
-REGOCPP_PACKAGE = "regopy"
 PATH_DEPTH_MAX = 32  # As folders of a bundle.
 PLANS_MAX = 64  # Compiled paths of one thread; a platform asks for one, tools for a handful.
 ERROR_CHARS_MAX = 500
@@ -147,13 +146,11 @@ class _Engine:
 
 
 def regorus_binding() -> Any:
-    """The module of regorus. Raises `Unavailable` that names the package to install."""
+    """The module of regorus. Raises `Unavailable`."""
     try:
         return importlib.import_module("regorus")
     except ImportError as error:
-        raise Unavailable(
-            "the policy engine regorus is not installed", hint=f"pip install {REGORUS_PACKAGE}"
-        ) from error
+        raise _not_loaded("regorus", error) from error
 
 
 class _ThreadEngines(threading.local):
@@ -238,13 +235,11 @@ class RegorusEngine(_Engine):
 
 
 def regocpp_binding() -> Any:
-    """The module of rego-cpp. Raises `Unavailable` that names the package to install."""
+    """The module of rego-cpp. Raises `Unavailable`."""
     try:
         return importlib.import_module("regopy")
-    except ImportError as error:
-        raise Unavailable(
-            "the policy engine rego-cpp is not installed", hint=f"pip install {REGOCPP_PACKAGE}"
-        ) from error
+    except (ImportError, OSError) as error:  # It opens its library through ctypes.
+        raise _not_loaded("rego-cpp", error) from error
 
 
 def reference_name() -> str:
@@ -321,6 +316,14 @@ class RegoCppEngine(_Engine):
 def query_of(path: tuple[str, ...]) -> str:
     """`data["aip"]["decision"]`: a path as a query, whatever characters its parts have."""
     return "data" + "".join(f"[{json.dumps(part)}]" for part in path)
+
+
+def _not_loaded(engine: str, error: Exception) -> Unavailable:
+    if "libatomic" in str(error):
+        hint = "install the system's library: `apt install libatomic1`, or `dnf install libatomic`"
+    else:
+        hint = "install AIP again with its dependencies, on a system that docs/operate/install.md names"
+    return Unavailable(f"the policy engine {engine} cannot be loaded: {_one_line(error)}", hint=hint)
 
 
 def _one_line(error: Exception) -> str:

@@ -1,0 +1,38 @@
+"""The extras of AIP's package, and the error that names the one to install."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+from .errors import Unavailable
+
+# Modules that only an extra brings, and that the code of an agent or of AIP may import.
+BY_MODULE = {
+    "langchain_core": "langgraph",
+    "langgraph": "langgraph",
+    "opa_client": "opa",
+    "openai": "openai",
+    "py_ecc": "threshold",
+    "pydantic_ai": "pydantic-ai",
+}
+
+
+def install_command(extra: str) -> str:
+    return f"pip install 'agent-infrastructure-platform[{extra}]'"
+
+
+def require(module: str, purpose: str) -> None:
+    """Raise `Unavailable` unless the module is installed. `purpose` is the subject of the message."""
+    if find_spec(module) is None:
+        extra = BY_MODULE[module]
+        raise Unavailable(
+            f"{purpose} needs the extra `{extra}`, which is not installed", hint=install_command(extra)
+        )
+
+
+def hint_for(error: BaseException) -> str:
+    """The command that installs the module which an import has missed; "" for any other error or module."""
+    for raised in (error, error.__cause__):  # Frameworks wrap the error in their own.
+        if isinstance(raised, ModuleNotFoundError) and raised.name in BY_MODULE:
+            return install_command(BY_MODULE[raised.name])
+    return ""
