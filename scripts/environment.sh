@@ -1,7 +1,8 @@
 # Sourced by the other scripts: makes the project's own environment from the locked, hashed set, once.
 #   print_help "$@"                  for a script without options of its own: --help prints the comment at its top and ends it
 #   use_environment runtime|dev      leaves $PYTHON pointing at the environment's interpreter
-# The environment is rebuilt when the lock file or the interpreter changes. Two starts at once wait for each other.
+# uv installs it where it is on the PATH, else pip. It is rebuilt when the lock file changes or its interpreter is gone.
+# Two starts at once wait for each other.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
@@ -17,8 +18,38 @@ find_python() {
       command -v "$name"; return
     fi
   done
+  # uv also knows the interpreters that it has installed itself.
+  if has_uv && uv python find --system --no-project '>=3.11,<3.14' 2>/dev/null; then return; fi
   echo "aip: needs Python 3.11, 3.12 or 3.13 on the PATH (or AIP_PYTHON=/path/to/python)" >&2
   return 1
+}
+
+has_uv() { command -v uv >/dev/null 2>&1; }
+
+# install_with_uv|install_with_pip BASE PLACE LOCK: a new environment with exactly the locked wheels.
+install_with_uv() {
+  # Not `uv venv`, whose start-up hook belongs to no package. Copies: an edit in the environment must not reach uv's cache.
+  "$1" -m venv --clear --without-pip "$2" &&
+    uv pip install --quiet --directory "$root" --python "$(cd "$2" && pwd)/bin/python" --link-mode copy --compile-bytecode \
+      --require-hashes --no-deps --only-binary :all: -r "$3"
+}
+
+install_with_pip() {
+  if ! "$1" -m venv --clear "$2"; then
+    echo "aip: this Python has no working 'venv' module (on Debian: apt install python3-venv)" >&2; exit 1
+  fi
+  # What the interpreter bundles differs between distributors, also under one version: the locked pip replaces that one.
+  "$2/bin/python" -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --only-binary :all: --force-reinstall -r "$3" || return
+  # Python 3.11 bundles setuptools as well.
+  grep -q '^setuptools==' "$3" || "$2/bin/python" -m pip uninstall -qq --yes setuptools
+}
+
+install_locked() {
+  if has_uv; then
+    install_with_uv "$@" && return
+    echo "aip: uv failed (see above); trying pip, which has its own settings for indexes and proxies" >&2
+  fi
+  install_with_pip "$@"
 }
 
 use_environment() {
@@ -39,14 +70,10 @@ use_environment() {
     base=$(find_python) || exit 1
     echo ours >"$place.lock"
     echo "aip: making the environment in ${place#"$PWD"/} (once; about a minute)" >&2
-    if ! "$base" -m venv --clear "$place"; then
-      echo "aip: this Python has no working 'venv' module (on Debian: apt install python3-venv)" >&2; exit 1
+    if ! install_locked "$base" "$place" "$lock"; then
+      echo "aip: the locked packages could not be installed (see above); nothing was changed outside $place" >&2
+      echo "aip: they need Linux with glibc 2.34 or later (x86-64 or ARM), or macOS 15 or later on Apple silicon" >&2; exit 1
     fi
-    # What the interpreter bundles differs between distributors, also under one version: the locked pip replaces that one.
-    "$PYTHON" -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --only-binary :all: --force-reinstall -r "$lock" || {
-      echo "aip: the locked packages could not be installed (see above); nothing was changed outside $place" >&2; exit 1; }
-    # Python 3.11 bundles setuptools as well.
-    grep -q '^setuptools==' "$lock" || "$PYTHON" -m pip uninstall -qq --yes setuptools
     site=$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
     printf '%s\n' "$root" >"$site/aip-checkout.pth"
     cp "$root/configs/locks/runtime.txt" "$place/.locked-runtime"

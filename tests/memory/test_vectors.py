@@ -74,6 +74,33 @@ def test_texts_have_the_tokens_that_the_tokenizer_finds_in_them_as_a_whole() -> 
         assert static.tokens("  ".join(words)) == whole.ids
 
 
+def test_the_static_model_gives_a_text_the_same_vector_with_each_release_of_its_package() -> None:
+    """The numbers are those of wordllama 0.4.0.post1."""
+    static, text = StaticModel(), "Ada is allergic to nuts, 東京 🙂"
+    assert static.tokens(text) == [
+        23255,
+        338,
+        599,
+        15064,
+        293,
+        304,
+        302,
+        8842,
+        29892,
+        29871,
+        30591,
+        30675,
+        29871,
+        243,
+        162,
+        156,
+        133,
+    ]
+    assert static.embed([text])[0, ::64].tolist() == pytest.approx(
+        [-0.055172, -0.067247, -0.042194, 0.017582], abs=1e-5
+    )
+
+
 def test_an_empty_text_is_like_nothing() -> None:
     (empty, text) = model().embed(["", "nuts"])
     assert not empty.any()
