@@ -134,7 +134,7 @@ class BrokerApprovals:
         for project in self._broker.projects_of(tenant):
             if id in project.messages:
                 return project
-        raise NotFound(f"there is no message {id[:80]!r}", hint="`aip approve` lists what waits for you")
+        raise NotFound(f"there is no message {id[:80]!r}", hint="`aip approve` lists your pending approvals")
 
     def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
         policy, of_call = self._broker.guard.policy, asked.approvers if asked.agent else ()

@@ -306,7 +306,10 @@ class BrokerChat:
                 wanted = (
                     "asks for an answer" if one["answer"] is None else "takes no answer with this decision"
                 )
-                raise UsageError(f"{one['id']} {wanted}", hint="only a question that is not declined has one")
+                raise UsageError(
+                    f"{one['id']} {wanted}",
+                    hint="an answer is only valid for a question that is not declined",
+                )
         if new and turn.state == State.HELD:
             await self._decide(who, project, turn, new[0])
         elif new:
@@ -419,4 +422,4 @@ def _check_repeated(project: ProjectMessages, turn: Turn, answer: Mapping[str, A
             hint="read the conversation again",
         )
     if not is_same:
-        raise UsageError(f"{answer['id']} was answered otherwise before", hint="read the conversation again")
+        raise UsageError(f"{answer['id']} already has a different answer", hint="read the conversation again")

@@ -79,7 +79,7 @@ class TypeCache:
             found = current_types(self._types.values(), project).get(name)
         if found is None:
             if self._read_at < 0:
-                raise PlatformUnavailable(f"the registry does not say whether {name[:80]!r} is deployed")
+                raise PlatformUnavailable(f"the registry did not answer whether {name[:80]!r} is deployed")
             raise unknown(name[:80])
         return found
 
@@ -103,7 +103,7 @@ class TypeCache:
         if kind in self._types:
             return self._types[kind].manifest
         if self._read_at < 0:
-            raise PlatformUnavailable(f"the registry does not say whether {kind!r} is deployed")
+            raise PlatformUnavailable(f"the registry did not answer whether {kind!r} is deployed")
         if is_well_known(kind):  # Its first message deploys it.
             return {"type": kind, "open_ended": True, "capabilities": {}}
         raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")

@@ -228,7 +228,7 @@ class EffectGateway(Process):
         """Send an effect that the broker has kept. An unreadable effects.yaml loses none."""
         peer = PEER.get()
         if peer is not None and peer.name != BROKER:
-            raise SenderNotAllowed(f"{peer.name} has no kept effects")
+            raise SenderNotAllowed(f"{peer.name} has no queued effects")
         if self._unreadable is not None:
             raise NotTaken(self._unreadable.message, away=True)
         await self.gateway.send_kept(*_kept.decode(payload))

@@ -93,9 +93,7 @@ class StampedEffects:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            raise DeadlineExceeded(
-                f"not done: its time ended before {connector} had a place for it"
-            ) from None
+            raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
 
     async def _ask(
         self,

@@ -82,7 +82,7 @@ class KeptEffects:
         """Keep effects, durably: of each whether it is kept, or the error that refuses it."""
         peer = PEER.get()
         if peer is not None and peer.name != GATEWAY:
-            raise SenderNotAllowed(f"{peer.name} keeps no effects")
+            raise SenderNotAllowed(f"{peer.name} does not queue effects")
         ids: list[str] = []  # "" for an effect that may be sent now.
         offered: dict[str, Message] = {}
         for offer in _offers.decode(payload):

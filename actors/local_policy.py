@@ -102,7 +102,7 @@ class UnknownObligation(PolicyError):
     """The policy demands an obligation that this version of AIP does not know."""
 
     code = "policy.obligation"
-    default_hint = "this version of AIP cannot meet what the policy obliges it to"
+    default_hint = "this version of AIP cannot meet the policy's obligations"
 
 
 class Facts(NamedTuple):
@@ -498,7 +498,7 @@ class LocalPolicy:
             elif kind == approval.KIND:
                 raise self._unapproved_message(duty, envelope)
             elif kind not in MET:
-                raise UnknownObligation(f"the policy obliges to {kind!r}")
+                raise UnknownObligation(f"the policy has the unsupported obligation {kind!r}")
         return owes_nothing
 
     def _unapproved_message(self, duty: Mapping[str, Any], envelope: Envelope) -> ApprovalNeeded:

@@ -62,7 +62,7 @@ def _keep_first(path: Path, key: bytes) -> None:
 def _private(path: Path) -> bytes:
     if path.stat().st_mode & 0o077:
         raise Denied(
-            f"others can read {path}, so what it signs proves nothing",
+            f"others can read {path}, so its signatures cannot be trusted",
             hint=f"remove it and restart: rm {path}",
         )
     # The stamp key is random bytes, which may begin like a sealed file.
@@ -109,7 +109,7 @@ def whole_issuing_key(path: Path) -> SigningKey:
         with contextlib.suppress(ValueError):
             if len(secret := bytes.fromhex(_private(path).decode())) == KEY_BYTES:
                 return RecoveredKey(secret)
-        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this home")
+        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this data directory")
     found = _key_pair(path, ed25519.Ed25519PrivateKey.generate)
     assert isinstance(found, ed25519.Ed25519PrivateKey)
     return found

@@ -142,7 +142,7 @@ class PublishedPlan(Agent):
             if wait_s < math.inf:
                 return {WAIT: run}
             raise DeadlineExceeded(
-                f"run {run} has not ended yet, and goes on", hint=f"see `aip run show {run}`", run=run
+                f"run {run} has not ended yet, and continues", hint=f"see `aip run show {run}`", run=run
             ) from None
 
     def _begun_before(self, run: str, ctx: Context) -> str:

@@ -81,7 +81,7 @@ class Sales:
         Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, and the agent's error.
         """
         if depth >= DEPTH_MAX:
-            raise UsageError(f"this sale follows from {depth} others, the limit")
+            raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
         seller, sold = self.projects.page().offer(offer, buyer)
         if price_max is not None and sold.usd_micro > price_max:
             raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")

@@ -192,7 +192,7 @@ class Schedules:
             if known is None:
                 if len(self._entries) >= core.SCHEDULES_MAX:
                     raise UsageError(
-                        f"there are {core.SCHEDULES_MAX} schedules already", hint="aip schedule rm NAME"
+                        f"limit of {core.SCHEDULES_MAX} schedules reached", hint="aip schedule rm NAME"
                     )
                 await asyncio.to_thread(write_spec, self._templates, msgspec.convert(template, RunSpec))
                 self._write(Kind.SCHEDULE, _encode(made))

@@ -35,8 +35,13 @@ class SeenSignatures:
             )
         if created_s < self._since_s:
             raise ProofRefused(
-                "signed before this platform could know it", reason="expired", hint="sign again"
+                "the request was signed before this platform started, so a replay cannot be ruled out",
+                reason="expired",
+                hint="sign again",
             )
         if len(self._seen) >= SEEN_MAX:
-            raise BulkheadFull(f"{SEEN_MAX} signed requests within {KEPT_S:g} s", hint="use the access token")
+            raise BulkheadFull(
+                f"too many signed requests: the limit is {SEEN_MAX} within {KEPT_S:g} s",
+                hint="use the access token",
+            )
         self._seen[name] = now + KEPT_S

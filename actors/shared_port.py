@@ -32,7 +32,7 @@ class PortTaken(UserError):
     """Another platform or program listens on the gateway's port."""
 
     code = "user.port_taken"
-    default_hint = "choose another port with --port, or end what has this one"
+    default_hint = "choose another port with --port, or stop the program that uses this one"
 
 
 class Listener(NamedTuple):

@@ -76,7 +76,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
 def _error_of(message: Mapping[str, Any]) -> AIPError:
     id, state = message["message"], message["state"]
     if state in UNDER_WAY:
-        hint = f"it goes on: see `aip messages show {id}`"
+        hint = f"it continues: see `aip messages show {id}`"
         return DeadlineExceeded(f"the work of this call has not ended in time, as message {id}", hint=hint)
     if state == "cancelled" or message["error"] is None:
         return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")

@@ -263,7 +263,7 @@ class Context:
     async def cancel_timer(self, key: str) -> None:
         """Cancel this agent's timer with this key, if it has one. A message that is due already is delivered."""
         if not isinstance(key, str) or not key:
-            raise UsageError(f"cancel_timer: {key!r} is no key", hint="give the `key` of ctx.send")
+            raise UsageError(f"cancel_timer: {key!r} is not a valid key", hint="give the `key` of ctx.send")
         await self._turn.send(self.agent, {}, "aip.cancel_timer", {"key": key, "cancels": True})
 
     def stream(
@@ -289,7 +289,9 @@ class Context:
         from .runtime.turn_keys import Scope
 
         if not isinstance(name, str) or not STEP.match(name):
-            raise UsageError(f"step({name!r}): a step has a short name", hint="such as now or load-prices")
+            raise UsageError(
+                f"step({name!r}): invalid name; a step needs a short one", hint="such as now or load-prices"
+            )
         if not callable(function):
             raise UsageError(f"step({name!r}) takes a function, not its result", hint="write `lambda: …`")
         keys = self._turn.keys
@@ -751,7 +753,7 @@ def capability(
         check_capability(name)
     if approval is not None and not isinstance(approval, Approval):
         raise UsageError(
-            f"approval={approval!r} is no Approval", hint='write approval=aip.Approval("role:editor")'
+            f"approval={approval!r} is not an aip.Approval", hint='write approval=aip.Approval("role:editor")'
         )
 
     def mark(method: Any) -> Any:
@@ -804,7 +806,7 @@ class Capability:
         offered_as = _offered_as(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
         if mark.effect and kind == "stream":
             raise UsageError(
-                f"{owner.__name__}.{method}: an effect has one result",
+                f"{owner.__name__}.{method}: an effect cannot stream its result",
                 hint="return it whole instead of yielding parts",
             )
         terms = Terms(bool(mark.durable), mark.effect, mark.approval)
@@ -898,14 +900,15 @@ def _offered_as(
     if mark.resource is None:
         if mark.prompt and kind == "stream":
             raise UsageError(
-                f"{where}: a prompt has one answer", hint="return it whole instead of yielding parts"
+                f"{where}: a prompt cannot stream its answer",
+                hint="return it whole instead of yielding parts",
             )
         return {"prompt": True} if mark.prompt else {}
     if mark.prompt:
         raise UsageError(f"{where} is marked as a resource and as a prompt", hint="write a method for each")
     if kind == "stream":
         raise UsageError(
-            f"{where}: a resource has one answer", hint="return it whole instead of yielding parts"
+            f"{where}: a resource cannot stream its answer", hint="return it whole instead of yielding parts"
         )
     try:
         from .uri_template import UriTemplate  # Few agents have resources.
@@ -918,7 +921,7 @@ def _offered_as(
     for name in variables:
         if name not in parameters:
             raise UsageError(
-                f"{where}: {mark.resource!r} has the variable {name!r}, which is no argument of the method",
+                f"{where}: {mark.resource!r} has the variable {name!r}, which is not an argument of the method",
                 hint=f"its arguments: {', '.join(parameters) or 'none'}",
             )
     for name, parameter in parameters.items():

@@ -97,7 +97,7 @@ def _text(value: Any, depth: int) -> str:
     if isinstance(value, float):
         return number(value)
     if depth >= DEPTH_MAX:
-        raise NotCanonical(f"a value deeper than {DEPTH_MAX}")
+        raise NotCanonical(f"the value is nested too deeply: the limit is {DEPTH_MAX} levels")
     if isinstance(value, Mapping):
         return _object(value, depth + 1)
     if isinstance(value, list | tuple):

@@ -117,7 +117,7 @@ class Killed(Refused):
     """A kill order covers the sender, the receiver or the run."""
 
     code = "refused.killed"
-    default_hint = "a kill order is in force: see `aip status`; `aip kill --lift` lifts one"
+    default_hint = "a kill order is in force: see `aip status`; `aip kill --lift` revokes one"
 
 
 class Denied(Refused):
@@ -134,7 +134,7 @@ class ApprovalNeeded(Refused):
     """
 
     code = "refused.approval"
-    default_hint = "`aip approve` lists what waits for you"
+    default_hint = "`aip approve` lists your pending approvals"
 
 
 class ApprovalDenied(Denied):

@@ -99,7 +99,7 @@ def key_of(name: str) -> str:
             unicodedata.normalize("NFC", name),
         )
     except UnicodeEncodeError:
-        raise UsageError(f"not a name: {name!r}", hint="it has half of a character") from None
+        raise UsageError(f"not a name: {name!r}", hint="it contains an unpaired surrogate") from None
     if not KEY.match(key):
         problem = f"a name of {len(name)} characters" if name else "an empty name"
         raise UsageError(problem, hint="write 1 to 128 letters and digits; others count threefold or more")

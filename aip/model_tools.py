@@ -173,7 +173,7 @@ def offered(found: Iterable[Found]) -> dict[str, Tool]:
         tools[name] = Tool(name, agent, capability, doc, schema, timeout_s, said.get("effect") is True)
     if len(tools) > TOOLS_MAX:
         raise UsageError(
-            f"tools: {len(tools)} of them, and a model takes {TOOLS_MAX}",
+            f"tools: too many ({len(tools)}); a model takes at most {TOOLS_MAX}",
             hint="name single capabilities instead of whole agents",
         )
     return tools

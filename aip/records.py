@@ -55,7 +55,7 @@ class Records(Agent):
         """The history of a run, by default the caller's own."""
         home, run = Home.find(), run or ctx.run
         if not run:
-            raise UsageError("which run? This call is part of none", hint="name one: run=r-…")
+            raise UsageError("no run is named, and this call is not part of one", hint="name one: run=r-…")
         if ownership(home, run).project != project_of(ctx.agent):
             raise unknown_run(run)
         shown = stored_run(home, run)

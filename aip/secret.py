@@ -64,7 +64,7 @@ def resolve(reference: str, home: Home | None = None) -> str:
     raise NotFound(
         f"no secret {name}: not the environment variable {name} of this process (a platform keeps the environment that it"
         f" was started in), not the file {path}, not in the keyring",
-        hint=f"keep it with `aip secret set {name}`, which holds at once; or export {name} and start the platform anew",
+        hint=f"store it with `aip secret set {name}`, which takes effect at once; or export {name} and restart the platform",
         secret=name,
     )
 
@@ -94,11 +94,11 @@ def _from_file(path: Path, home: Home | None) -> str:
         raise Denied(f"the secret in {path} cannot be read: {error.strerror}") from None
     with os.fdopen(descriptor, "rb") as file:
         if os.fstat(file.fileno()).st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            raise Denied(f"others can read {path}, so it is no secret", hint=f"chmod 600 {path}")
+            raise Denied(f"others can read {path}, so it is refused as a secret", hint=f"chmod 600 {path}")
         data = file.read(SECRET_BYTES_MAX + OVERHEAD_BYTES + 1)
     data = opened(home or Home.find(), path, data)
     if len(data) > SECRET_BYTES_MAX:
-        raise Denied(f"{path} is larger than {SECRET_BYTES_MAX} bytes, so it is no secret")
+        raise Denied(f"{path} is larger than {SECRET_BYTES_MAX} bytes, so it is refused as a secret")
     text = data.decode(errors="ignore")
     if text.encode() != data:  # Compared rather than caught: the codec's own error would contain the bytes.
         raise Denied(f"{path} does not hold text")
@@ -124,7 +124,8 @@ def keep_in_file(name: str, value: str, home: Home | None = None) -> Path:
     sealing = sealing_of(home)
     if sealing is not None and sealing.key == name:
         raise Denied(
-            f"{name} seals this home, so it cannot be a file in it", hint=f"aip secret set {name} --keyring"
+            f"{name} encrypts this data directory, so it cannot be a file in it",
+            hint=f"aip secret set {name} --keyring",
         )
     home.make()
     path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -185,5 +186,5 @@ def forget(name: str, home: Home | None = None) -> list[str]:
     except keyring.errors.KeyringError:
         pass  # The keyring does not have it, or there is none.
     if not found:
-        raise NotFound(f"no secret {name} is kept here", hint="see `aip secret list`")
+        raise NotFound(f"no secret {name} is stored here", hint="see `aip secret list`")
     return found

@@ -82,7 +82,7 @@ def timer_of(
     from datetime import datetime
 
     if not isinstance(key, str):
-        raise UsageError(f"send: the key {key!r} is no text")
+        raise UsageError(f"send: the key {key!r} is not a string")
     if at is not None and after is not None:
         raise UsageError("send: both `at` and `after` are given", hint="give one of them")
     timer: dict[str, Any] = {}
@@ -90,7 +90,7 @@ def timer_of(
         at_s = at.timestamp() if isinstance(at, datetime) and at.utcoffset() is not None else at
         if isinstance(at_s, bool) or not isinstance(at_s, int | float) or not 0 < at_s < float("inf"):
             raise UsageError(
-                f"send: at={at!r} is no time",
+                f"send: at={at!r} is not a time",
                 hint="give a datetime with a time zone, or seconds since the Unix epoch",
             )
         timer["at"] = float(at_s)
@@ -117,7 +117,7 @@ def seconds_of(duration: str | float | timedelta, where: str) -> float:
     found = found.total_seconds() if isinstance(found, timedelta) else found
     if isinstance(found, bool) or not isinstance(found, int | float) or not 0 <= found <= WAIT_S_MAX:
         raise UsageError(
-            f"{where}: {duration!r} is no duration from 0 to {WAIT_S_MAX // 86_400:g} days",
+            f"{where}: {duration!r} is not a duration from 0 to {WAIT_S_MAX // 86400:g} days",
             hint='give seconds, a timedelta, or a text such as "90s" or "3d"',
         )
     return float(found)

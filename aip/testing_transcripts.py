@@ -51,9 +51,7 @@ async def play(
     if not differences:
         differences = [*_other_end(saved, outcome, cls), *player.skipped()]
     if differences:
-        raise AssertionError(
-            "\n  ".join(("the agent does otherwise than its transcript:", *differences[:10]))
-        )
+        raise AssertionError("\n  ".join(("the agent departs from its transcript:", *differences[:10])))
     return outcome.get("result")
 
 
@@ -91,7 +89,7 @@ def _read(transcript: str | os.PathLike[str] | Mapping[str, Any]) -> Mapping[str
             f"there is no transcript {path}", hint="save one with `aip transcript test ID`"
         ) from None
     except (ValueError, RecursionError) as error:
-        raise InvalidPayload(f"{path} is no JSON: {error}") from None
+        raise InvalidPayload(f"{path} is not JSON: {error}") from None
 
 
 class _Described(Agent):

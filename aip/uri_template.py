@@ -40,13 +40,15 @@ class UriTemplate:
         pieces = _VARIABLE.split(text)
         literals, variables = pieces[::2], tuple(pieces[1::2])
         if len(text) > URI_CHARS_MAX:
-            raise UsageError(f"a URI of {len(text)} characters", hint=f"write at most {URI_CHARS_MAX}")
+            raise UsageError(
+                f"URI too long: {len(text)} characters, limit {URI_CHARS_MAX}", hint="shorten it"
+            )
         if not _SCHEME.match(literals[0]):
-            raise UsageError(f"{text!r} is no URI", hint="begin it with a scheme, as in notes://{name}")
+            raise UsageError(f"{text!r} is not a URI", hint="begin it with a scheme, as in notes://{name}")
         for literal in literals:
             if rest := _LITERAL.sub("", literal, count=1):
                 raise UsageError(
-                    f"{text!r} is no template of a URI: {rest!r} cannot stand in one",
+                    f"{text!r} is not a URI template: {rest!r} is not allowed in one",
                     hint="write variables as {name}, and percent-encode what no URI may have",
                 )
         if len(set(variables)) < len(variables):

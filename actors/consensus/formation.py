@@ -68,12 +68,12 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     elif not groups:
         raise NotFound(
             f"no node has a replica in {where}",
-            hint="let the nodes of the members join this Ray; if the lost home had another path or a "
+            hint="let the nodes of the members join this Ray; if the lost data directory had another path or a "
             "`consensus.folder`, name that folder in aip.yaml",
         )
     elif len(groups) > 1:
         raise UsageError(
-            f"{where} has replicas of several homes: {', '.join(PREFIX + group for group in groups)}",
+            f"{where} has replicas of several data directories: {', '.join(PREFIX + group for group in groups)}",
             hint="move all but one away",
         )
     else:

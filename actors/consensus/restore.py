@@ -59,7 +59,9 @@ async def restore_home(
     """
     _, table = await _read(group)
     if not table.files:
-        raise NotFound("the replicas never had a complete copy of a home", hint="remove their folders")
+        raise NotFound(
+            "the replicas never had a complete copy of a data directory", hint="remove their folders"
+        )
     if needs_keys:
         _require_keys(home, table)
     claim = Claim(os.urandom(16).hex(), (table.token,))
@@ -103,7 +105,7 @@ async def _read(group: GroupClient, claim: Claim | None = None) -> tuple[int, Fi
 
 def _is_copied(path: str) -> bool:
     if {"", ".", ".."} & set(path.split("/")):
-        raise Corrupt(f"the replicas name a file outside of the home: {path[:200]!r}")
+        raise Corrupt(f"the replicas name a file outside the data directory: {path[:200]!r}")
     return treatment_of(path) not in (Treatment.LOCAL, Treatment.PRIVATE)
 
 
@@ -123,7 +125,7 @@ def _require_keys(home: Home, table: FileTable) -> None:
         path for path in _missing_keys(home, table) if os.path.dirname(path) in ("keys", "secrets")
     ]:
         raise NotFound(
-            f"this home can be restored once it has these files: {_named(missing)}",
+            f"this data directory can be restored once it has these files: {_named(missing)}",
             hint=f"put them into {home.root}, or go on without them: aip up --restore",
         )
 
@@ -191,7 +193,7 @@ def _audit_signer(home: Home) -> Signer:
     if known and signer.name != known[0].name:
         raise UsageError(
             f"{path} is the key of another audit log",
-            hint="put the key of the lost home there, or move it away; then repeat `aip up --restore`",
+            hint="put the key of the lost data directory there, or move it away; then repeat `aip up --restore`",
         )
     if known and signer.verifier not in known:
         append_private(verifier_path(log), f"{signer.verifier}\n".encode())

@@ -146,7 +146,7 @@ class Clerk:
         client = self._client(council, tenant)
         if member not in client.council.projects:
             hint = f"these projects vote: {', '.join(client.council.projects)}"
-            raise Denied(f"{member[:80]} is no member of the council {council}", hint=hint)
+            raise Denied(f"{member[:80]} is not a member of the council {council}", hint=hint)
         await client.read()
         if (item := client.item(number)).state == "open":
             await self._settle(client, item)  # Its gate may have ended since the last look.

@@ -29,7 +29,9 @@ def ask_keeper(home: Home, action: str, **arguments: Any) -> Any:
     """It blocks, and may be called on an event loop. Raises `PlatformUnavailable`, or the keeper's error."""
     platform, is_change = find(home), action not in ("sign", "nodes")
     if platform is None:
-        raise PlatformUnavailable("this takes the nodes of a running platform, and none runs", hint="aip up")
+        raise PlatformUnavailable(
+            "this needs the nodes of a running platform, and no platform is running", hint="aip up"
+        )
 
     async def ask() -> bytes:
         with closing(Peers(sockets_of(platform))) as peers:

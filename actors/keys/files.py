@@ -91,7 +91,7 @@ def require_recovery(home: Home) -> Recovery:
     """Raises `UsageError`."""
     if (record := recovery_record(home)) is None:
         raise UsageError(
-            "this home has no recovery shares, so a key on its nodes would be lost with them",
+            "this data directory has no recovery shares, so a key on its nodes would be lost with them",
             hint="deal them first: aip keys recovery --need 2 ada bob eve",
         )
     return record.recovery

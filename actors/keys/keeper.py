@@ -253,9 +253,12 @@ class Keeper:
         async with self._changing:
             records = files.records_of(self._home)
             if action == "spread" and ISSUING in records:
-                raise UsageError("the issuing key is spread already", hint="`aip keys refresh` deals it anew")
+                raise UsageError(
+                    "the issuing key is already split across nodes",
+                    hint="`aip keys refresh` creates new shares",
+                )
             if action == "refresh" and not records:
-                raise UsageError("no key of this home is on its nodes", hint="aip keys spread")
+                raise UsageError("no key of this data directory is on its nodes", hint="aip keys spread")
             files.require_recovery(self._home)
             await self._find_all(without)
             names = list(records) if action == "refresh" else [ISSUING]

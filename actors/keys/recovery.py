@@ -32,7 +32,8 @@ def deal_shares(
     made, texts = recovery.deal(people, need, now_s, os.urandom)
     if folder.resolve().is_relative_to(home.root.resolve()):
         raise UsageError(
-            "shares in the home would be stolen or lost with it", hint="name another folder with --out"
+            "shares in the data directory would be stolen or lost with it",
+            hint="name another folder with --out",
         )
     kept = _with_owner_key(home, RecoveryRecord(made, made.id))
     with ExitStack() as undo:
@@ -126,6 +127,7 @@ def _home_key(home: Home, shares: Sequence[PersonShare]) -> str:
     key = sealed_box.unseal(recovery.private_key(kept.recovery, shares), kept.owner_keys[sealing.key_id])
     if key is None:
         raise Corrupt(
-            f"{home.root / RECOVERY_RECORD} is damaged", hint="restore it from a backup of this home"
+            f"{home.root / RECOVERY_RECORD} is damaged",
+            hint="restore it from a backup of this data directory",
         )
     return key.decode()

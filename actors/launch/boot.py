@@ -95,7 +95,7 @@ def join_ray(home: Home, platform: record.PlatformRecord) -> NodePaths:
         is_replicated=home.is_replicated,
     )
     if platform.is_guest and _has_actor(NAME) and not (sockets_of(platform) / f"{NAME}.s").exists():
-        raise SystemExit(f"the Ray at {platform.address} carries the platform of another home")
+        raise SystemExit(f"the Ray at {platform.address} carries the platform of another data directory")
     return site
 
 

@@ -139,7 +139,9 @@ def _heads() -> Iterator[Raylet]:
 def token_of(of_ray: Mapping[str, str], of_caller: Mapping[str, str]) -> str:
     """The token of this Ray. Raises `PlatformUnavailable` if Ray needs none, or none is found."""
     if of_ray.get("RAY_AUTH_MODE", "token").lower() != "token":  # Ray's default.
-        raise PlatformUnavailable("this Ray lets everybody in who reaches its port", hint=AUTH_HINT)
+        raise PlatformUnavailable(
+            "this Ray has no authentication: anybody who reaches its port can use it", hint=AUTH_HINT
+        )
     for environment in (of_ray, of_caller):
         if token := environment.get("RAY_AUTH_TOKEN"):
             return token.strip()

@@ -65,7 +65,7 @@ def refuse_unfinished(home: Home) -> None:
     """Raise `UsageError` if the start was killed before the nodes' key was in use."""
     if needs_nodes(home) or (sealing_of(home) is None and key_name(home) == NODES):
         raise UsageError(
-            "the last start has not got the key of this home", hint="run `aip down`, and repeat it"
+            "the last start has not got the key of this data directory", hint="run `aip down`, and repeat it"
         )
 
 

@@ -90,7 +90,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
         if running is not None:
             if options.address and external_ray.find_raylet(options.address).node_id != running.host_node_id:
                 raise PlatformUnavailable(
-                    f"the platform of this home runs on the Ray at {running.address}",
+                    f"the platform of this data directory runs on the Ray at {running.address}",
                     hint="`aip down` ends it",
                 )
             return running
@@ -165,7 +165,7 @@ def _refuse_shared_nodes(home: Home) -> None:
 
     if (folder := folder_of(home)) and folder == folder_of(original):
         raise PlatformUnavailable(
-            f"this home is a copy of {original.root}, whose nodes keep their files in {folder} too",
+            f"this data directory is a copy of {original.root}, whose nodes keep their files in {folder} too",
             hint="set another `consensus.folder` in the copy's aip.yaml",
         )
 
@@ -175,7 +175,7 @@ def _refuse_moved(home: Home, record: PlatformRecord) -> None:
     # A joined Ray outlives its platforms, but their temporary folders do not.
     if not record.is_of(home) and head_is_alive(record) and os.path.isdir(record.temp_dir):
         raise PlatformUnavailable(
-            f"this home was moved from {record.home.root} while its platform was running",
+            f"this data directory was moved from {record.home.root} while its platform was running",
             hint="end that platform with `aip down`, then start it here; or move the folder back",
         )
 

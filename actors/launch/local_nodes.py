@@ -147,7 +147,7 @@ def _new_folder(platform: PlatformRecord) -> tuple[int, Path]:
         with contextlib.suppress(FileExistsError):
             folder.mkdir(mode=0o700)
             return number, folder
-    raise PlatformUnavailable(f"{NODES_MAX} nodes on one machine are the most")
+    raise PlatformUnavailable(f"too many nodes on one machine: the limit is {NODES_MAX}")
 
 
 def node_command(

@@ -49,7 +49,7 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
     if replicas not in (0, *SIZES):
         raise UsageError(f"a platform cannot have {replicas} replicas", hint="choose 1, 3 or 5")
     if folder and lasting_folders(str(home.root), folder).resolve().is_relative_to(home.root.resolve()):
-        raise UsageError("`consensus.folder` is inside the home", hint="choose a folder beside it")
+        raise UsageError("`consensus.folder` is inside the data directory", hint="choose a folder beside it")
     if options.restore or (replicas or (known.replicas if known else 1)) > 1:
         require_linux("replicas", "start without them: aip up --replicas 1")
     if options.restore:
@@ -59,7 +59,9 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
     replicas = replicas or (known.replicas if known else 1)
     if known is not None and known.unfinished == RESTORE:
         if not options.restore_if_lost:
-            raise UsageError("a restore of this home was interrupted", hint="repeat `aip up --restore`")
+            raise UsageError(
+                "a restore of this data directory was interrupted", hint="repeat `aip up --restore`"
+            )
         return Formation(replicas, folder, RESTORE)
     if replicas == 1 or (known is not None and not known.unfinished):
         return Formation(replicas, folder)
@@ -72,7 +74,7 @@ def refuse_change(home: Home, options: LaunchOptions) -> None:
     known = group_of(home)
     if options.restore or options.replicas not in (0, known.replicas if known else 1):
         raise UsageError(
-            "a platform is running, and only a start restores a home or changes its replicas",
+            "a platform is running, and a restore or a change of replicas needs a new start",
             hint="end it first: aip down",
         )
 

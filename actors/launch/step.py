@@ -75,7 +75,7 @@ def main(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
     except (AIPError, OSError) as error:
         if isinstance(error, OSError):
             error = PlatformUnavailable(
-                f"{home.root} cannot be written: {error}", hint="mend that, and try again"
+                f"{home.root} cannot be written: {error}", hint="fix that, and try again"
             )
         _write(_Line(error=to_record(error)))
 

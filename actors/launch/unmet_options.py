@@ -24,5 +24,6 @@ def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle
     }
     if names := [name for name, is_unmet in unmet.items() if is_unmet]:
         raise UsageError(
-            f"a platform is running, and only a start obeys {', '.join(names)}", hint="end it first: aip down"
+            f"a platform is running, and these options only apply when it starts: {', '.join(names)}",
+            hint="end it first: aip down",
         )

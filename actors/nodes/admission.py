@@ -38,7 +38,7 @@ class JoiningNode:
     def opened(self, box: bytes) -> bytes:
         """Open the sealed key. Raises `Denied` if it was sealed for another node, or altered."""
         if (secret := sealed_box.unseal(self._private, box)) is None:
-            raise Denied("what was handed to this node was not sealed for it")
+            raise Denied("the data handed to this node was not encrypted for it")
         return secret
 
 
@@ -52,4 +52,4 @@ def seal_for_node(public: bytes, secret: bytes) -> bytes:
     try:
         return sealed_box.seal(public, secret, os.urandom(sealed_box.KEY_BYTES))
     except ValueError:
-        raise Denied("a node introduced itself with what is no public key") from None
+        raise Denied("a node introduced itself with an invalid public key") from None

@@ -63,7 +63,7 @@ def sealing_of(home: Home) -> Sealing | None:
     except FileNotFoundError:
         return None
     except (ValueError, TypeError):
-        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this home") from None
+        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this data directory") from None
 
 
 def sealed(home: Home, path: Path, data: bytes) -> bytes:
@@ -81,7 +81,7 @@ def opened(home: Home, path: Path, data: bytes) -> bytes:
     sealing = sealing_of(home)
     if sealing is None:
         raise HomeKeyNeeded(
-            f"{path} is sealed, but {record_path(home)}, which names its key, is missing",
+            f"{path} is encrypted, but {record_path(home)}, which names its key, is missing",
             hint="restore that file from a backup, or set `at_rest` in aip.yaml and run `aip keys seal`",
         )
     return seal_of(home, sealing).open(*place_of(home, path), data)
@@ -131,7 +131,7 @@ def opener_at(path: Path) -> Cipher:
     sealing = None if home is None else sealing_of(home)
     if home is None or sealing is None:
         raise HomeKeyNeeded(
-            f"{path} is sealed, but {RECORD} of its home, which names the key, is missing",
+            f"{path} is encrypted, but {RECORD} of its data directory, which names the key, is missing",
             hint="restore that file from a backup, or set `at_rest` in aip.yaml and run `aip keys seal`",
         )
     return seal_of(home, sealing).cipher(*place_of(home, path))
@@ -165,8 +165,8 @@ def held(folder: Path, *, strict: bool = False) -> Iterator[None]:
         except OSError as error:
             if strict:
                 raise Unavailable(
-                    f"{folder} cannot be locked ({error.strerror}), so its files can be neither sealed nor opened",
-                    hint="move the home to a local disk",
+                    f"{folder} cannot be locked ({error.strerror}), so its files can be neither encrypted nor decrypted",
+                    hint="move the data directory to a local disk",
                 ) from None
         yield
     finally:
@@ -190,8 +190,8 @@ def check_successor(home: Home, name: str, value: str | None) -> None:
         and (not value or _derived(value).key_id.hex() != sealing.key_id)
     ):
         raise Denied(
-            f"{name} seals secrets and persons' keys of this home, which would be lost with it",
-            hint="open the home first: `aip keys open`",
+            f"{name} encrypts secrets and persons' keys of this data directory, which would be lost with it",
+            hint="decrypt the data directory first: `aip keys open`",
         )
 
 
@@ -199,12 +199,13 @@ def another_key(sealing: Sealing, name: str) -> HomeKeyNeeded:
     if NODES in (sealing.key, name):
         command = "recover --key home" if sealing.key == NODES else "open"
         return HomeKeyNeeded(
-            f"this home is sealed under {sealing.key}, and the key that aip.yaml leads to is another one",
-            hint=f"to change keys, open the home first: `aip keys {command}`",
+            f"this data directory is encrypted with {sealing.key}, but aip.yaml names another key",
+            hint=f"to change keys, decrypt the data directory first: `aip keys {command}`",
         )
     return HomeKeyNeeded(
-        f"this home is sealed under another key than the present value of {name}",
-        hint=f"provide the former value as {sealing.key}; to change keys, open the home with it first: `aip keys open`",
+        f"this data directory is encrypted with another key than the present value of {name}",
+        hint=f"provide the former value as {sealing.key}; to change keys, decrypt the data directory with it first: `aip "
+        "keys open`",
     )
 
 
@@ -223,8 +224,8 @@ def key_named(home: Home, name: str) -> str:
     if key := memory.read(home):
         return key
     raise HomeKeyNeeded(
-        "the key of this home is with its nodes, which give it when a platform starts",
-        hint="aip up; to open the home without them: aip keys recover",
+        "the key of this data directory is secret-shared among its nodes, which provide it when a platform starts",
+        hint="aip up; to decrypt the data directory without them: aip keys recover",
     )
 
 
@@ -250,6 +251,6 @@ def _in_keyring(name: str) -> str:
     if value := from_keyring(name):
         return value
     raise HomeKeyNeeded(
-        f"the key of this home, {name}, is neither in the environment of this process nor in the keyring",
+        f"the key of this data directory, {name}, is neither in the environment of this process nor in the keyring",
         hint=f"export {name}, or keep it with `aip secret set {name} --keyring`, then repeat this",
     )

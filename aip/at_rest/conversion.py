@@ -44,7 +44,7 @@ def seal_home(home: Home) -> int:
         return 0
     if name != NODES and os.path.lexists(file_of(name, home)):
         raise Denied(
-            f"the key {name} is a file in the home that it is to seal: a stolen disk would have both",
+            f"the key {name} is a file in the data directory that it is to encrypt: a stolen disk would have both",
             hint=f"keep its value in the environment or the keyring, then remove {file_of(name, home)}",
         )
     seal = seal_under(home, name)
@@ -75,7 +75,7 @@ def open_home(home: Home, open_journals: Callable[[Home], int]) -> int:
     """
     if key_name(home):
         raise UsageError(
-            "aip.yaml has `at_rest.key`, so the next start would seal this home again",
+            "aip.yaml has `at_rest.key`, so the next start would encrypt this data directory again",
             hint="remove `at_rest` from aip.yaml, then repeat this",
         )
     return open_files(home, open_journals)

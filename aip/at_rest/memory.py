@@ -23,7 +23,7 @@ def keep(home: Home, key: str) -> None:
         write_private(folder / "key", key, replace=True, sync=False)
     except OSError as error:
         raise Unavailable(
-            f"the key of this home cannot be kept in memory: {error}",
+            f"the key of this data directory cannot be kept in memory: {error}",
             hint=f"mount a tmpfs at {SHARED_MEMORY}",
         ) from None
 

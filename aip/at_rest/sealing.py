@@ -42,7 +42,8 @@ class Seal:
     def __init__(self, owner_key: str, entropy: Callable[[int], bytes] = os.urandom) -> None:
         if len(owner_key) < OWNER_KEY_CHARS_MIN:
             raise HomeKeyNeeded(
-                f"the key that seals this home has fewer than {OWNER_KEY_CHARS_MIN} characters, and could be guessed",
+                f"the key that encrypts this data directory has fewer than {OWNER_KEY_CHARS_MIN} characters, and "
+                "could be guessed",
                 hint="make a random one: openssl rand -hex 32",
             )
         self._owner_key = owner_key.encode()
@@ -90,19 +91,20 @@ class Cipher:
 
         if not is_sealed(sealed) or len(sealed) < OVERHEAD_BYTES:
             raise Corrupt(
-                f"{self._place} is not a whole sealed file", hint="restore it from a backup, or remove it"
+                f"{self._place} is not a complete encrypted file",
+                hint="restore it from a backup, or remove it",
             )
         if not sealed.startswith(self._head):
             theirs, ours = sealed[1:HEAD_BYTES].hex(), self._head[1:].hex()
             raise HomeKeyNeeded(
-                f"{self._place} was sealed under the key {theirs}, and this one is {ours}",
-                hint="provide the key that sealed it, or restore the file from a backup of this home",
+                f"{self._place} was encrypted with the key {theirs}, and this one is {ours}",
+                hint="provide the key that encrypted it, or restore the file from a backup of this data directory",
             )
         nonce = sealed[HEAD_BYTES : HEAD_BYTES + NONCE_BYTES]
         try:
             return self._key.decrypt(nonce, sealed[HEAD_BYTES + NONCE_BYTES :], self._bound)
         except InvalidTag:
             raise Corrupt(
-                f"{self._place} is not what was sealed under this name: it was changed, or moved",
+                f"{self._place} fails authentication: it was changed, or moved",
                 hint="restore it from a backup, or remove it",
             ) from None

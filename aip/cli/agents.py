@@ -99,7 +99,11 @@ FOUND_COLUMNS = (
 @click.argument("words", nargs=-1)
 @click.option("--capability", default="", metavar="NAME", help="Only agents with this capability.")
 @click.option(
-    "--limit", type=click.IntRange(1, 100), default=10, show_default=True, help="Show so many at most."
+    "--limit",
+    type=click.IntRange(1, 100),
+    default=10,
+    show_default=True,
+    help="The maximum number of agents to show.",
 )
 def find(words: tuple[str, ...], capability: str, limit: int) -> None:
     """Find agents by what they do, also those of other platforms that were announced here.
@@ -162,7 +166,7 @@ def withdraw(agent: str) -> None:
 @agents.command("show", examples="aip agents show greeter/ada")
 @click.argument("address", metavar="ADDRESS|DID")
 def show(address: str) -> None:
-    """Show an agent: its state, its cell and its capabilities. Of an announced agent (a DID) show the card."""
+    """Show an agent: its state, its cell and its capabilities. For an announced agent (a DID), show its card."""
     session = current_session()
     if address.startswith("did:"):
         with session.platform() as platform:
@@ -232,7 +236,7 @@ def call(
     answers: tuple[tuple[str, str], ...],
     timeout: float,
 ) -> None:
-    """Call an agent and print its answer; an answer in parts as they come, one on each line.
+    """Call an agent and print its answer; a streamed answer is printed one part a line.
 
     TARGET is an address such as greeter/ada, or module:Class in the current folder, which is deployed first.
     """
@@ -284,7 +288,7 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
 )
 @click.argument("whom", metavar="PERSON")
 @click.option(
-    "--project", metavar="NAME", default="default", help="Those in this project instead of your own."
+    "--project", metavar="NAME", default="default", help="Erase them in this project instead of your own."
 )
 def erase(whom: str, project: str) -> None:
     """Erase a person's conversations at the gateway: their agents, the messages to these, and their transcripts."""
@@ -401,25 +405,26 @@ def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str |
     "--share",
     metavar="PERCENT",
     type=PERCENT,
-    help="Move only this share of the agents, always the same ones first. The others follow with a larger share.",
+    help="Canary: move only this share of the agents, always the same ones first. Repeat with a larger share to move more.",
 )
 @click.option(
     "--watch",
     metavar="DURATION",
     type=DURATION,
-    help="Compare failures and time of this share (default: 10%) with the others for so long. Then all agents follow, or the "
-    "upgrade is taken back. With too few turns it stays as it is, and the exit code is 4.",
+    help="Compare the canary's failures and latency with the other agents' for this long (default share: 10%). Then "
+    "upgrade all agents, or roll back. With too few turns the canary stays, and the exit code is 4.",
 )
 @click.option("-d", "--detach", is_flag=True, help="With --watch: do not wait for its end.")
 @click.option(
     "--back",
     is_flag=True,
-    help="Take the last upgrade back. Possible until a day after it reached all agents.",
+    help="Roll back the last upgrade. Possible until a day after it reached all agents.",
 )
 @click.option(
     "--state",
     type=click.Choice(["now", "before"]),
-    help="With --back or --watch: if it is taken back, agents keep their state of now (default), or get the one from before.",
+    help="With --back or --watch: after a rollback, agents keep their current state (default), or get their state from "
+    "before the upgrade.",
 )
 @click.option("--project", metavar="NAME", help="Upgrade the agents of this project instead of your own.")
 def upgrade(
@@ -441,18 +446,18 @@ def upgrade(
     session = current_session()
     if back and (share or watch or source):
         raise UsageError(
-            "--back takes the upgrade from all agents", hint="leave --share, --watch and --from out"
+            "--back rolls back the upgrade of all agents", hint="leave out --share, --watch and --from"
         )
     if state and not (back or watch):
         raise UsageError(
-            "--state belongs to --back or --watch", hint=f"aip upgrade {target} --back --state {state}"
+            "--state needs --back or --watch", hint=f"aip upgrade {target} --back --state {state}"
         )
     if watch and share == 100:
         raise UsageError(
             "--watch compares two versions, so both need agents", hint="give a smaller share: --share 10%"
         )
     if detach and not watch:
-        raise UsageError("--detach belongs to --watch", hint="the command ends by itself")
+        raise UsageError("--detach needs --watch", hint="the command ends by itself")
     given = {"share": share, "watch_s": watch, "back": back, "state": state, "project": project}
     options: Any = {name: value for name, value in given.items() if value}
     new_code, entry = _new_code(target, source)
@@ -477,7 +482,7 @@ def _new_code(target: str, source: str | None) -> tuple[Path | str, str]:
         from ..deployment.releases import url_of
 
         if target and not entry:
-            raise UsageError("--from and a folder are two places of code", hint="name one of them")
+            raise UsageError("--from and a folder exclude each other", hint="name one of them")
         return url_of(source), entry
     folder = Path.cwd() if entry else Path(target)
     if not folder.is_dir():
@@ -500,8 +505,8 @@ def _upgrade_note(row: Mapping[str, Any], back: bool) -> str:
     if back:
         return f"{name}: {row['to']} has all agents again"
     if row.get("share", 100) < 100:
-        trial = f"{name}: {row['to']} is on trial with {row['share']} % of the agents"
-        return f"{trial}; --share 100% gives it all, --back takes it back"
+        trial = f"{name}: {row['to']} is a canary for {row['share']} % of the agents"
+        return f"{trial}; --share 100% promotes it, --back rolls it back"
     if not row["moved"]:
         return f"{name}: nothing to do, {row['to']} is the current version"
     return ""

@@ -46,7 +46,7 @@ def attest() -> None:
 def show(path: Path | None, save: Path | None) -> None:
     """Print rules that allow this machine, from its own evidence or a stored one.
 
-    Nothing is verified. With -o json it prints what the evidence says.
+    Nothing is verified. With -o json it prints the evidence's claims.
     """
     import yaml
 
@@ -74,7 +74,7 @@ def show(path: Path | None, save: Path | None) -> None:
 @click.option(
     "--rules", "rules_path", type=PATH, required=True, metavar="FILE", help="The guests that you allow."
 )
-@click.option("--data", metavar="HEX", help="The data that the evidence must be over, at most 64 bytes.")
+@click.option("--data", metavar="HEX", help="The data that the evidence must be bound to, at most 64 bytes.")
 @click.option("--at", type=TIME, help="The time at which the evidence must be valid (default: now).")
 def verify(path: Path, rules_path: Path, data: str | None, at: float | None) -> None:
     """Verify evidence, and print what it says as JSON. Exit code 8 if the rules do not allow it.

@@ -115,7 +115,7 @@ def transfer(payer: str, payee: str, amount: int, purpose: str, id: str) -> None
 @click.argument("project")
 @click.argument("amount", type=DOLLARS)
 def credit(project: str, amount: int) -> None:
-    """Let the account of a project go below 0, by an amount at most."""
+    """Set a project's credit limit: how far its account may go below 0."""
     session, account = current_session(), _account(project)
     with session.started_platform() as platform:
         balance: Json = _ask(platform, "allow", account=account, usd_micro=amount, by=person())
@@ -154,10 +154,13 @@ def statement(project: str, since: float, until: float) -> None:
 )
 @click.argument("settlement", default="")
 @click.option(
-    "--paid/--unpaid", "is_paid", default=None, help="End a doubt, as the payer's address shows on the chain."
+    "--paid/--unpaid",
+    "is_paid",
+    default=None,
+    help="Resolve a settlement in doubt, after checking the payer's address on the chain.",
 )
 def doubts(settlement: str, is_paid: bool | None) -> None:
-    """List payments of strangers that may have been settled: the facilitator has not said so. It is asked again."""
+    """List payments of anonymous clients whose settlement the facilitator has not confirmed, and ask it again."""
     session = current_session()
     if bool(settlement) != (is_paid is not None):
         raise UsageError("a settlement needs --paid or --unpaid", hint="aip bank doubts SETTLEMENT --paid")
@@ -206,5 +209,5 @@ def _transfer(source: str, target: str, usd_micro: int, purpose: str, id: str) -
 def _show_balance(session: Session, balance: Json) -> None:
     line = f"{balance['account']} has {text.amount('usd_micro', balance['usd_micro'])}"
     if balance["held"]:
-        line += f", of which {text.amount('usd_micro', balance['held'])} are held for calls in progress"
+        line += f", of which {text.amount('usd_micro', balance['held'])} are reserved for calls in progress"
     show_value(session, balance, lambda: session.write(line))

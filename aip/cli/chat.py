@@ -45,9 +45,12 @@ AGENT_COLUMNS = (Column("AGENT", lambda row: row["agent"]), Column("ABOUT", lamb
 )
 @click.argument("agent", required=False, default="")
 @click.argument("message", required=False)
-@click.option("-c", "--continue", "goes_on", is_flag=True, help="Go on with your last conversation.")
+@click.option("-c", "--continue", "goes_on", is_flag=True, help="Continue your last conversation.")
 @click.option(
-    "--conversation", default="", metavar="ID", help="Go on with this one of `aip conversations list`."
+    "--conversation",
+    default="",
+    metavar="ID",
+    help="Continue this conversation (see `aip conversations list`).",
 )
 def chat(agent: str, message: str | None, goes_on: bool, conversation: str) -> None:
     """Chat with an agent, or list those that can chat.
@@ -60,7 +63,7 @@ def chat(agent: str, message: str | None, goes_on: bool, conversation: str) -> N
     session = current_session()
     with session.platform() as platform:
         if not (agent or goes_on or conversation):
-            nothing = "no agent is there to chat with; begin with  aip init desk --template assistant"
+            nothing = "there is no agent to chat with; create one:  aip init desk --template assistant"
             if session.is_remote:
                 nothing = "no agent is offered to you"
             show_rows(session, platform.chat.agents(), AGENT_COLUMNS, nothing=nothing)
@@ -110,7 +113,7 @@ def _messages(message: str | None) -> Iterator[str]:
             if found.strip():
                 yield found.rstrip("\r\n")
     except UnicodeDecodeError as error:
-        raise UsageError(f"the input is no text: {error}", hint="send UTF-8") from None
+        raise UsageError(f"the input is not valid text: {error}", hint="send UTF-8") from None
 
 
 class Talk:
@@ -239,7 +242,7 @@ class Talk:
         details = {"conversation": self._conversation, "interrupts": end["interrupts"]}
         if not end["interrupts"]:
             return Sleeping(
-                "the turn sleeps, or waits behind one that does", hint=f"later: {again}", **details
+                "the turn is sleeping, or is queued behind a sleeping turn", hint=f"later: {again}", **details
             )
         first = end["interrupts"][0]
         hint = f"on a terminal: {again}; or aip approve {first['id']}"
@@ -260,7 +263,7 @@ class Talk:
             view.note(
                 f"  waiting for {text.line(', '.join(interrupt['approvers']))}: aip approve {interrupt['id']}"
             )
-            view.note("  Ctrl-C stops the turn; it goes on if you close the terminal")
+            view.note("  Ctrl-C stops the turn; it continues if you close the terminal")
             return False
         _drop_typed_ahead()
         if interrupt["kind"] == "question":
@@ -288,7 +291,7 @@ def _typed() -> str | None:
         click.echo(err=True)
         return None
     except UnicodeDecodeError as error:
-        raise UsageError(f"the input is no text: {error}", hint="set the terminal to UTF-8") from None
+        raise UsageError(f"the input is not valid text: {error}", hint="set the terminal to UTF-8") from None
 
 
 def _drop_typed_ahead() -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 ROOT = "orchestrator"
 LOOK_EVERY_S = 0.5
 NO_MAJORITY_LOOKS = 20  # A change of the leader takes one or two.
-ONE_REPLICA = "this home has one replica, on the disk of its control node"
+ONE_REPLICA = "this data directory has one replica, on the disk of its control node"
 MORE_REPLICAS = "for three: aip down; aip up --replicas 3"
 
 
@@ -102,13 +102,11 @@ def headline(group: Json) -> str:
     aip consensus members --replace m-2
     """,
 )
-@click.option(
-    "--replace", "going", metavar="MEMBER", help="Have a new member take the place of this one first."
-)
+@click.option("--replace", "going", metavar="MEMBER", help="First replace this member with a new one.")
 def members(going: str | None) -> None:
     """List the members, or replace one.
 
-    The old member stays until the new one has caught up. That goes on if you interrupt this command.
+    The old member stays until the new one has caught up. The replacement continues if you interrupt this command.
     """
     session = current_session()
     with _replicated(session) as platform:
@@ -137,7 +135,7 @@ def _replace(session: Session, platform: Platform, member: str) -> Json:
 @consensus.command("transfer", examples="aip consensus transfer m-3")
 @click.argument("member", default="")
 def transfer(member: str) -> None:
-    """Move the lead to a member, for example before the leader's machine is restarted.
+    """Transfer leadership to a member, for example before the leader's machine is restarted.
 
     Without a name it goes to the follower that is least behind.
     """

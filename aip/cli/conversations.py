@@ -50,7 +50,11 @@ def _find(api: ChatAPI, id: str) -> str:
 @conversations.command("list", examples="aip conversations list --agent desk.support")
 @click.option("--agent", default="", help="Only those with this agent.")
 @click.option(
-    "--limit", type=click.IntRange(1, 1_000), default=100, show_default=True, help="The most to list."
+    "--limit",
+    type=click.IntRange(1, 1_000),
+    default=100,
+    show_default=True,
+    help="The maximum number to list.",
 )
 def list_(agent: str, limit: int) -> None:
     """List your conversations, the latest first."""

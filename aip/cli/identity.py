@@ -75,11 +75,12 @@ def card(address: str) -> None:
     show_default=True,
     help="What the credential is about.",
 )
+@click.option("--claim", "claims", type=KEY_VALUE, multiple=True, help="A claim about the agent; repeatable.")
 @click.option(
-    "--claim", "claims", type=KEY_VALUE, multiple=True, help="What it says of the agent; repeatable."
-)
-@click.option(
-    "--may", multiple=True, metavar="AGENT.CAPABILITY", help="Authorize only calls of this; repeatable."
+    "--may",
+    multiple=True,
+    metavar="AGENT.CAPABILITY",
+    help="Authorize only calls of this capability; repeatable.",
 )
 @click.option(
     "--for", "life_s", type=DURATION, default=LIFE_S, help="It expires after this long (default: 30d)."
@@ -111,11 +112,9 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
     from ..runtime.credential import CALL, condition
 
     if taken := {"id", "agent", name} & given.keys():
-        raise UsageError(
-            f"--claim {taken.pop()}: this name has a meaning of its own", hint="choose another one"
-        )
+        raise UsageError(f"--claim {taken.pop()}: this name is reserved", hint="choose another one")
     if may and kind != "authorization":
-        raise UsageError("--may belongs to an authorization", hint="add --kind authorization")
+        raise UsageError("--may is only valid for an authorization", hint="add --kind authorization")
     if may:
         condition(CALL, may)  # Raises for an invalid capability.
     return {**given, **({name: list(may)} if may else {})}
@@ -140,7 +139,7 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
 def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
     """Verify a credential or a card. It needs no platform.
 
-    Exit code 8 if it proves nothing; the error says why.
+    Exit code 8 if the verification fails; the error says why.
     """
     from ..identity import credential
     from ..identity.card import verify_card
@@ -257,7 +256,7 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
     if not found:
         own = _own_issuer(session)
         if own is None:
-            raise UsageError("say whose credentials you trust", hint="--trust did:key:z6Mk…")
+            raise UsageError("no trusted issuer is given", hint="--trust did:key:z6Mk…")
         found = dict(own.issuers)
     return found
 

@@ -57,14 +57,14 @@ def keys() -> None:
 
 @keys.command("list", examples="aip keys list")
 def list_() -> None:
-    """List the keys of this home: what each is for, who holds it, and since when."""
+    """List the keys of this data directory, with the purpose, holders and age of each."""
     from aip.actors.keys import client, files
     from aip.actors.launch.running import find
 
     session = current_session()
     is_running = bool(session.home.shared_keys) and find(session.home) is not None
     rows = list(files.rows(session.home, client.ask_keeper(session.home, "nodes") if is_running else {}))
-    show_rows(session, rows, COLUMNS, nothing="this home has no keys yet")
+    show_rows(session, rows, COLUMNS, nothing="this data directory has no keys yet")
     if not session.machine:
         _write_holders(session, rows, "missing" if is_running else "no platform runs")
 
@@ -82,7 +82,7 @@ def _write_holders(session: Session, rows: Sequence[Json], absent: str = "missin
 @HOLDERS
 @WITHOUT
 def spread(holders: int | None, without: tuple[str, ...]) -> None:
-    """Deal the issuing key to four or more nodes, and erase it from the home. Its public key stays."""
+    """Secret-share the issuing key among four or more nodes, and erase it from the data directory. Its public key stays."""
     session = current_session()
     rows = _deal(session, "spread", holders, without)
     show_value(session, rows[0], lambda: _write_holders(session, rows))
@@ -101,7 +101,7 @@ def refresh(holders: int | None, without: tuple[str, ...]) -> None:
 @keys.command("replace", examples="aip keys replace > endorsement.json")
 @HOLDERS
 @WITHOUT
-@click.option("--yes", is_flag=True, help="Go on although credentials of the old key are still valid.")
+@click.option("--yes", is_flag=True, help="Continue although credentials of the old key are still valid.")
 def replace(holders: int | None, without: tuple[str, ...], yes: bool) -> None:
     """Have the nodes make a new issuing key that never exists in one place.
 
@@ -131,7 +131,9 @@ def _deal(
 
 @keys.command("recovery", examples="aip keys recovery --need 2 ada bob eve")
 @click.argument("people", metavar="PERSON...", nargs=-1, required=True)
-@click.option("--need", type=int, required=True, metavar="N", help="How many of them a recovery takes.")
+@click.option(
+    "--need", type=int, required=True, metavar="N", help="How many of them are needed for a recovery."
+)
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
@@ -140,7 +142,7 @@ def _deal(
 )
 @click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
 def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
-    """Deal shares to people, who together can recover the key of a sealed home and the keys that nodes hold."""
+    """Give people recovery shares, which together restore the key for encryption at rest and the keys that nodes hold."""
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.launch.running import find
 
@@ -149,9 +151,11 @@ def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
     session = current_session()
     home = session.home
     if not yes and (home.root / RECOVERY_RECORD).exists():
-        raise UsageError("this home has recovery shares already", hint="add --yes to replace them")
+        raise UsageError("this data directory has recovery shares already", hint="add --yes to replace them")
     if home.shared_keys and find(home) is None:
-        raise UsageError("the holders of this home's keys must learn of new shares", hint="aip up")
+        raise UsageError(
+            "the key holders must be told of the new shares, which needs a running platform", hint="aip up"
+        )
 
     def record(made: Recovery) -> None:
         _record(session, "keys.recovery_dealt", made.id, {"need": need, "shares": len(people)})
@@ -176,7 +180,7 @@ def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
 @click.option("--key", type=click.Choice(["issuing", "home"]), help="Recover only this key.")
 @click.option("--dry-run", is_flag=True, help="Verify that the shares recover the keys, and change nothing.")
 def recover(paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
-    """Bring keys back with recovery shares: put the issuing key whole into the home, and open a sealed home."""
+    """Recover keys from recovery shares: restore the issuing key to the data directory, and decrypt its files."""
     from aip.actors.keys.recovery import Recovered, read_share
 
     session = current_session()
@@ -188,11 +192,11 @@ def recover(paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
         with _stopped(session.home):
             found = Recovered(session.home, shares, key)
             names = found.names
-            session.say("the shares are good: writing the home")
+            session.say("the shares are valid: writing to the data directory")
             found.restore(lambda: _record_recovery(session, shares[0].recovery, names))
         done = {
-            "issuing": "the issuing key is whole in this home; `aip keys spread` deals it again",
-            "home": "the home is open; the next start seals it again if aip.yaml has `at_rest`",
+            "issuing": "the whole issuing key is in the data directory; `aip keys spread` splits it again",
+            "home": "the data directory is decrypted; the next start encrypts it again if aip.yaml has `at_rest`",
         }
         lines = [done[name] for name in names]
     show_value(session, {"keys": names, "dry_run": dry_run}, lambda: session.write("\n".join(lines)))
@@ -228,7 +232,7 @@ def seal() -> None:
     session = current_session()
     if not key_name(session.home):
         raise UsageError(
-            "aip.yaml does not name a key for this home",
+            "aip.yaml does not name an encryption key for this data directory",
             hint="write `at_rest: {key: secret:HOME_KEY}` into it, and keep a random key in the keyring",
         )
     _convert(lambda home: seal_secrets(home) + seal_rest(home) + convert_journals(home), "sealed")
@@ -238,7 +242,7 @@ def seal() -> None:
 
 @keys.command("open", examples="aip keys open")
 def open_() -> None:
-    """Decrypt all that `aip keys seal` has encrypted. Remove `at_rest` from aip.yaml before."""
+    """Decrypt all that `aip keys seal` has encrypted. Remove `at_rest` from aip.yaml first."""
     from ..at_rest.conversion import open_home
     from ..runtime.disk import convert_journals
 
@@ -253,7 +257,9 @@ def _stopped(home: Home) -> Iterator[None]:
 
     with locked(home):
         if launcher.find(home) is not None:
-            raise UsageError("a platform is running in this home, and uses these files", hint="aip down")
+            raise UsageError(
+                "a platform is running in this data directory, and uses these files", hint="aip down"
+            )
         yield
 
 

@@ -74,7 +74,7 @@ def serve(agents: tuple[str, ...], folder: Path | None, wait_s: int | None) -> N
     """Offer agents as tools to the MCP client that starts this command, over stdin and stdout.
 
     AGENT is module:Class in a folder, which is deployed first, or the name of a deployed agent. Without AGENT and --folder the
-    client gets every agent that was deployed by itself. A platform is started if none runs.
+    client gets every agent that was deployed outside a plan. A platform is started if none runs.
     """
     import asyncio
 
@@ -103,12 +103,12 @@ async def _serve(agents: LocalAgents, wait_s: float | None) -> None:
 )
 @click.argument("url", metavar="URL")
 @click.argument("name", metavar="NAME")
-@click.option("--scope", default="", metavar="TEXT", help="Rights to ask for beside those that you have.")
+@click.option("--scope", default="", metavar="TEXT", help="Additional OAuth scopes to request.")
 @click.option(
     "--client-id",
     default="",
     metavar="ID",
-    help="A client that the server knows, or the https URL of a document about one (default: register one).",
+    help="A client id that the server knows, or the https URL of its metadata document (default: register a client).",
 )
 @click.option("--client-secret", default="", metavar="NAME", help="The secret with the client's password.")
 @click.option(
@@ -116,10 +116,10 @@ async def _serve(agents: LocalAgents, wait_s: float | None) -> None:
     type=click.IntRange(1, 65_535),
     default=8_799,
     show_default=True,
-    help="Where the browser comes back to, on this machine.",
+    help="The port on this machine to which the browser is redirected.",
 )
 def login(url: str, name: str, scope: str, client_id: str, client_secret: str, port: int) -> None:
-    """Log in to an outside MCP server, and keep the login as a secret.
+    """Log in to an external MCP server, and keep the login as a secret.
 
     A plan uses it with `login: secret:NAME` under the server's `tools`.
     """

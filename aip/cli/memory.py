@@ -162,7 +162,7 @@ def add(
     help="Show why each item was found: its words, meaning, conversation, relations, time.",
 )
 def search(name: str, question: str, explain: bool, **filters: Any) -> None:
-    """Find items by a question. A question mark behind the score means that nothing fits well."""
+    """Find items by a question. A question mark after the score marks a weak match."""
     with _memory(name) as call:
         rows = call("recall", query=question, **filters)
     show_rows(current_session(), rows, EXPLAINED if explain else HITS, nothing="nothing found")
@@ -245,7 +245,7 @@ def export(name: str, graphml: bool) -> None:
 @click.argument("name")
 @click.argument("ids", metavar="ID…", type=int, nargs=-1, required=True)
 def forget(name: str, ids: tuple[int, ...]) -> None:
-    """Forget items or relations, with the relations and summaries that were made of them."""
+    """Forget items or relations, with the relations and summaries that were derived from them."""
     with _memory(name) as call:
         gone = call("forget", ids=list(ids))
     session = current_session()
@@ -264,7 +264,7 @@ def forget(name: str, ids: tuple[int, ...]) -> None:
 def erase(person: str, dry_run: bool) -> None:
     """Forget a person in all memories of the project, and remove that from disk.
 
-    It covers their own memory as a whole, and elsewhere what is from them, about them, or unmistakably has their id. Doubtful
+    This erases their own memory, and items elsewhere that are from them, are about them, or clearly contain their id. Doubtful
     mentions, such as a number that is their id too, are listed and stay.
     """
     if not person.strip():
@@ -298,7 +298,7 @@ def erase(person: str, dry_run: bool) -> None:
             _write_listed(name, report, "erased", "would be erased" if dry_run else "erased")
             _write_listed(name, report, "doubtful", "doubtful, kept")
         if not counts("erased"):
-            session.say(text.line(f"nothing is certainly of {person}"))
+            session.say(text.line(f"no item clearly belongs to {person}"))
         session.say(f"memories searched: {len(memories)}; not reached: {', '.join(left)}")
         if counts("doubtful"):
             session.say("next  aip memory forget MEMORY ID…   for doubtful ones that mean this person")

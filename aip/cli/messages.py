@@ -85,12 +85,14 @@ def messages() -> None:
 @click.argument("target")
 @click.argument("words", metavar="[TEXT]", required=False)
 @click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help="An argument; repeatable.")
-@click.option("--capability", default="", help="Where it goes (default: the agent's only one, else ask).")
+@click.option(
+    "--capability", default="", help="The capability to call (default: the agent's only one, else `ask`)."
+)
 @click.option("--key", default="", help="An idempotency key: the same key is the same message.")
 def send(
     target: str, words: str | None, inputs: tuple[tuple[str, str], ...], capability: str, key: str
 ) -> None:
-    """Send a message to an agent and print its id. It is on disk then, and is delivered whatever ends meanwhile."""
+    """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash."""
     if words is not None and inputs:
         raise UsageError("a message is a text or arguments, not both", hint="leave out TEXT or -i")
     session = current_session()
@@ -157,7 +159,7 @@ def cancel(message: str) -> None:
 @messages.command("retry", examples="aip messages retry m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
 def retry(message: str) -> None:
-    """Send a message that ended without an answer again, as a new one, and print its id."""
+    """Resend a message that ended without an answer, and print the new message's id."""
     session = current_session()
     with session.platform() as platform:
         shown = platform.retry_message(message)
@@ -172,8 +174,8 @@ def retry(message: str) -> None:
     """,
 )
 @click.argument("queue")
-@click.option("--count", type=click.IntRange(1), default=1, help="How many at most.")
-@click.option("--lease", type=DURATION, default="1m", help="How long they are yours.")
+@click.option("--count", type=click.IntRange(1), default=1, help="The maximum number of messages to take.")
+@click.option("--lease", type=DURATION, default="1m", help="The lease: how long they are reserved for you.")
 def take(queue: str, count: int, lease: float) -> None:
     """Take messages from a queue. Settle each within its lease, or another consumer gets it."""
     session = current_session()
@@ -193,7 +195,7 @@ def take(queue: str, count: int, lease: float) -> None:
 @click.argument("lease")
 @click.option("--error", default="", help="Why it was not handled: another consumer gets it.")
 def settle(message: str, lease: str, error: str) -> None:
-    """Say that a message that you have taken is done."""
+    """Acknowledge a message that you took from a queue."""
     session = current_session()
     with session.platform() as platform:
         shown = platform.settle_message(message, lease, error)
@@ -210,9 +212,11 @@ def settle(message: str, lease: str, error: str) -> None:
 )
 @click.argument("topic")
 @click.argument("to")
-@click.option("--capability", default="", help="Of an agent (default: its only one, else ask).")
+@click.option(
+    "--capability", default="", help="The agent's capability to call (default: its only one, else `ask`)."
+)
 def subscribe(topic: str, to: str, capability: str) -> None:
-    """Send what is sent to a topic on to an agent, a queue or a URL."""
+    """Subscribe an agent, a queue or a URL to a topic."""
     session = current_session()
     with session.platform() as platform:
         made = platform.subscribe(topic, to, capability)
@@ -223,7 +227,7 @@ def subscribe(topic: str, to: str, capability: str) -> None:
 @click.argument("topic")
 @click.argument("to")
 def unsubscribe(topic: str, to: str) -> None:
-    """Send nothing more of a topic to this subscriber."""
+    """Remove a subscriber from a topic."""
     session = current_session()
     with session.platform() as platform:
         platform.unsubscribe(topic, to)
@@ -256,23 +260,27 @@ def subscriptions(topic: str | None) -> None:
 @click.argument("message")
 @click.argument("answer", required=False)
 def answer(message: str, answer: str | None) -> None:
-    """Answer what a message's agent asks: text, or JSON. Without ANSWER the terminal asks."""
+    """Answer the question of a message's agent, with text or JSON. Without ANSWER the terminal asks."""
     from .framework.question import can_ask, fill_in, typed_answer
 
     session = current_session()
     with session.platform() as platform:
         asked = _questions(platform.message(message))
         if not asked:
-            raise UsageError(f"message {message} asks nothing", hint=f"see aip messages show {message}")
+            raise UsageError(
+                f"message {message} has no open question", hint=f"see aip messages show {message}"
+            )
         if answer is None and not can_ask(session):
-            raise UsageError(f"message {message} asks: {asked[0]['text']}", hint="write the answer behind it")
+            raise UsageError(
+                f"message {message} asks: {asked[0]['text']}", hint="add the answer after the message's id"
+            )
         given = {}
         for question in asked[:1] if answer is not None else asked:
             session.say(question["text"])
             schema = question.get("schema", {})
             given[question["id"]] = fill_in(schema) if answer is None else typed_answer(answer, schema)
         shown = platform.answer_message(message, given)
-    show_value(session, shown, lambda: session.say(f"{message} goes on"))
+    show_value(session, shown, lambda: session.say(f"{message} continues"))
 
 
 def _questions(shown: Json) -> list[Json]:

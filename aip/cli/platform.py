@@ -72,12 +72,12 @@ if TYPE_CHECKING:
     help="Keep journals and files on this many nodes (default: as in aip.yaml, else as last time, else 1).",
 )
 @click.option(
-    "--restore", is_flag=True, help="Begin with what a majority of the replicas has of a lost home."
+    "--restore", is_flag=True, help="Restore a lost data directory from a majority of its replicas."
 )
 @click.option(
     "--restore-if-lost",
     is_flag=True,
-    help="For start scripts: restore if this home is empty and the nodes have replicas; fail without its keys.",
+    help="For start scripts: restore if the data directory is empty and the nodes have replicas; fail without its keys.",
 )
 def up(
     dashboard: bool,

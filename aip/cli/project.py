@@ -142,7 +142,7 @@ def show(name: str) -> None:
             session.write(text.line(f"may use  {use}"))
         for sold, one in result["offers"].items():
             price = text.amount("usd_micro", one["usd_micro"])
-            whom = ", also to strangers" if one["anyone"] else ""
+            whom = ", also to anonymous clients" if one["anyone"] else ""
             stake = f", with a stake of {text.amount('usd_micro', one['stake'])}" if one["stake"] else ""
             session.write(
                 text.line(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
@@ -285,7 +285,10 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
     help="Restrict it to a part of the API, such as runs or mcp; repeatable.",
 )
 @click.option(
-    "--may", multiple=True, metavar="AGENT.CAPABILITY", help="Restrict its calls to this; repeatable."
+    "--may",
+    multiple=True,
+    metavar="AGENT.CAPABILITY",
+    help="Restrict its calls to this capability; repeatable.",
 )
 @click.option("--revoke", default="", metavar="ID", help="Revoke this key, now.")
 def key(
@@ -368,19 +371,21 @@ def _revoke(session: Session, name: str, key_id: str) -> None:
 @click.argument("project")
 @click.argument("name")
 @click.argument("what", metavar="[AGENT.CAPABILITY]", default="")
-@click.option("--price", type=DOLLARS, default=0, help="Of a call, in USD (default: 0).")
+@click.option("--price", type=DOLLARS, default=0, help="The price of a call, in USD (default: 0).")
 @click.option(
     "--to",
     "buyers",
     metavar="PROJECT|anyone",
     multiple=True,
-    help="Who may buy it (default: all projects). `anyone`: also strangers, who pay over HTTP 402.",
+    help="Who may buy it (default: all projects). `anyone`: also anonymous clients, who pay over HTTP 402.",
 )
 @click.option(
     "--stake", type=DOLLARS, default=0, help="Pay ten times the price for bad answers, out of this amount."
 )
-@click.option("--within", type=DURATION, default=None, help="With --stake: a later answer is a bad one.")
-@click.option("--withdraw", is_flag=True, help="Sell it no longer.")
+@click.option(
+    "--within", type=DURATION, default=None, help="With --stake: an answer that takes longer counts as bad."
+)
+@click.option("--withdraw", is_flag=True, help="Withdraw the offer.")
 def offer(
     project: str,
     name: str,
@@ -405,9 +410,9 @@ def offer(
         )
     anyone = ANYONE in buyers
     if anyone and not price:
-        raise UsageError("strangers pay for each call", hint="add --price")
+        raise UsageError("an offer to anonymous clients needs a price", hint="add --price")
     if within and not stake:
-        raise UsageError("--within is a promise that needs a stake", hint="add --stake")
+        raise UsageError("--within needs --stake", hint="add --stake")
     if stake and not 0 < PENALTY_TIMES * price <= stake:
         raise UsageError(
             f"a stake backs at least one call, with {PENALTY_TIMES} times its price",
@@ -430,7 +435,9 @@ def offer(
     said = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(made)["offers"], lambda: session.say(f"{project}/{name} {said}"))
     if anyone and load(session.home).payments is None:
-        session.say("strangers can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)")
+        session.say(
+            "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)"
+        )
 
 
 def _plain(found: object) -> Json:

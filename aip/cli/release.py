@@ -32,7 +32,7 @@ def _key(**options: Any) -> Callable[..., Any]:
 
 def _expires(default: str) -> Callable[..., Any]:
     return click.option(
-        "--expires", type=DURATION, help=f"The signature holds for this long (default: {default})."
+        "--expires", type=DURATION, help=f"The signature is valid for this long (default: {default})."
     )
 
 
@@ -129,7 +129,7 @@ def make(code: Path, folder: Path, key_path: Path, expires: float | None, replac
 @_key(required=True)
 @_expires("30d")
 def publish(folder: Path, key_path: Path, expires: float | None) -> None:
-    """Publish what enough people have signed, and renew what is published.
+    """Publish drafts that have enough signatures, and renew the published release.
 
     Let a web server serve FOLDER, and repeat this before it expires, with or without a new release.
     """
@@ -144,11 +144,11 @@ def publish(folder: Path, key_path: Path, expires: float | None) -> None:
         if one["part"] != "timestamp" and one["expires_at_s"] < session.clock() + SOON_S:
             until = text.moment(one["expires_at_s"])
             session.say(
-                f"{one['part']} {one['version']} expires on {until}: then no platform takes it. Sign it anew"
+                f"{one['part']} {one['version']} expires on {until}: platforms then refuse it. Sign it again"
             )
     if parts[-1]["version"] == 1 and not session.machine:
         session.say(
-            f"next  copy {folder}/metadata/1.root.json to each platform, as releases/root.json in its home"
+            f"next  copy {folder}/metadata/1.root.json to each platform, as releases/root.json in its data directory"
         )
 
 
@@ -166,27 +166,27 @@ def publish(folder: Path, key_path: Path, expires: float | None) -> None:
     "signers",
     type=FILE,
     multiple=True,
-    help="The public key of each who signs releases; repeatable.",
+    help="The public key of a signer of releases; repeatable.",
 )
 @click.option(
     "--threshold",
     type=click.IntRange(1),
     default=None,
-    help="So many of them have to sign (default: more than half, and no fewer than before).",
+    help="The number of signatures required (default: more than half, and no fewer than before).",
 )
 @click.option(
     "--root-signer",
     "root_signers",
     type=FILE,
     multiple=True,
-    help="The public key of each who signs the root itself; repeatable (default: those who sign releases).",
+    help="The public key of a signer of the root; repeatable (default: those who sign releases).",
 )
 @click.option(
     "--publisher",
     "publishers",
     type=FILE,
     multiple=True,
-    help="The public key of each who publishes, such as a CI job; repeatable (default: those who sign releases).",
+    help="The public key of a publisher, such as a CI job; repeatable (default: those who sign releases).",
 )
 @_key()
 @_expires("365d")
@@ -201,7 +201,7 @@ def root(
     expires: float | None,
     replace: bool,
 ) -> None:
-    """Show whose signatures count, and change it.
+    """Show or change the signers of a repository.
 
     A change is a draft until enough of the old and the new signers have signed it. Look at it, then sign it with `--key` alone.
     """

@@ -122,7 +122,7 @@ def show(name: str) -> None:
 
 def _show(session: Session, found: Row) -> None:
     factors = [{"factor": name, "score": score} for name, score in found["factors"].items()]
-    show_rows(session, factors, FACTORS, nothing=f"no run has said anything of {_name(found['agent'])} yet")
+    show_rows(session, factors, FACTORS, nothing=f"no run has rated {_name(found['agent'])} yet")
     if found["against"]:
         session.write("")
         show_rows(session, found["against"], AGAINST, nothing="")

@@ -112,7 +112,9 @@ COLUMNS = (
 )
 @click.argument("address", metavar="[RUN[/TASK]]", type=RunAddressType(), required=False)
 @click.option("--agent", metavar="NAME", default="", help="Only those of this agent of a plan, or type.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="The most to list.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=50, show_default=True, help="The maximum number to list."
+)
 def list_transcripts(address: RunAddress | None, agent: str, limit: int) -> None:
     """List the transcripts of a run, a task, an agent or all, the latest first. It needs no running platform."""
     session, run, task = current_session(), "", ""
@@ -132,7 +134,7 @@ def list_transcripts(address: RunAddress | None, agent: str, limit: int) -> None
     """,
 )
 @click.argument("id", metavar="ID")
-@click.option("--whole", is_flag=True, help="Print each request to a model whole, and long texts in full.")
+@click.option("--whole", is_flag=True, help="Print each request to a model, and long texts, in full.")
 def show(id: str, whole: bool) -> None:
     """Show a piece of work step by step: prompts, answers, tool calls, approvals, tokens, money and time.
 

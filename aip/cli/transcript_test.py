@@ -41,7 +41,9 @@ def test_{name}() -> None:
 )
 @click.argument("id", metavar="ID")
 @click.option(
-    "--name", default="", help="Of the test and its files.  [default: the agent's and the transcript's]"
+    "--name",
+    default="",
+    help="The name of the test and its files.  [default: the agent's and the transcript's]",
 )
 @click.option(
     "--agent",
@@ -57,7 +59,7 @@ def test_{name}() -> None:
     help="The folder for both files, from which the agent's module can be imported.  [default: this one]",
 )
 def save_test(id: str, name: str, entry: str, into: Path) -> None:
-    """Write a transcript and a test for pytest, which fails when the agent does otherwise than in this conversation.
+    """Write a transcript and a test for pytest, which fails when the agent departs from this conversation.
 
     The JSON file has all that was said, unencrypted: read it before you commit it.
     """
@@ -72,7 +74,7 @@ def save_test(id: str, name: str, entry: str, into: Path) -> None:
     found = ENTRY.match(entry or planned)
     if found is None:
         raise UsageError(
-            f"{entry!r} is no class" if entry else f"no plan here names the class of {saved['agent']}",
+            f"{entry!r} is not a class" if entry else f"no plan here names the class of {saved['agent']}",
             hint="name it: --agent agents:Support",
         )
     name = name or f"{re.sub(r'[^a-z0-9]+', '_', saved['agent'])[:40]}_{saved['id'][2:8]}"

@@ -28,7 +28,7 @@ def follow(session: Session, platform: Platform, rows: Sequence[Json]) -> ExitCo
         for row in watched:
             _follow(session, platform, row)
     except KeyboardInterrupt:
-        session.say("left; the watch goes on, and the same command follows it again")
+        session.say("detached; the watch continues, and the same command follows it again")
         return ExitCode.INTERRUPTED
     codes = {CODES[row["trial"]["state"]] for row in watched}
     return next((code for code in (ExitCode.FAILED, ExitCode.DENIED_OR_HELD) if code in codes), ExitCode.OK)
@@ -42,7 +42,7 @@ def _follow(session: Session, platform: Platform, row: Json) -> None:
         if (now := session.clock()) >= next_s:
             next_s = now + step_s
             until = text.clock_time(trial["until_s"])
-            session.say(f"{text.clock_time(now)} {row['agent']}: on trial until {until}{_counted(trial)}")
+            session.say(f"{text.clock_time(now)} {row['agent']}: canary until {until}{_counted(trial)}")
         time.sleep(POLL_EVERY_S)
         last, trial = trial, platform.trial(row["to"])
     # The shard may have been restarted since, and then knows only how it ended.
@@ -72,7 +72,7 @@ def _outcome(row: Json) -> str:
         case "back":
             why = {"fails": " fails more often, and", "slow": " is much slower, and"}
             worse = why.get(trial.get("verdict", ""), "")  # A person may have done it.
-            return f"{row['to']}{worse} was taken back{_counted(trial)}"
+            return f"{row['to']}{worse} was rolled back{_counted(trial)}"
         case _:
             stays = f"too few turns to judge: {row['to']} stays with {row['share']} % of the agents{_counted(trial)}"
-            return f"{stays}; --share 100% gives it all, --back takes it back"
+            return f"{stays}; --share 100% promotes it, --back rolls it back"

@@ -168,7 +168,9 @@ def decide(
     """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
     of, _, name = id.partition("/")
     if not name:
-        raise UsageError(f"{id[:80]!r} names no approval", hint="take its whole id from `aip approve`")
+        raise UsageError(
+            f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"
+        )
     if not is_of_message(of):
         platform.decide(of, name, approve, by, comment, role, answer=answer)
         return _decided(id, approve, answer)
@@ -192,8 +194,8 @@ def decide(
 
 def not_waiting(id: str) -> NotFound:
     return NotFound(
-        f"nothing waits as {id[:120]!r}: it was decided, has expired, or does not exist",
-        hint="`aip approve` lists what waits for you",
+        f"there is no pending approval {id[:120]!r}: it was decided, has expired, or does not exist",
+        hint="`aip approve` lists your pending approvals",
     )
 
 

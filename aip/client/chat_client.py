@@ -51,7 +51,7 @@ class ChatClient:
         try:
             return await self._cell.ask_broker(method, who=self._who, **arguments)
         except UnicodeEncodeError as error:
-            raise InvalidPayload(f"a text is no Unicode: {error.reason}") from None
+            raise InvalidPayload(f"a text is not valid Unicode: {error.reason}") from None
 
     async def send(
         self,

@@ -54,7 +54,7 @@ class Workers(_Part):
     @model_validator(mode="after")
     def ordered(self) -> Self:
         if self.min > self.max:
-            raise ValueError(f"min is {self.min} and max is {self.max}")
+            raise ValueError(f"min ({self.min}) is greater than max ({self.max})")
         return self
 
 

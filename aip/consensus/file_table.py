@@ -85,14 +85,14 @@ class FileTable(msgspec.Struct, array_like=True):
         """The term of the claim. Raises `Superseded`."""
         if claim.token != self.token:
             if self.token not in claim.after:
-                raise Superseded("the replicas have newer state than this home")
+                raise Superseded("the replicas have newer state than this data directory")
             self.token, self.term, self.batches, self.staged = claim.token, self.term + 1, 0, {}
         return self.term
 
     def is_new(self, batch: Batch) -> bool:
         """False for a repeat. Raises `Superseded`."""
         if batch.term < self.term:
-            raise Superseded("another home has taken over the replicas")
+            raise Superseded("another data directory has taken over the replicas")
         return (batch.term, batch.number) > (self.term, self.batches)
 
     def write(self, batch: Batch, store: Callable[[int, int, bytes], None]) -> None:

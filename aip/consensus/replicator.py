@@ -139,7 +139,7 @@ class Replicator:
             changes = self._source.changes(settling=True)
         if len(self._sent) > FILES_MAX:
             raise Unavailable(
-                f"the home has more than {FILES_MAX:,} files to replicate, the limit",
+                f"the data directory has more than {FILES_MAX:,} files to replicate, the limit",
                 hint="move the folders of ended runs out of runs/; durable work waits until then",
             )
         if writes:

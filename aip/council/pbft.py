@@ -127,7 +127,8 @@ class Replica:
         if earlier is not None:
             if earlier.approve != vote.approve:
                 raise UsageError(
-                    f"{self.name} has voted otherwise on question {number}, and a vote is final", hint=hint
+                    f"{self.name} has already voted differently on question {number}, and a vote is final",
+                    hint=hint,
                 )
             return False
         item.check_open()

@@ -79,7 +79,7 @@ class CouncilStore:
         try:
             self._write(council, {one: key.private_bytes_raw() for one, key in keys.items()}, record)
         except OSError as error:
-            hint = "the home must be writable, and its disk have room"
+            hint = "the data directory must be writable, and its disk have room"
             raise Unavailable(f"cannot write the council {name}: {error}", hint=hint) from None
         return council
 
@@ -91,7 +91,7 @@ class CouncilStore:
             if path.exists() or (path.parent.exists() and self.was_used(name)):
                 raise UsageError(f"the council {name} exists already", hint="choose another name")
             if len(self.names()) >= COUNCILS_MAX:
-                raise UsageError(f"a home has {COUNCILS_MAX} councils at most", hint="see `aip council list`")
+                raise UsageError(f"limit of {COUNCILS_MAX} councils reached", hint="see `aip council list`")
             try:
                 for holder, key in keys.items():
                     # As text: random bytes may begin like a sealed file.

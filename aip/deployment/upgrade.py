@@ -112,7 +112,7 @@ def upgrade(
     Raises `NotFound` if none of the classes is deployed, and `UsageError` while another version of one is on trial.
     """
     if not 1 <= share <= ALL:
-        raise UsageError(f"{share} % is no share of the agents", hint="give 1 to 100")
+        raise UsageError(f"{share} % is not a valid share of the agents", hint="give 1 to 100")
     if watch is not None and (share == ALL or watch.duration_s <= 0):
         raise UsageError(
             "a watch compares two versions for some time: both need agents",
@@ -157,7 +157,7 @@ def take_back(
     }
     if not found:
         raise NotFound(
-            f"{entry or folder} has no upgrade that could be taken back",
+            f"{entry or folder} has no upgrade that could be rolled back",
             hint="an upgrade is final a day after all agents have moved: upgrade with the older code instead",
         )
     rows = [_take_back(platform, pools, new, old, before, by) for new, old in found.items()]

@@ -270,7 +270,7 @@ class Books:
         if not entry.until > entry.at:
             raise UsageError(f"the hold {entry.id!r} ends before it begins")
         if len(self._held) >= HOLDS_MAX and entry.id not in self._held:
-            raise BankFull(f"{HOLDS_MAX} amounts are held, the limit", hint="try again in a moment")
+            raise BankFull(f"limit of {HOLDS_MAX} reservations reached", hint="try again in a moment")
         return self._begin(entry, _HELD, _NOTHING_AHEAD)
 
     def post(self, id: str, usd_micro: int, now: float) -> list[Written]:
@@ -329,7 +329,9 @@ class Books:
 
     def _begin(self, entry: Entry, kind: int, ahead: Ahead) -> list[Written]:
         if not 0 < len(entry.id) <= TEXT_CHARS_MAX or len(entry.purpose) > TEXT_CHARS_MAX:
-            raise UsageError(f"an id and a purpose have {TEXT_CHARS_MAX} characters at most, and an id one")
+            raise UsageError(
+                f"invalid id or purpose: the limit is {TEXT_CHARS_MAX} characters, and an id cannot be empty"
+            )
         ended = self._ended.get(entry.id)
         known = ended.entry if ended else self._held.get(entry.id) or ahead.entries.get(entry.id)
         if known is not None:

@@ -140,7 +140,7 @@ class AgentNetwork:
         names = [*await self._service.public_types(), *([""] if self._has_strangers else [])]
         text = request.query_params.get("page", "1")
         if not text.isdecimal() or len(text) > 6:
-            raise UsageError(f"page is no number: {text[:50]!r}")
+            raise UsageError(f"page is not a number: {text[:50]!r}")
         return collection_page(url, [(one or REGISTRY_NAME, place_of(url, one)) for one in names], int(text))
 
     async def _description(self, request: Request, name: str, caller: Caller | None) -> Json:

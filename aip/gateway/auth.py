@@ -259,7 +259,7 @@ class AuthMiddleware:
             found = [one for one in self._projects.page().all() if one.name == open_project]
         if not found:
             raise NotAllowed(
-                f"{person} is no member of {wanted or 'any project'}",
+                f"{person} is not a member of {wanted or 'any project'}",
                 hint="ask the platform's owner",
                 person=person,
             )
@@ -420,7 +420,7 @@ class KeySet:
             async for part in answer.aiter_bytes():
                 data += part
                 if len(data) > JWKS_BYTES_MAX:
-                    raise ValueError("a key set of more than a megabyte")
+                    raise ValueError("the key set is larger than a megabyte")
             return data
 
 
@@ -440,7 +440,7 @@ def _keys_in(data: bytes) -> dict[str, dict[str, jwt.PyJWK]]:
                     {key.algorithm_name: key for key in keys}
                 )
     if not found:
-        raise ValueError("a key set without a key for signatures")
+        raise ValueError("the key set has no signing key")
     return found
 
 

@@ -104,7 +104,7 @@ def give_once(projects: ProjectStore, key: AccessKey, record: Record, now: float
         if any(one.presentation == key.presentation for one in given):
             raise ProofRefused("this presentation was used before", reason="replay", hint="make a new one")
         if len(given) >= GIVEN_MAX:
-            raise TooOften(f"{GIVEN_MAX} keys were given for proofs, and have not ended", retry_after_s=KEY_S)
+            raise TooOften(f"limit of {GIVEN_MAX} valid keys for credentials reached", retry_after_s=KEY_S)
         page.add_key(key)
 
 

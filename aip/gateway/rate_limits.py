@@ -47,7 +47,9 @@ class CallerLimits:
         """Raises `TooOften`."""
         if wait_s := self._buckets.try_acquire(caller, now):
             per_s = self._buckets.per_s
-            raise TooOften(f"more than {per_s:g} requests a second", retry_after_s=wait_s)
+            raise TooOften(
+                f"rate limit exceeded: more than {per_s:g} requests a second", retry_after_s=wait_s
+            )
 
 
 class PublicLimits:
@@ -61,7 +63,9 @@ class PublicLimits:
         if wait_s := self._buckets.try_acquire(address, now):
             per_s = self._buckets.per_s
             raise TooOften(
-                f"more than {per_s:g} requests a second for a public path", hint="wait", retry_after_s=wait_s
+                f"rate limit exceeded: more than {per_s:g} requests a second for a public path",
+                hint="wait",
+                retry_after_s=wait_s,
             )
 
 

@@ -229,7 +229,7 @@ class SignatureMiddleware:
             if rule.covers(signed.did):
                 return rule
         raise NotAllowed(
-            f"{signed.did[:300]} may not come in here",
+            f"{signed.did[:300]} is not allowed at this gateway",
             hint="the platform's owner names it in gateway.yaml: `dids`",
         )
 

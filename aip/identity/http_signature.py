@@ -76,7 +76,7 @@ class SignedRequest:
         try:
             keys[self.method].verify(self.signature, self.base)
         except InvalidSignature:
-            raise ProofRefused("the signature of the request does not hold", reason="signature") from None
+            raise ProofRefused("the signature of the request is invalid", reason="signature") from None
 
 
 def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRequest:

@@ -95,7 +95,7 @@ class OutsideAgents:
         known = self.of(project).get(agent)
         if known is None:
             raise NotFound(
-                f"no outside agent {agent[:DID_CHARS_MAX]!r} is announced here", hint="announce it again"
+                f"no external agent {agent[:DID_CHARS_MAX]!r} is announced here", hint="announce it again"
             )
         return known
 
@@ -156,11 +156,13 @@ class OutsideAgents:
                 )
         elif len(agents) >= AGENTS_MAX:
             if not lost:
-                raise RegistryFull(f"the project has {AGENTS_MAX} outside agents")
+                raise RegistryFull(f"limit of {AGENTS_MAX} external agents reached in this project")
             written.append((WITHDRAWN, _encode((project, lost))))
         replaced = 0 if known is None else len(known.announced.card)
         if self._bytes[project] - replaced + len(document) > PROJECT_BYTES_MAX:
-            raise RegistryFull(f"the cards of the project's outside agents have {PROJECT_BYTES_MAX} bytes")
+            raise RegistryFull(
+                f"the cards of the project's external agents exceed the limit of {PROJECT_BYTES_MAX} bytes"
+            )
         written.append((ANNOUNCED, _encode(Announced(project, document, signed_at_s, by))))
         return card.id, written
 

@@ -85,7 +85,7 @@ def _base64url(data: bytes) -> str:
 def read_document(data: bytes, most: int = DOCUMENT_BYTES_MAX) -> Json:
     """A JSON object, of which every reader sees the same content. Raises `ProofRefused`."""
     if len(data) > most:
-        raise ProofRefused(f"a document of {len(data)} bytes; {most} are the most", reason="size")
+        raise ProofRefused(f"document too large: {len(data)} bytes, limit {most}", reason="size")
     try:
         value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_no_number)
         canonical(value)  # Raises for numbers that readers round, and for values that are too deep.
@@ -174,7 +174,7 @@ def verify(document: Mapping[str, Any], keys: Keys, now: float, *, purpose: str 
             key.verify(signature, signed_bytes(document, proof, proofs))
         except InvalidSignature:
             raise ProofRefused(
-                f"the signature of {method} does not hold: the document was changed", reason="signature"
+                f"the signature of {method} is invalid: the document was changed", reason="signature"
             ) from None
     return proofs
 
@@ -184,7 +184,7 @@ def proofs_of(document: Mapping[str, Any]) -> list[Json]:
     found = document.get("proof", [])
     proofs = found if isinstance(found, list) else [found]
     if len(proofs) > PROOFS_MAX:
-        raise ProofRefused(f"{len(proofs)} proofs; {PROOFS_MAX} are the most", reason="size")
+        raise ProofRefused(f"too many proofs: {len(proofs)}, limit {PROOFS_MAX}", reason="size")
     if not all(isinstance(proof, dict) for proof in proofs):
         raise ProofRefused("a proof is no JSON object", reason="form")
     return proofs
@@ -263,5 +263,5 @@ def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: 
             raise ProofRefused(f"signed by {method[:200]!r}, whose key is not known here", reason="key")
         jwt.PyJWS().decode(text, keys[method], [JWS_ALGORITHM])
     except jwt.PyJWTError as error:
-        raise ProofRefused(f"the signature does not hold: {error}", reason="signature") from None
+        raise ProofRefused(f"the signature is invalid: {error}", reason="signature") from None
     return method

@@ -166,7 +166,7 @@ class IssuedCredentials:
             self.by_place = {place: one for place, one in self.by_place.items() if one.until > now}
         if len(self.by_place) >= ISSUED_MAX:
             raise UsageError(
-                f"a platform has at most {ISSUED_MAX} valid credentials", hint="issue them for a shorter time"
+                f"limit of {ISSUED_MAX} valid credentials reached", hint="issue them for a shorter time"
             )
         while (place := rng.randrange(ENTRIES)) in self.by_place:
             pass

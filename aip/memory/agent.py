@@ -210,7 +210,8 @@ class Memory(Agent):
         """
         if not query.strip() or len(query) > QUERY_CHARS_MAX:
             raise InvalidPayload(
-                f"the question has {len(query)} characters", hint=f"write 1 to {QUERY_CHARS_MAX}"
+                f"invalid length of the question: {len(query)} characters",
+                hint=f"write 1 to {QUERY_CHARS_MAX}",
             )
         asked = Query(
             text=query,
@@ -414,7 +415,7 @@ def _index() -> Any:
 
 def _within(limit: int, most: int) -> int:
     if not 0 < limit <= most:
-        raise InvalidPayload(f"limit is {limit}", hint=f"write 1 to {most}")
+        raise InvalidPayload(f"limit {limit} is out of range", hint=f"write 1 to {most}")
     return limit
 
 

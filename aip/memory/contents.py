@@ -117,7 +117,9 @@ class Contents:
         _check_texts(texts)
         _check_names({"person": like.person, "speaker": like.speaker, "session": like.session})
         if not 0 <= like.importance <= 1:
-            raise InvalidPayload(f"importance is {like.importance}", hint="write a number from 0 to 1")
+            raise InvalidPayload(
+                f"importance {like.importance} is out of range", hint="write a number from 0 to 1"
+            )
         for source in like.sources:
             self._check_id(source)
         if not like.person and (corrected := self._whose(replaces)):
@@ -183,7 +185,7 @@ class Contents:
         else:
             gone, freed = heapq.nsmallest(count, free, key=_worth), 0
         if len(gone) < over or freed < over_bytes:
-            raise MemoryFull(f"the memory has {len(self.items)} items, and nothing may go")
+            raise MemoryFull(f"the memory is full: it has {len(self.items)} items, and none may be forgotten")
         return [ForgottenRecord([item.id for item in gone])]
 
     def decide_relate(self, relation: Relation) -> tuple[int, list[Record]]:
@@ -333,14 +335,14 @@ def _statement(relation: Relation) -> tuple[str, str, str]:
 
 def _check_texts(texts: Sequence[str]) -> None:
     if not 0 < len(texts) <= TEXTS_MAX:
-        raise InvalidPayload(f"{len(texts)} texts at once", hint=f"pass 1 to {TEXTS_MAX}")
+        raise InvalidPayload(f"invalid number of texts: {len(texts)}", hint=f"pass 1 to {TEXTS_MAX}")
     for text in texts:
         if not text.strip():
             raise InvalidPayload("a text is empty: there is nothing to remember")
         size_bytes = len(text.encode("utf-8", "replace"))
         if size_bytes > TEXT_BYTES_MAX:
             raise InvalidPayload(
-                f"a text of {size_bytes} bytes; the limit is {TEXT_BYTES_MAX}",
+                f"text too long: {size_bytes} bytes, limit {TEXT_BYTES_MAX}",
                 hint="split it into paragraphs, which are found one by one, and pass them together",
             )
 

@@ -143,7 +143,7 @@ class MemorySearch:
     def search(self, query: Query) -> list[Found]:
         """The best hits, the best one first."""
         if query.limit < 1:
-            raise InvalidPayload(f"limit is {query.limit}", hint=f"ask for 1 to {HITS_MAX} hits")
+            raise InvalidPayload(f"limit {query.limit} is out of range", hint=f"ask for 1 to {HITS_MAX} hits")
         if not self._rows:
             return []
         limit = min(query.limit, HITS_MAX)

@@ -47,7 +47,7 @@ def check_room(messages: Messages) -> None:
     """Raises `TooManyApprovals`."""
     if len(messages.held) >= HELD_MAX:
         raise TooManyApprovals(
-            f"{HELD_MAX} approvals wait in this project, the limit", retry_after_s=RETRY_AFTER_S
+            f"limit of {HELD_MAX} pending approvals reached in this project", retry_after_s=RETRY_AFTER_S
         )
 
 
@@ -100,7 +100,7 @@ def decide(
         )
         raise UsageError(
             f"message {id} does not wait for this approval: {why}",
-            hint="`aip approve` lists what waits for you",
+            hint="`aip approve` lists your pending approvals",
         )
     if not (named := approver(asked, by, roles)):
         raise Denied(

@@ -61,7 +61,7 @@ class Answering:
         if max(self.log.size_bytes, len(self._answer) + len(self._extra)) > OUTPUT_BYTES_MAX:
             self._answer = self._extra = b""
             raise InvalidPayload(
-                f"the answer has more than {OUTPUT_BYTES_MAX} bytes", hint="write files instead"
+                f"the answer exceeds the limit of {OUTPUT_BYTES_MAX} bytes", hint="write files instead"
             )
 
     def _count(self, usage: Any) -> None:

@@ -254,7 +254,9 @@ class Chats:
         """Raises `UsageError`."""
         title = _one_line(title)
         if not 0 < len(title) <= TITLE_CHARS_MAX:
-            raise UsageError(f"a title has 1 to {TITLE_CHARS_MAX} characters, and this one {len(title)}")
+            raise UsageError(
+                f"a title must have 1 to {TITLE_CHARS_MAX} characters, and this one {len(title)}"
+            )
         return _record(_Renamed(chat.sender, chat.id, title))
 
     def delete(self, chat: Chat) -> Written:
@@ -327,7 +329,7 @@ def check_id(id: str) -> str:
     """The id that a client has chosen for a conversation. Raises `UsageError`."""
     if not _ID.fullmatch(id):
         raise UsageError(
-            f"{id[:80]!r} is no id of a conversation", hint="write 1 to 128 of A-Z a-z 0-9 _ . : -"
+            f"{id[:80]!r} is not a valid conversation id", hint="write 1 to 128 of A-Z a-z 0-9 _ . : -"
         )
     return id
 

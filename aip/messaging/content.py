@@ -55,7 +55,7 @@ def addressed(
     unknown = [name for name in given if capability in known and name not in properties]
     if missing or unknown:
         raise InvalidPayload(
-            f"{capability} does not take this: missing {missing}, unknown {unknown}",
+            f"{capability} got wrong arguments: missing {missing}, unknown {unknown}",
             hint=f"it takes: {', '.join(properties) or 'nothing'}",
         )
     return capability, given

@@ -453,7 +453,7 @@ class Messages:
     def answer(self, id: str, answers: bytes, now: float) -> Written:
         """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask."""
         if self.get(id)[1].state is not State.ASKING:
-            raise UsageError(f"message {id} asks nothing", hint=f"see aip messages show {id}")
+            raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
         return self.move(id, State.ACCEPTED, now, answers=answers, error=None, due_at=now)
 
     def resume(self, id: str, now: float, **changes: Any) -> Written:

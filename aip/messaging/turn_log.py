@@ -52,7 +52,9 @@ class Cursor(NamedTuple):
         if not text:
             return cls()
         if (found := _CURSOR.fullmatch(text)) is None:
-            raise UsageError(f"{text[:50]!r} is no cursor", hint="give the `cursor` of an event, or none")
+            raise UsageError(
+                f"{text[:50]!r} is not a valid cursor", hint="give the `cursor` of an event, or none"
+            )
         return cls(int(found[1]), int(found[2], 16))
 
     def behind(self, event: Event) -> Cursor:

@@ -136,7 +136,9 @@ class ModelAgent(Agent):
         if wrong:
             raise InvalidPayload(f"limit.{wrong[0]}: limits are whole numbers of {' and '.join(LIMIT_UNITS)}")
         if self._calls >= WAITING_MAX:
-            raise BulkheadFull(f"{WAITING_MAX} calls wait for {self.config.model}")
+            raise BulkheadFull(
+                f"too many calls are queued for {self.config.model}: the limit is {WAITING_MAX}"
+            )
         self._calls += 1
         try:
             yield Exchange(self._model, ctx.reserve, lambda: ctx.remaining_s, limit or {})

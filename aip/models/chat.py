@@ -142,7 +142,7 @@ def checked_request(
 ) -> Request:
     """A request from a caller's values. Raises `InvalidPayload` that names the wrong one."""
     if not messages or len(messages) > MESSAGES_MAX:
-        raise InvalidPayload(f"messages: {len(messages)} of them; give 1 to {MESSAGES_MAX}")
+        raise InvalidPayload(f"messages: invalid number ({len(messages)}); give 1 to {MESSAGES_MAX}")
     for index, message in enumerate(messages):
         if message.get("role") not in ROLES:
             raise InvalidPayload(

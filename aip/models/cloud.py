@@ -79,7 +79,7 @@ def _bedrock_token(host: str) -> Token:
     if not region:
         raise Rejected(
             f"the host {host} does not name a region of Bedrock",
-            hint="export AWS_REGION and start the platform anew",
+            hint="export AWS_REGION and restart the platform",
         )
     expires_at_s = time.time() + BEDROCK_KEY_S
     return Token(provide_token(region, expiry=timedelta(seconds=BEDROCK_KEY_S)), expires_at_s)

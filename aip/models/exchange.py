@@ -301,7 +301,7 @@ class Exchange:
         if self.model.config.prices is not None:
             return
         if "usd_micro" in self.limit:
-            raise self._unpriced("this call limits usd_micro")
+            raise self._unpriced("this call has a limit of usd_micro, but the model has no prices")
         if why := await money_limit(self.reserve):
             raise self._unpriced(why)
 

@@ -81,7 +81,7 @@ def _checked(team: dict[str, Member]) -> dict[str, Member]:
             agent = None
         if agent is None or not set(agent).isdisjoint("./:@"):
             raise ValueError(
-                f"{text!r} is no member: write AGENT or AGENT.CAPABILITY, of the plan's `agents`"
+                f"{text!r} is not a valid member: write AGENT or AGENT.CAPABILITY, of the plan's `agents`"
             )
     return team
 

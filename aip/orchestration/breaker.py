@@ -631,7 +631,9 @@ class Breakers:
                 f"a circuit cannot be set to {state}", hint=f"choose one of {', '.join(sorted(ORDERS))}"
             )
         if key not in self._orders and len(self._orders) >= ORDERS_MAX:
-            raise UsageError(f"{ORDERS_MAX} circuits are under orders, the limit", hint="lift an order first")
+            raise UsageError(
+                f"{ORDERS_MAX} circuits are under orders, the limit", hint="revoke an order first"
+            )
         breaker = self.of(key, now)
         breaker.to(state, now)
         self._orders[key] = state
@@ -711,7 +713,7 @@ def refusal(breaker: CircuitBreaker, now: float) -> CircuitOpen:
     if breaker.state is BreakerState.FORCED_OPEN:
         return CircuitOpen(
             f"circuit {breaker.name} is forced open",
-            hint="an operator has stopped these calls, and has to lift the order",
+            hint="an operator has stopped these calls, and has to revoke the order",
             circuit=breaker.name,
             state=str(breaker.state),
         )

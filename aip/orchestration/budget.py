@@ -491,7 +491,9 @@ class Ledger:
 
     def _open_hold(self, account: str, holder: str) -> str:
         if len(self._holds) >= RESERVATIONS_MAX:
-            raise UsageError(f"{RESERVATIONS_MAX} reservations are open", hint="settle or release some")
+            raise UsageError(
+                f"limit of {RESERVATIONS_MAX} open reservations reached", hint="settle or release some"
+            )
         self._number += 1
         self._add_hold(str(self._number), _Hold(account, holder, {}))
         return str(self._number)

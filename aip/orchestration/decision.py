@@ -162,6 +162,6 @@ def _answer(task: TaskRun, act: msg.Decide) -> bytes | None:
     data = codec.encode(act.answer)
     if len(data) > ANSWER_BYTES_MAX:
         raise InvalidPayload(
-            f"an answer has {ANSWER_BYTES_MAX} bytes at most", hint="answer with a reference"
+            f"the answer is too large: the limit is {ANSWER_BYTES_MAX} bytes", hint="answer with a reference"
         )
     return data

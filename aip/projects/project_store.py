@@ -76,11 +76,13 @@ class Page(msgspec.Struct):
 
     def create(self, name: str, now: float) -> Project:
         if name == ANYONE:
-            raise UsageError(f"{ANYONE} stands for strangers who buy offers", hint="choose another name")
+            raise UsageError(
+                f"{ANYONE} is reserved for anonymous clients who buy offers", hint="choose another name"
+            )
         if name == DEFAULT or check_name(name) in self.projects:
             raise UsageError(f"there is a project {name} already", hint=f"see `aip project show {name}`")
         if len(self.projects) >= PROJECTS_MAX:
-            raise UsageError(f"a platform has at most {PROJECTS_MAX} projects")
+            raise UsageError(f"limit of {PROJECTS_MAX} projects reached")
         return self.put(Project(name, now))
 
     def put(self, project: Project) -> Project:
@@ -88,14 +90,16 @@ class Page(msgspec.Struct):
         before = self.projects.get(project.name) or Project(project.name)
         for what, most in (("members", MEMBERS_MAX), ("uses", USES_MAX), ("offers", OFFERS_MAX)):
             if len(getattr(project, what)) > max(most, len(getattr(before, what))):
-                raise UsageError(f"a project has at most {most:,} {what}", hint="remove some first")
+                raise UsageError(f"limit of {most:,} {what} in a project reached", hint="remove some first")
         self.projects[project.name] = project
         return project
 
     def add_key(self, key: AccessKey) -> None:
         self.project(key.project)
         if len(self.keys) >= KEYS_MAX:
-            raise UsageError(f"a platform has at most {KEYS_MAX} keys", hint="remove those that have ended")
+            raise UsageError(
+                f"limit of {KEYS_MAX} keys reached", hint="remove those that are expired or revoked"
+            )
         self.keys[key.id] = key
 
 

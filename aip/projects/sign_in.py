@@ -66,10 +66,12 @@ def exchange(page: Page, code: str, now: float) -> str | KeyRefused:
         page.keys[known.id] = msgspec.structs.replace(known, revoked_at=now)
     if known.digest:
         return KeyRefused(
-            "this code was used before, so the key that it gave has ended", hint="run `aip console` again"
+            "this code was used before, so the key that it gave is revoked", hint="run `aip console` again"
         )
     if known.state(now) != "good":
-        return KeyRefused(f"this code is good for {CODE_S:g} s", hint="run `aip console` again")
+        return KeyRefused(
+            f"this code has expired: it is valid for {CODE_S:g} s", hint="run `aip console` again"
+        )
     fresh, shown = mint(known.project, known.role, known.person, now, lasts_s=KEY_S)
     page.keys[known.id] = msgspec.structs.replace(known, digest=fresh.digest, expires_at=fresh.expires_at)
     return shown.replace(fresh.id, known.id, 1)

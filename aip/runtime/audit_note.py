@@ -59,7 +59,7 @@ def audit_note(
     if len(told) > limits.note_bytes_max:
         raise InvalidPayload(
             f"note({kind!r}): {len(told)} bytes are more than {limits.note_bytes_max}",
-            hint="note a reference or a digest: the log keeps its entries for good",
+            hint="note a reference or a digest: the log keeps its entries permanently",
         )
     plain: dict[str, Any] = msgspec.json.decode(told)
     return plain, len(told)

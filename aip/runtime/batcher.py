@@ -43,7 +43,7 @@ class Batcher(Generic[Request, Answer]):
     def submit(self, request: Request) -> asyncio.Future[Answer]:
         """The answer to this request. Raises its error, or that of the message which carried it."""
         if (size_bytes := self._size_bytes(request)) > MESSAGE_BYTES_MAX:
-            raise InvalidPayload(f"a request of {size_bytes} bytes; a message carries {MESSAGE_BYTES_MAX}")
+            raise InvalidPayload(f"request too large: {size_bytes} bytes, limit {MESSAGE_BYTES_MAX}")
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._waiting.append((request, answer))
         if self._sending is None:

@@ -487,7 +487,7 @@ class Host:
         if len(failed) >= limits.agent_restarts_max:
             raise AgentFailed(
                 f"{address} failed to start {len(failed)} times in {limits.agent_restart_window_s:g} s and is given up",
-                hint="mend its on_start; it is tried again when the window has passed",
+                hint="fix its on_start; it is tried again when the window has passed",
                 type="restart_intensity",
             )
 

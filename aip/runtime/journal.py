@@ -265,7 +265,7 @@ class Journal:
             return self._end.index
         if max(sizes) > self._limits.record_bytes_max:
             raise InvalidPayload(
-                f"a record of {max(sizes)} bytes; the limit is {self._limits.record_bytes_max}",
+                f"record too large: {max(sizes)} bytes, limit {self._limits.record_bytes_max}",
                 hint="keep a large value as an artifact and journal its hash",
             )
         self._make_room(sum(sizes) + RECORD_HEAD_BYTES * len(sizes))

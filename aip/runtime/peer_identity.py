@@ -43,7 +43,9 @@ class PeerNotAuthenticated(Refused):
     """The request does not prove which process of this platform sent it."""
 
     code = "refused.speaker"
-    default_hint = "only processes of this platform may connect here: use `aip.connect()`, or `aip call`"
+    default_hint = (
+        "only processes of this platform may connect here: use `aip.connect()`, or `aip agents call`"
+    )
 
 
 class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):

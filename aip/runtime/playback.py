@@ -36,7 +36,7 @@ def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
     """The JSON of a whole transcript. Raises `InvalidPayload`."""
     hint = "save one with `aip transcript test ID`, or `aip transcript show ID --whole -o json`"
     if not isinstance(given, dict) or not {"version", "capability", "arguments", "steps"} <= given.keys():
-        raise InvalidPayload(f"{where} is no transcript", hint=hint)
+        raise InvalidPayload(f"{where} is not a transcript", hint=hint)
     if given["version"] != VERSION:
         raise InvalidPayload(
             f"{where} is a transcript of version {given['version']!r}, not {VERSION}", hint=hint

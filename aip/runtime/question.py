@@ -138,7 +138,7 @@ def form(schema: Mapping[str, Any]) -> dict[str, Any]:
     A field is a text, a number, true or false, a choice, or several choices. Raises `UsageError`.
     """
     if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
-        raise UsageError(f"the schema of a question has {SCHEMA_BYTES_MAX} bytes at most")
+        raise UsageError(f"the schema of a question is too large: the limit is {SCHEMA_BYTES_MAX} bytes")
     from ..json_schema import resolved  # Every client imports this module, and few agents ask.
 
     whole = resolved(schema, schema)

@@ -93,9 +93,7 @@ class StepsDiverged(AIPError):
     """A repeated attempt would act differently from its recorded steps. The step was not performed."""
 
     code = "steps.diverged"
-    default_hint = (
-        "read the time, chance and other things that change in `ctx.step`; `aip retry` starts the work anew"
-    )
+    default_hint = "read the time, random numbers and other things that change in `ctx.step`; `aip retry` starts the work afresh"
 
 
 class TooManySteps(AIPError):

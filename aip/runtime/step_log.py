@@ -48,7 +48,7 @@ class StepsErased(AIPError):
     """The records of unfinished work were erased with its person. Without them it could act twice, so it does not go on."""
 
     code = "steps.erased"
-    default_hint = "start it anew with `aip retry`, or with another idempotency key"
+    default_hint = "start it afresh with `aip retry`, or with another idempotency key"
 
 
 class Log(msgspec.Struct, array_like=True):

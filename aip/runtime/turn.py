@@ -787,9 +787,11 @@ class CellTurn:
 
     async def _split(self, whole: CellTurn, name: str, amounts: Mapping[str, int]) -> PartTurn:
         if not PART.match(name):
-            raise UsageError(f"split({name!r}): a part has a short name", hint="such as draft or web-search")
+            raise UsageError(
+                f"split({name!r}): invalid name; a part needs a short one", hint="such as draft or web-search"
+            )
         if not amounts:
-            raise UsageError(f"split({name!r}): how much?", hint="such as tokens=20_000")
+            raise UsageError(f"split({name!r}): no amount is given", hint="such as tokens=20_000")
         account = self.envelope.budget or self._unpaid_account()
         # Of the piece of work, not of the attempt: what one attempt has spent the next one has not got again.
         work = hashlib.sha256(f"{self.agent}\0{self.idempotency_key}".encode()).hexdigest()[:12]
@@ -825,7 +827,7 @@ class CellTurn:
         if self.stopped is not None:
             raise self.stopped
         if not capability:
-            raise UsageError("which capability? `ctx.call(address, 'capability', {...})`")
+            raise UsageError("the capability is missing: write `ctx.call(address, 'capability', {...})`")
 
     def _envelope(
         self,

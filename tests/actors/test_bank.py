@@ -162,7 +162,7 @@ async def test_an_answer_is_paid_once_for_each_key(client: Client, shop: Callabl
     for buyer, offer in (("gamma", "echo"), ("beta", "none")):
         with pytest.raises(NotFound):
             await shop(offer, "5", buyer)
-    with pytest.raises(UsageError, match="follows from 4 others"):
+    with pytest.raises(UsageError, match="too many nested sales: the limit is 4"):
         await shop("echo", "6", depth=4)
     bought, sold = (
         await client.ask("statement", project="beta"),

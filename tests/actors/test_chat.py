@@ -216,7 +216,7 @@ async def test_a_second_message_waits_for_the_approval_of_the_first(scene: Scene
     assert told(await scene.read(second)) == "Bye.[end done]"
     assert Model.requests[-1] == [("user", "Refund it"), ("assistant", "It is paid."), ("user", "Hello?")]
     assert (await scene.chat.resume(ADA, first["conversation"], yes))["usage"]["requests"] == 2
-    with pytest.raises(UsageError, match="answered otherwise"):
+    with pytest.raises(UsageError, match="a different answer"):
         await scene.chat.resume(ADA, first["conversation"], [{**yes[0], "approve": False}])
     assert (Desk.paid, len(Model.requests)) == ([80], 3)
 
@@ -350,7 +350,7 @@ async def test_bad_input_and_limits_have_their_errors(scene: Scene, monkeypatch:
     ):
         with pytest.raises(error):
             await scene.send(text, **more)
-    with pytest.raises(UsageError, match="no cursor"):
+    with pytest.raises(UsageError, match="not a valid cursor"):
         await scene.read(turn, after="7")
     monkeypatch.setattr(chats, "OPEN_MAX", 1)
     with pytest.raises(QueueFull):

@@ -611,7 +611,7 @@ async def test_outside_of_a_run_the_refusal_has_its_question_too(policy: LocalPo
         ('{"kind": "approval"}', "missing required field `approvers`"),
         ('{"kind": "approval", "approvers": []}', "length >= 1"),
         ('{"kind": "approval", "approvers": ["eve"]}', "matching regex"),
-        ('{"kind": "approval", "approvers": ["user:eve"], "expires": "soon"}', "no duration"),
+        ('{"kind": "approval", "approvers": ["user:eve"], "expires": "soon"}', "not a duration"),
         ('{"kind": "approval", "approvers": ["user:eve"], "scope": "ever"}', "Invalid enum value"),
     ],
 )
@@ -630,7 +630,7 @@ async def test_a_policy_that_asks_the_same_person_again_does_not_ask_for_ever(
     await asking(policy, home, ALWAYS_ASKS)
     refusal = policy.check.peek(msgspec.structs.replace(PAID, labels=approved(refusal_of(policy))), 0.0)
     assert isinstance(refusal, PolicyDenied)
-    assert "role:editor has approved of this" in refusal.message
+    assert "role:editor has already approved this" in refusal.message
 
 
 def test_an_approval_that_nobody_has_the_role_for_fails_the_attempt_at_once() -> None:

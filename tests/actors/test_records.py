@@ -149,7 +149,7 @@ async def test_another_project_s_run_is_a_run_that_does_not_exist(home: Home) ->
 
 async def test_a_question_that_names_no_run_is_asked_back(home: Home) -> None:
     async with platform(configured(Records, "records")) as p:
-        with pytest.raises(UsageError, match="which run"):
+        with pytest.raises(UsageError, match="no run is named"):
             await p.call("records/any", "run.history", fields={"run": ""})
         with pytest.raises(InvalidPayload, match="1001 runs"):
             await p.call("records/any", "run.states", runs=["r"] * 1_001)

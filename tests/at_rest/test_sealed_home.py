@@ -98,7 +98,7 @@ def test_a_sealed_home_shows_no_secret_and_opens_to_the_same_bytes(home: Home) -
     check_all(home)
     assert secret.resolve("secret:C", home) == VALUE
 
-    with pytest.raises(UsageError, match="would seal this home again"):
+    with pytest.raises(UsageError, match="would encrypt this data directory again"):
         open_home(home)
     (home.root / "aip.yaml").unlink()
     assert seal_home(home) == 0  # Without the setting a sealed home stays sealed until it is opened.

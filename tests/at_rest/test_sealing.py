@@ -53,7 +53,7 @@ def test_a_moved_file_is_refused(kind: str, name: str) -> None:
 
 def test_another_key_is_told_from_damage() -> None:
     sealed = seal_of(KEY).seal("secrets", "A", b"known")
-    with pytest.raises(HomeKeyNeeded, match="sealed under the key"):
+    with pytest.raises(HomeKeyNeeded, match="encrypted with the key"):
         seal_of(OTHER).open("secrets", "A", sealed)
 
 

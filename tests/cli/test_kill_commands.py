@@ -111,7 +111,7 @@ def test_a_changed_reset_is_refused(typed: Type, home: Home, tmp_path: Path) -> 
     file.write_text(file.read_text().replace('"quarantine"', '"pause"'))
     result = typed("kill", "reset", "submit", str(file))
     assert result.exit_code != 0
-    assert "does not hold" in result.stderr
+    assert "is invalid" in result.stderr
     assert standing(home) == {"platform": Level.TERMINATE}
 
 

@@ -52,5 +52,5 @@ def test_what_is_sold_to_anyone_has_a_price(tmp_path: Path) -> None:
     assert said[0] == 0
     assert "gateway.yaml has `payments`" in said[1]
     assert ProjectStore(Home(tmp_path)).page().project("acme").offers["echo"].anyone
-    assert "also to strangers" in typed("show", "acme")[1]
+    assert "also to anonymous clients" in typed("show", "acme")[1]
     assert typed("create", "anyone")[0] == 2

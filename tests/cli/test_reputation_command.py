@@ -36,5 +36,5 @@ def test_the_runs_that_count_against_an_agent_are_shown(typed: Type) -> None:
 
 
 def test_a_newcomer_and_an_unknown_agent_are_told_apart(typed: Type) -> None:
-    assert "no run has said anything of newcomer yet" in typed("reputation show newcomer").stderr
+    assert "no run has rated newcomer yet" in typed("reputation show newcomer").stderr
     assert typed("reputation show nobody").exit_code == 2

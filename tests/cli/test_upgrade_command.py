@@ -46,7 +46,7 @@ def test_the_versions_of_an_upgrade_are_listed(typed: Any) -> None:
         ({"moved": 0}, f"nothing to do, {NEW} is the current version"),
         ({"at_work": 1}, "1 agent still busy"),
         ({"kept": 3}, "3 agents kept the state"),
-        ({"share": 10}, f"{NEW} is on trial with 10 % of the agents"),
+        ({"share": 10}, f"{NEW} is a canary for 10 % of the agents"),
     ],
 )
 def test_the_result_of_an_upgrade_is_explained(typed: Any, row: dict[str, int], words: str) -> None:
@@ -76,12 +76,12 @@ def test_a_share_and_the_way_back(typed: Any, words: list[str], options: list[An
         (["--share", "101%"], "'101%' is not a share"),
         (["--share", "ten"], "'ten' is not a share"),
         (["--share", "2.5%"], "'2.5%' is not a share"),
-        (["--share", "10%", "--back"], "--back takes the upgrade from all agents"),
-        (["--watch", "10m", "--back"], "--back takes the upgrade from all agents"),
+        (["--share", "10%", "--back"], "--back rolls back the upgrade of all agents"),
+        (["--watch", "10m", "--back"], "--back rolls back the upgrade of all agents"),
         (["--watch", "soon"], "'soon' is not a duration"),
         (["--watch", "10m", "--share", "100%"], "both need agents"),
-        (["--detach"], "--detach belongs to --watch"),
-        (["--state", "now"], "--state belongs to --back"),
+        (["--detach"], "--detach needs --watch"),
+        (["--state", "now"], "--state needs --back"),
     ],
 )
 def test_a_wrong_share_or_combination_is_an_error(typed: Any, words: list[str], error: str) -> None:
@@ -96,8 +96,8 @@ def test_a_wrong_share_or_combination_is_an_error(typed: Any, words: list[str], 
     ("end", "verdict", "words", "code"),
     [
         ("all", "good", "is no worse, and has all agents now; failed turns: 3 of 40, before 1 of 900", 0),
-        ("back", "fails", "fails more often, and was taken back", 1),
-        ("back", None, f"{NEW} was taken back", 1),
+        ("back", "fails", "fails more often, and was rolled back", 1),
+        ("back", None, f"{NEW} was rolled back", 1),
         ("stays", "unknown", "too few turns to judge", 4),
     ],
 )
@@ -115,7 +115,7 @@ def test_a_watch_is_followed_to_its_end(
 
     shown = run()
     assert shown.exit_code == code
-    assert "guestbook: on trial until" in shown.stderr
+    assert "guestbook: canary until" in shown.stderr
     assert words in shown.stderr
     assert typed.double.acts[0][4:] == (("watch_s", 600.0),)
     assert json.loads(run("-o", "json").stdout)[0]["trial"]["state"] == end

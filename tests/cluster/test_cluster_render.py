@@ -230,7 +230,7 @@ def test_a_login_shell_of_a_node_knows_what_ray_needs(tmp_path: Path) -> None:
         ("{provider: aws}", "needs region"),
         ("{provider: moon}", "'aws', 'gcp', 'local' or 'kuberay'"),
         (AWS[:-1] + ", environment: /opt/aip}", "one of them"),
-        (AWS[:-1] + ", workers: {min: 3, max: 2}}", "min is 3 and max is 2"),
+        (AWS[:-1] + ", workers: {min: 3, max: 2}}", "is greater than max"),
         (AWS[:-1] + ", wrokers: {max: 2}}", "Extra inputs"),
         (AWS[:-1] + ", user: 'x; rm -rf ~'}", "should match pattern"),
         ("provider: [", "not YAML"),

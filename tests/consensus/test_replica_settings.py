@@ -53,7 +53,7 @@ def test_options_come_before_settings_and_those_before_the_last_start(
         ("replicas: 2", None, {}, "1, 3 or 5"),
         ("replicas: true", None, {}, "replicas"),
         ("folder: here", None, {}, "must begin with"),
-        ("replicas: 3, folder: HOME/copies", None, {}, "inside the home"),
+        ("replicas: 3, folder: HOME/copies", None, {}, "inside the data directory"),
         ("", None, {"replicas": 3, "nodes": 1}, "need 2 nodes"),
         ("", None, {"replicas": 3, "nodes_max": 5}, "need 2 nodes"),
         ("", None, {"replicas": 1, "restore": True}, "needs replicas"),

@@ -156,7 +156,7 @@ def test_a_signature_has_one_text_only():
     alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
     last = alphabet[alphabet.index(first.signature[-3]) ^ 1]
     altered = msgspec.structs.replace(first, signature=f"{first.signature[:-3]}{last}==")
-    with pytest.raises(ResetRefused, match="does not hold"):
+    with pytest.raises(ResetRefused, match="is invalid"):
         submitted(msgspec.structs.replace(document, signatures=(altered, second)))
 
 

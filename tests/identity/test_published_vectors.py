@@ -54,7 +54,7 @@ def test_a_proof_is_the_published_one_byte_for_byte():
 def test_the_published_proof_verifies_and_a_changed_document_does_not():
     signed, keys = load("eddsa-jcs-2022/signedJCS.json"), keys_of(did(load("keyPair.json")))
     assert proof.verify(signed, keys, NOW)
-    with pytest.raises(ProofRefused, match="does not hold"):
+    with pytest.raises(ProofRefused, match="is invalid"):
         proof.verify(signed | {"name": "another"}, keys, NOW)
 
 

@@ -262,7 +262,7 @@ def test_places_are_free_again_when_their_credentials_have_expired(monkeypatch):
         state.issued(status.Issued(state.new_place(rng, NOW), "urn:uuid:1", "greeter/ada", 0, until, b""))
     assert state.new_place(rng, NOW) not in state.by_place
     state.issued(status.Issued(state.new_place(rng, NOW), "urn:uuid:1", "greeter/ada", 0, math.inf, b""))
-    with pytest.raises(status.UsageError, match="at most 3"):
+    with pytest.raises(status.UsageError, match="limit of 3"):
         state.new_place(rng, NOW)
 
 

@@ -260,7 +260,7 @@ LOOK = {"type": "function", "function": {"name": "look"}}
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({"messages": []}, "messages: 0"),
+        ({"messages": []}, "messages: invalid number"),
         ({"messages": [{"role": "robot"}]}, r"messages\[0\].role is 'robot'"),
         ({"max_output_tokens": 0}, "max_output_tokens is 0"),
         ({"temperature": 3.0}, "temperature is 3.0"),

@@ -146,8 +146,8 @@ async def test_other_instructions_may_be_allowed_and_other_arguments_of_a_tool_n
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("", "no JSON"),
-        ("[]", "no transcript"),
+        ("", "not JSON"),
+        ("[]", "not a transcript"),
         ('{"version": 2, "capability": 1, "arguments": 1, "steps": 1}', "version 2"),
     ],
 )

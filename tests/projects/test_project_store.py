@@ -89,7 +89,7 @@ def test_a_project_grows_to_its_limits_and_one_beyond_them_may_shrink(what: str,
 
     page = Page()
     page.put(with_so_many(most))
-    with pytest.raises(UsageError, match=f"at most {most:,} {what}"):
+    with pytest.raises(UsageError, match=f"limit of {most:,} {what}"):
         page.put(with_so_many(most + 1))
     page.projects["acme"] = with_so_many(most + 2)  # As an earlier version has written it.
     page.put(with_so_many(most + 1))

@@ -159,7 +159,7 @@ def test_a_platform_comes_works_and_goes_and_ray_stays(
         processes = owned_processes(record)
         # Two homes cannot share one Ray, and the second ends nothing of the first.
         second = Home(tmp_path / "second")
-        with pytest.raises(PlatformUnavailable, match="platform of another home"):
+        with pytest.raises(PlatformUnavailable, match="platform of another data directory"):
             connect(second, start=True, options=options)
         launcher.stop(second)
         assert platform.answers()

@@ -178,7 +178,7 @@ def test_projects_decide_a_gate_in_a_council(
         platform.decide(run, "buy", True, by="council:trade")
     with pytest.raises(Denied, match="cannot vote for globex"):
         hooli.council_vote("trade", 1, True, member="globex")
-    with pytest.raises(Denied, match="no member"):
+    with pytest.raises(Denied, match="not a member"):
         at(DEFAULT).council_vote("trade", 1, True)
     viewer = {"Authorization": f"Bearer {new_key(home, 'globex', 'user:vic', Role.VIEWER)[1]}"}
     assert (

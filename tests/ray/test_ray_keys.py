@@ -116,7 +116,7 @@ def test_credentials_are_issued_without_one_node_and_a_stolen_home_opens_only_wi
         if path.is_file() and not path.is_relative_to(copy.home.audit):
             known = ("marmalade", "Zuleika", "PRIVATE", home_key)
             assert not [one for one in known if one.encode() in path.read_bytes()], path
-    with pytest.raises(HomeKeyNeeded, match="with its nodes"):
+    with pytest.raises(HomeKeyNeeded, match="among its nodes"):
         secret.resolve("secret:TOKEN", copy.home)
     copy("keys", "recover", "ada.share", "eve.share")
     assert secret.resolve("secret:TOKEN", copy.home) == "marmalade"

@@ -284,7 +284,7 @@ async def test_one_that_is_cut_off_stays_in_doubt(p, name: str) -> None:
 
 
 def test_a_stream_cannot_be_an_effect() -> None:
-    with pytest.raises(UsageError, match="an effect has one result"):
+    with pytest.raises(UsageError, match="an effect cannot stream its result"):
 
         class Wrong(aip.Agent):
             @aip.capability(effect=True)

@@ -115,8 +115,8 @@ async def test_what_is_spent_from_a_part_in_the_turn_itself_is_spent():
 
 
 @pytest.mark.parametrize(("name", "amounts", "says"), [
-    ("Big Part", {"tokens": 1}, "short name"),
-    ("draft", {}, "how much"),
+    ("Big Part", {"tokens": 1}, "invalid name"),
+    ("draft", {}, "no amount"),
     ("draft", {"tokens": -1}, "0 or more"),
 ])  # fmt: skip
 async def test_a_split_that_cannot_be_meant_says_why(name: str, amounts: dict[str, int], says: str):

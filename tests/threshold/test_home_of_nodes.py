@@ -66,7 +66,7 @@ def test_no_ray_starts_before_there_are_recovery_shares(empty: Home) -> None:
 
 def test_no_ray_starts_with_another_key_in_the_settings(home: Home) -> None:
     (home.root / "aip.yaml").write_text("at_rest: {key: secret:nodes}")
-    with pytest.raises(HomeKeyNeeded, match="sealed under the key of the nodes"):
+    with pytest.raises(HomeKeyNeeded, match="encrypted with the key of the nodes"):
         launcher.start(home)
 
 

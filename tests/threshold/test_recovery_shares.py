@@ -107,7 +107,7 @@ def test_a_wrong_share_is_named_and_changes_nothing(spread: Home, text: str, say
 
 def test_a_recovered_issuing_key_signs_under_the_same_name_without_nodes(spread: Home) -> None:
     issuers, before = Issuer(spread).issuers, contents(spread)
-    with pytest.raises(PlatformUnavailable, match="none runs"):
+    with pytest.raises(PlatformUnavailable, match="no platform is running"):
         issuing_key(spread).sign_document(DOCUMENT)
     assert "3 of 4 nodes" in run(spread)
     assert "bring 1 more" in run(spread, "recover", "eve", code=2)
@@ -154,7 +154,7 @@ def test_a_sealed_copy_opens_with_shares_in_place_of_the_owners_key(
         ("--need 2 ada Ada", "named twice"),
         ("--need 2 ada ../bob", "cannot name a share"),
         ("--need 2 ada taken", "exists already"),
-        ("--need 2 ada bob --out home/keys", "shares in the home"),
+        ("--need 2 ada bob --out home/keys", "shares in the data directory"),
     ],
 )
 def test_shares_are_dealt_all_or_not_at_all(home: Home, words: str, says: str) -> None:

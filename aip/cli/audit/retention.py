@@ -41,7 +41,7 @@ SHARD = "checkpoint-0"
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
-    """Destroy the key of a person's values in the log, so that they can never be read again, and remove their transcripts.
+    """Erase a person's values in the log by destroying their key, and remove their transcripts.
 
     PERSON is the name that agents gave with the values, or that the person has at the gateway, in any case and with or without
     `user:`. All proofs stay valid. Copies elsewhere, such as a backup of the keys or a decrypted export, are not erased. The
@@ -125,7 +125,7 @@ def _erase_transcripts(session: Session, log: OfflineLog, name: str) -> int:
 @click.option("--dry-run", is_flag=True, help="Only print what would be deleted.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def retain(days: float, short: bool, dry_run: bool, yes: bool) -> None:
-    """Delete the content of older entries, one sealed segment at a time.
+    """Delete the content of older entries, one closed segment at a time.
 
     Hashes are kept, so all proofs stay valid. Only entries under the log's own checkpoint are deleted. Export first what you have
     to keep longer.

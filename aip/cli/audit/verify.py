@@ -127,7 +127,7 @@ def _read_checkpoint(path: Path, keys: list[Verifier]) -> Checkpoint:
 def key(path: Path | None, witnesses: bool) -> None:
     """Print the log's public key, for --trust.
 
-    Hand it to others in a way that the log's keeper does not control.
+    Hand it to others in a way that the log's operator does not control.
     """
     from ...governance.audit.signed_log import verifiers, witness_verifiers
 

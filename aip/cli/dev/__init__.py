@@ -65,7 +65,7 @@ def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_op
 
     Starts the platform and a gateway, prints their addresses with a key, and then the agents' log lines and errors. An edit of
     code, prompt or plan updates a service, which keeps its state; a plan with tasks runs again. After a broken edit the last good
-    version goes on serving. Ctrl-C ends what this command has started.
+    version keeps serving. Ctrl-C ends what this command has started.
     """
     from ...compute.inspection_server import serving
 

@@ -97,8 +97,10 @@ class Loop:
             self._check_platform()
             report_error(self._session, error if isinstance(error, AIPError) else UsageError(str(error)))
             serves = self._is_service and not (self._view and self._view.terminal)
-            then = "the last good version goes on serving" if serves else "waiting for the next edit"
-            self._say({"event": "failed", "files": edited}, f"{files}: not taken; {then}" if files else then)
+            then = "the last good version keeps serving" if serves else "waiting for the next edit"
+            self._say(
+                {"event": "failed", "files": edited}, f"{files}: not reloaded; {then}" if files else then
+            )
             return
         took_s = time.monotonic() - began_s
         if edited:
@@ -129,7 +131,7 @@ class Loop:
             has_moved = spec.submitter is None and not Path(folder).exists()
             if folder != str(self._file.parent.resolve()) and not has_moved:
                 raise UsageError(
-                    f"the service {plan.name} runs already, from {folder}",
+                    f"the service {plan.name} is already running, from {folder}",
                     hint=f"give this plan another name: metadata.name; or end that service: aip cancel {running}",
                 )
         place = self._end_of_log(running) if running and running != self.run_id else None

@@ -61,6 +61,6 @@ def kill() -> None:
     node:NAME.
 
     From the moment this returns, no message to, from or on behalf of the target is delivered and none of its effects starts,
-    until the order is lifted. There is no confirmation, since an emergency stop must not wait. Processes that do not respond and
-    effects whose outcome is unknown are listed. If nothing has that name, similar names are printed.
+    until the kill order is revoked. There is no confirmation, since an emergency stop must not wait. Processes that do not
+    respond and effects whose outcome is unknown are listed. If nothing has that name, similar names are printed.
     """

@@ -71,8 +71,8 @@ def target_of(typed: str | None, everything: bool) -> str:
 @click.option(
     "--local", is_flag=True, help="Also end processes of the target with SIGKILL, if nothing responds."
 )
-@click.option("--lift", is_flag=True, help="Lift the order, if one signature is enough.")
-@click.option("--list", "listing", is_flag=True, help="List the orders in force.")
+@click.option("--lift", is_flag=True, help="Revoke the kill order, if one signature is enough.")
+@click.option("--list", "listing", is_flag=True, help="List the kill orders in force.")
 def raise_order(
     target: str | None,
     everything: bool,
@@ -83,7 +83,7 @@ def raise_order(
     lift: bool,
     listing: bool,
 ) -> None:
-    """Raise a kill order, as `aip kill TARGET` does."""
+    """Issue a kill order, as `aip kill TARGET` does."""
     session = current_session()
     if listing:
         with session.kill_switch() as switch:
@@ -93,7 +93,9 @@ def raise_order(
     if lift:
         with session.kill_switch() as switch:
             order = switch.lift(full_target, reason or "lifted", operator())
-        show_value(session, order, lambda: session.say(text.line(f"{order['target']}: the order is lifted")))
+        show_value(
+            session, order, lambda: session.say(text.line(f"{order['target']}: the kill order is revoked"))
+        )
     else:
         _raise(session, full_target, level, rate, reason, local=local)
 
@@ -136,7 +138,7 @@ def _raise(session: Session, target: str, level: str, rate: float, reason: str, 
     """,
 )
 def status() -> None:
-    """Show orders in force, nodes that do not respond, and effects whose outcome is unknown.
+    """Show kill orders in force, nodes that do not respond, and effects whose outcome is unknown.
 
     Reads files only, so it works if no process responds. A node is unreachable if its lease has expired; its effects have stopped
     by then. ORDERS is the last order that a node has received.

@@ -129,7 +129,7 @@ def make(
     name: str | None,
     key_path: Path | None,
 ) -> None:
-    """Write a reset of the order on a target, and sign it."""
+    """Write and sign a reset: a request to revoke or lower the kill order on a target."""
     import msgspec
 
     from ...governance.kill import reset
@@ -192,11 +192,11 @@ def show(file: Path) -> None:
 )
 @click.argument("file", type=FILE)
 def submit(file: Path) -> None:
-    """Lower the order. A reset works once, and is refused if it is incomplete, expired or changed."""
+    """Apply a reset. A reset works once, and is refused if it is incomplete, expired or changed."""
     session = current_session()
     with session.kill_switch() as switch:
         order = switch.submit_reset(_read(file))
-    left = f"lowered to {order['remains']}" if order["remains"] else "the order is lifted"
+    left = f"lowered to {order['remains']}" if order["remains"] else "the kill order is revoked"
     line = f"{order['target']}: {left}, signed by {', '.join(order['signers'])}"
     show_value(session, order, lambda: session.say(text.line(line)))
 

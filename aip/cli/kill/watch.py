@@ -31,7 +31,7 @@ SHUTDOWN_S = 1  # Streams do not end by themselves.
     """,
 )
 @click.option(
-    "--after", type=click.IntRange(min=0), default=None, metavar="EPOCH", help="Start behind this epoch."
+    "--after", type=click.IntRange(min=0), default=None, metavar="EPOCH", help="Start after this epoch."
 )
 @click.option("--serve", is_flag=True, help="Serve an event stream over HTTP, at /events.")
 @click.option("--host", default=LOOPBACK, show_default=True, help="With --serve: the IP address.")
@@ -50,9 +50,9 @@ SHUTDOWN_S = 1  # Streams do not end by themselves.
     help="With --serve: the name of the secret that requests send as bearer token.",
 )
 def watch(after: int | None, serve: bool, host: str, port: int, secret_name: str) -> None:
-    """Print each order that is raised or lowered, until Ctrl-C.
+    """Print each kill order that is issued, lowered or revoked, until Ctrl-C.
 
-    With --serve, clients that reconnect continue behind their last event (Last-Event-ID). The token is sent unencrypted: on other
+    With --serve, clients that reconnect continue after their last event (Last-Event-ID). The token is sent unencrypted: on other
     interfaces than loopback put a TLS proxy in front.
     """
     import asyncio

@@ -79,7 +79,7 @@ def published() -> None:
 )
 @click.argument("name")
 def unpublish(name: str) -> None:
-    """Withdraw a published plan. Its runs go on."""
+    """Withdraw a published plan. Its runs continue."""
     session = current_session()
     with session.local_platform() as platform:
         gone = platform.unpublish_plan(name)

@@ -45,7 +45,7 @@ def build(path: Path | None, config: Path | None, out: Path) -> None:
 def key(path: Path) -> None:
     """Create a key that signs policies (Ed25519), and write the public key beside it.
 
-    Copy the public key into policy/trust/ of the platform's home. From then on the platform accepts only policies that are signed
+    Copy the public key into policy/trust/ of the data directory. From then on the platform accepts only policies that are signed
     with a key in that folder.
     """
     from ...key_pair import create, name_of

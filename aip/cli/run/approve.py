@@ -41,19 +41,19 @@ if TYPE_CHECKING:
     "--comment",
     default="",
     metavar="TEXT",
-    help="A comment, for the record. The agent reads that of a denial.",
+    help="A comment, for the record. With --deny, the agent reads it.",
 )
-@click.option("--all", "of_all", is_flag=True, help="List also what waits for other people.")
+@click.option("--all", "of_all", is_flag=True, help="Also list other people's pending approvals.")
 def approve(address: RunAddress | None, deny: bool, answer: str | None, comment: str, of_all: bool) -> None:
     """List what waits for you, or approve or deny it.
 
-    ID is one of the list. A run, a service or a message alone stands for the one approval that it waits for now. The question of
+    ID is from the list. The id of a run, a service or a message is enough if it awaits only one approval. The question of
     an agent takes an answer.
     """
     if address is None and (deny or comment or answer is not None):
-        raise UsageError("a decision needs an ID", hint="`aip approve` lists what waits for you")
+        raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
     if address is not None and of_all:
-        raise UsageError("--all is for the list", hint="decide each approval by its ID")
+        raise UsageError("--all only applies to the list", hint="decide each approval by its ID")
     session = current_session()
     with session.platform() as platform:
         if address is None:
@@ -64,7 +64,7 @@ def approve(address: RunAddress | None, deny: bool, answer: str | None, comment:
 
 def _list(session: Session, rows: Sequence[Json]) -> None:
     if session.format is not Format.TABLE or not rows:
-        show_rows(session, rows, (), nothing="nothing waits for you")
+        show_rows(session, rows, (), nothing="you have no pending approvals")
         return
     session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
     if any(row["kind"] != "budget" for row in rows):

@@ -110,7 +110,7 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
 def retry(address: RunAddress, each: bool, code: str) -> None:
     """Run a task again, and all tasks that depend on it.
 
-    Of a for_each only unfinished items run again; if all have finished, every item does.
+    In a for_each task, only unfinished items run again; if all have finished, every item does.
     """
 
     def action(platform: PlatformAPI, run_id: str) -> str:

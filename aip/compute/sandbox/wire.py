@@ -188,7 +188,7 @@ def length_of(header: bytes) -> int:
     """The length of the body that follows. Raises `BrokenFrame` before memory of that size is allocated."""
     length: int = _LENGTH.unpack(header)[0]
     if not 0 < length <= FRAME_BYTES_MAX:
-        raise BrokenFrame(f"a frame of {length} bytes")
+        raise BrokenFrame(f"invalid frame length: {length} bytes, allowed are 1 to {FRAME_BYTES_MAX}")
     return length
 
 

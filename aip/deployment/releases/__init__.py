@@ -49,7 +49,7 @@ class ReleaseOlder(ReleaseRefused):
 
     code = "release.older"
     default_hint = (
-        "the server has an old copy: publish again. To go back to older code, make a new release of it"
+        "the server has an old copy: publish again. To roll back to older code, make a new release of it"
     )
 
 
@@ -88,7 +88,7 @@ class ReleaseUnreachable(ReleaseRefused):
 
     code = "release.unreachable"
     retryable = True
-    default_hint = "try again later; the agents go on as they are"
+    default_hint = "try again later; the agents keep their code"
 
 
 @contextmanager

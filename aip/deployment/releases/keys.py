@@ -42,7 +42,7 @@ def signer(path: Path, passphrase: Callable[[], str]) -> CryptoSigner:
     """The private key in a file such as ada.pem. `passphrase` is asked if it is encrypted."""
     data = _read(path)
     if is_exposed(path):
-        raise Denied(f"others can read {path}, so it signs nothing", hint=f"chmod 600 {path}")
+        raise Denied(f"others can read {path}, so it is refused for signing", hint=f"chmod 600 {path}")
     try:
         encrypted = b"ENCRYPTED PRIVATE KEY" in data
         found = load_pem_private_key(data, passphrase().encode() if encrypted else None)

@@ -134,7 +134,7 @@ class Verifier:
         try:
             Ed25519PublicKey.from_public_bytes(self.public).verify(proper, message)
         except InvalidSignature:
-            raise Unverified(f"the signature of {self.name} does not hold") from None
+            raise Unverified(f"the signature of {self.name} is invalid") from None
         return at
 
 

@@ -161,7 +161,7 @@ def check_gateway(text: str) -> str:
     if url.query:
         raise ValueError("the address of a gateway has no query")
     if url.scheme == "http" and url.host != LOCALHOST and not (address and address.is_loopback):
-        raise ValueError("the key would travel in the clear: use https")
+        raise ValueError("the key would be sent unencrypted: use https")
     return text
 
 

@@ -460,7 +460,7 @@ class Gateway:
                 if self._fence.revision() == revision:
                     break
             else:
-                raise PlatformUnavailable("kill orders were raised faster than they could be read")
+                raise PlatformUnavailable("kill orders were issued faster than they could be read")
             effect.revision = revision
             effect.committed = True
             prepared.commit()

@@ -149,7 +149,7 @@ class HttpConfig(WebConfig):
                 url = UrlRule.of(rule.url)
                 address = ip_literal(url.host)
                 if url.scheme == "http" and not (address and address.is_loopback):
-                    raise ValueError(f"a secret would travel in the clear to {rule.url}: use https")
+                    raise ValueError(f"a secret would be sent unencrypted to {rule.url}: use https")
         return self
 
 

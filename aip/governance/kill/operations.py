@@ -77,7 +77,7 @@ def reset_of(
     fence, target = fence_of(home), check_target(target)
     order = fence.orders().standing_on(target)
     if order is None:
-        raise NotFound(f"no order stands against {target}", hint="see `aip kill --list`")
+        raise NotFound(f"no kill order is in force for {target}", hint="see `aip kill --list`")
     return make_reset(order, fence.identity(), reason, now, secrets.token_hex(16), life_s, level, rate)
 
 

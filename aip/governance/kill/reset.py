@@ -146,10 +146,11 @@ def lift_order(
         raise ResetRefused("this reset was used before")
     order = orders.standing.get(reset.scope)
     if order is None:
-        raise ResetRefused(f"no order stands against {reset.scope}")
+        raise ResetRefused(f"no kill order is in force for {reset.scope}")
     if order.epoch != reset.epoch:
         raise ResetRefused(
-            f"an order on {reset.scope} was raised after this reset was made (epoch {order.epoch}, signed: {reset.epoch})"
+            f"a kill order on {reset.scope} was issued after this reset was made (epoch {order.epoch}, signed: "
+            f"{reset.epoch})"
         )
     _check_milder(reset, order)
     names = _signers(signed, operators)
@@ -179,7 +180,7 @@ def _check_milder(reset: Reset, order: KillOrder) -> None:
         raise ResetRefused("a throttle that is left standing needs a rate of at least 1 a second")
     same = level is order.level
     if level is not None and (level > order.level or (same and not _slower(order, reset.rate))):
-        raise ResetRefused(f"{level} is not milder than what stands against {order.target}: {order.level}")
+        raise ResetRefused(f"{level} is not milder than the kill order on {order.target}: {order.level}")
 
 
 def _slower(order: KillOrder, rate: float) -> bool:
@@ -200,7 +201,7 @@ def _signers(signed: SignedReset, operators: Mapping[str, bytes]) -> tuple[str, 
             Ed25519PublicKey.from_public_bytes(key).verify(from_base64(one.signature), payload)
         except (InvalidSignature, ValueError):
             raise ResetRefused(
-                f"the signature of {one.operator} does not hold: the reset was changed after it was given"
+                f"the signature of {one.operator} is invalid: the reset was changed after it was given"
             ) from None
         found.setdefault(key, one.operator)
     return tuple(found.values())

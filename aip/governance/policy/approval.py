@@ -63,12 +63,12 @@ def approval_needed(
         raise UnclearApproval(f"invalid approval obligation: {error}") from None
     expires_s = seconds(read.expires) if read.expires else None
     if read.expires and not expires_s:
-        raise UnclearApproval(f"an approval expires after {read.expires!r}, which is no duration")
+        raise UnclearApproval(f"an approval expires after {read.expires!r}, which is not a duration")
     who = ", ".join(read.approvers)
     question = read.question or "May this be done?"
     if again := sorted(set(read.approvers) & set(approved)):
         raise UnclearApproval(
-            f"{again[0]} has approved of this, and the policy obliges to it again",
+            f"{again[0]} has already approved this, but the policy asks for the approval again",
             hint="let the rule look at input.approved",
         )
     asked = Asked(
@@ -81,7 +81,9 @@ def approval_needed(
     )
     return ApprovalNeeded(
         f"policy: this needs the approval of {who}",
-        hint=f"the run asks for it: `aip approve {run}`" if run else "`aip approve` lists what waits for you",
+        hint=f"the run asks for it: `aip approve {run}`"
+        if run
+        else "`aip approve` lists your pending approvals",
         approval=msgspec.to_builtins(asked),
     )
 

@@ -100,7 +100,7 @@ class OpaSettings(Section):
             raise ValueError("`url` is missing")
         parts = urlsplit(self.url)
         if self.token is not None and parts.scheme == "http" and not _is_here(parts.hostname or ""):
-            raise ValueError("a token would travel in the clear: use https")
+            raise ValueError("a token would be sent unencrypted: use https")
         return self
 
 

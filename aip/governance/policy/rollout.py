@@ -84,7 +84,7 @@ class Versions(msgspec.Struct, frozen=True):
     def rollback(self) -> Versions:
         """The version before comes into force again."""
         if not self.good:
-            raise UsageError("there is no earlier policy to go back to")
+            raise UsageError("there is no earlier policy to roll back to")
         return Versions(
             staged=self.staged,
             active=self.good[0],

@@ -90,7 +90,7 @@ def make(
     given = given or {}
     if not goal or len(goal) > GOAL_CHARS_MAX:
         raise UsageError(
-            f"a goal has 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}",
+            f"a goal must have 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}",
             hint='write what is to be done: aip plan make "find pages about bees, then summarise them"',
         )
     known = [*methods, *templates()]

@@ -115,7 +115,7 @@ async def propose(
     """
     goal, given = " ".join(goal.split()), given or {}
     if not goal or len(goal) > GOAL_CHARS_MAX:
-        raise UsageError(f"a goal has 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}")
+        raise UsageError(f"a goal must have 1 to {GOAL_CHARS_MAX} characters, not {len(goal)}")
     if not len(capabilities):
         raise NoMethod(
             "no method for this goal",

@@ -121,7 +121,9 @@ router = APIRouter(prefix="/messages")
 async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
     given = body if isinstance(body, list) else [body]
     if not 0 < len(given) <= REQUESTS_MAX:
-        raise UsageError(f"a list of {len(given)} messages", hint=f"send 1 to {REQUESTS_MAX} together")
+        raise UsageError(
+            f"invalid number of messages: {len(given)}", hint=f"send 1 to {REQUESTS_MAX} together"
+        )
     key = request.headers.get("idempotency-key", "")
     keys = (f"{key} {place}" if key and given is body else key for place in range(len(given)))
     answers = await host_of(request).send([_read(one, its) for one, its in zip(given, keys, strict=True)])

@@ -55,7 +55,7 @@ def read(body: bytes) -> Request:
     try:
         plain = msgspec.json.decode(body)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise NotJson(f"the body is no JSON: {error}") from None
+        raise NotJson(f"the body is not JSON: {error}") from None
     try:
         request = msgspec.convert(plain, Request)
     except msgspec.ValidationError as error:

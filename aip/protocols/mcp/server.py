@@ -323,7 +323,7 @@ class AgentServer:
         resources = self._session(request).resources
         if len(resources) >= SUBSCRIBED_MAX:
             raise MCPError(
-                types.INVALID_PARAMS, f"a session subscribes to {SUBSCRIBED_MAX} resources at most"
+                types.INVALID_PARAMS, f"limit of {SUBSCRIBED_MAX} subscribed resources in a session reached"
             )
         resources.add(params.uri)
         return types.EmptyResult()

@@ -123,7 +123,9 @@ def _guarded(
     async def route(request: Request) -> Response:
         try:
             if api.rates.try_acquire(_client(request), api.clock_ns() / 1e9):
-                raise Rejected(429, INVALID, f"more than {REQUESTS_PER_S_MAX} requests a second")
+                raise Rejected(
+                    429, INVALID, f"rate limit exceeded: more than {REQUESTS_PER_S_MAX} requests a second"
+                )
             if needs_token and not _has_token(api, request):
                 raise Rejected(401, UNAUTHORIZED, "request rejected by administrative policy")
             response = await handler(api, request)

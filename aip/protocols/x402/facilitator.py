@@ -99,7 +99,7 @@ class Facilitator:
         if not said.is_valid:
             reason = (said.invalid_reason or "no reason given")[:WORD_CHARS_MAX]
             raise PaymentNeeded(
-                f"the payment is not good: {reason}", hint="sign a new one", reason="invalid", word=reason
+                f"the payment is invalid: {reason}", hint="sign a new one", reason="invalid", word=reason
             )
         if said.payer is not None and said.payer.lower() != payer:
             raise FacilitatorFailed(f"{self.url} has verified the payment of another payer")

@@ -182,7 +182,7 @@ def _decoded(header: str) -> dict[str, Any]:
     except (binascii.Error, UnicodeEncodeError):
         raise PaymentMalformed("the payment is no base64") from None
     except (msgspec.DecodeError, RecursionError):
-        raise PaymentMalformed("the payment is no JSON") from None
+        raise PaymentMalformed("the payment is not JSON") from None
     if not isinstance(found, dict):
         raise PaymentMalformed("the payment is no JSON object")
     return found

@@ -61,7 +61,7 @@ FORGED = "{**guest.codec.decode(manifest)['capabilities']['work'], 'resource': '
         ("'type': '../../x'", "has an invalid manifest"),
         ("'capabilities': 3", "has an invalid manifest"),
         ("'capabilities': {'work': {'cost': {'tokens': -5}}}", "an invalid manifest"),
-        (f"'capabilities': {{'work': {FORGED}}}", "'notes' is no URI"),
+        (f"'capabilities': {{'work': {FORGED}}}", "'notes' is not a URI"),
         ("'doc': 'x' * 2**21", "more than 1048576 bytes"),
     ],
 )

@@ -222,7 +222,7 @@ async def test_secrets_are_sent_and_seen_nowhere_else() -> None:
 
 
 def test_a_secret_does_not_travel_in_the_clear() -> None:
-    with pytest.raises(ValidationError, match="in the clear"):
+    with pytest.raises(ValidationError, match="unencrypted"):
         HttpConfig(allow=[{"url": "http://api.example.com/**"}], headers={"Authorization": "secret:T"})
 
 

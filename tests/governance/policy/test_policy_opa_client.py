@@ -216,7 +216,7 @@ async def test_only_the_authority_that_is_named_is_trusted(tmp_path: Path) -> No
         ("{url: 'https://ada:word@opa.example.com'}", "without user and password"),
         ("{url: 'https://opa.example.com', path: aip/../x}", "opa.path"),
         ("{url: 'https://opa.example.com', token: word}", "secret:NAME"),
-        ("{url: 'http://opa.example.com', token: 'secret:OPA_TOKEN'}", "in the clear"),
+        ("{url: 'http://opa.example.com', token: 'secret:OPA_TOKEN'}", "unencrypted"),
         ("{url: 'https://opa.example.com', deadline_s: 0}", "opa.deadline_s"),
         ("{url: 'https://opa.example.com', fail_open: true}", "fail_open"),
     ],

@@ -60,17 +60,17 @@ async def parts(self: Any) -> Any:
 @pytest.mark.parametrize(
     ("function", "marks", "cause", "cure"),
     [
-        (read, {"resource": "notes/{name}"}, "is no URI", "scheme"),
-        (read, {"resource": "{name}://notes"}, "is no URI", "scheme"),
-        (read, {"resource": "notes://{+name}"}, "'{+name}' cannot stand", "variables as {name}"),
-        (read, {"resource": "notes://my notes/{name}"}, "' notes/' cannot", "percent-encode"),
+        (read, {"resource": "notes/{name}"}, "is not a URI", "scheme"),
+        (read, {"resource": "{name}://notes"}, "is not a URI", "scheme"),
+        (read, {"resource": "notes://{+name}"}, "'{+name}' is not allowed", "variables as {name}"),
+        (read, {"resource": "notes://my notes/{name}"}, "' notes/' is not allowed", "percent-encode"),
         (read, {"resource": "notes://{name}/{name}"}, "a variable twice", "name of its own"),
         (read, {"resource": "notes://{name}-{page}"}, "where one variable ends", "put a /"),
         (read, {"resource": "notes://{who}"}, "the variable 'who'", "its arguments: name, page"),
         (read, {"resource": "notes://all"}, "does not have the argument 'name'", "write {name} into"),
         (read, {"resource": "notes://{name}", "prompt": True}, "and as a prompt", "a method for each"),
-        (parts, {"resource": "notes://all"}, "a resource has one answer", "return it whole"),
-        (parts, {"prompt": True}, "a prompt has one answer", "return it whole"),
+        (parts, {"resource": "notes://all"}, "a resource cannot stream its answer", "return it whole"),
+        (parts, {"prompt": True}, "a prompt cannot stream its answer", "return it whole"),
     ],
 )
 def test_a_wrong_mark_is_refused_where_the_class_is_defined(

@@ -110,11 +110,11 @@ def test_the_facilitator_of_the_tests_checks_signatures_as_the_chain_does() -> N
 @pytest.mark.parametrize(
     ("header", "message"),
     [
-        ("", "no JSON"),
+        ("", "not JSON"),
         ("%%%", "no base64"),
         ("é", "no base64"),
-        (base64.b64encode(b"{").decode(), "no JSON"),
-        (base64.b64encode(b"[" * 6_000).decode(), "no JSON"),
+        (base64.b64encode(b"{").decode(), "not JSON"),
+        (base64.b64encode(b"[" * 6_000).decode(), "not JSON"),
         (encoded([]), "no JSON object"),
         ("A" * (HEADER_BYTES_MAX + 1), "more than 8192"),
         (encoded(changed(1, "x402Version")), "version 2"),
