@@ -3,7 +3,7 @@
 It answers when a payment is on disk (fsync); payments that wait together share one. It lives from its first use on. It
 refuses requests of cells: money moves for clients of the platform's owner and for the gateway.
 
-`sales.py` sells to projects, `paid_calls.py` to strangers.
+`sales.py` sells to projects, `paid_calls.py` to anonymous clients.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Bank(Process):
         }
 
     async def _buy(self, payload: bytes) -> bytes:
-        """A sale to a project (`Sales.buy`) or a stranger (`PaidCalls.buy`), whose arguments and answer may be any values."""
+        """A sale to a project (`Sales.buy`) or an anonymous client (`PaidCalls.buy`). Arguments and answer are any values."""
         _check_client()
         asked = codec.decode(payload)
         sales = self._paid_calls if "payment" in asked else self._sales

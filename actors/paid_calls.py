@@ -1,4 +1,4 @@
-"""Paid calls: a stranger without a key calls what is offered to anyone, and pays by x402 (`aip.protocols.x402`).
+"""Paid calls: an anonymous client calls what is offered to anyone, and pays by x402 (`aip.protocols.x402`).
 
     verify → hold → call the agent → settle → answer → the gateway has sent it
 

@@ -8,11 +8,10 @@
             await ctx.progress(0.5, "thinking of a word")
             return f"hello, {name}"
 
-A capability is a typed method. Its signature is its contract: the parameters become the JSON Schema of what it takes, the
-return annotation that of what it gives, and both are held to at run time. `async def` runs on the cell's loop and must not
-block it; `def` runs in a thread; an async generator streams. A parameter annotated `Context` receives the turn's context and
-is not part of the contract. An agent handles one message at a time unless it says `reentrant = True`
-(docs/reference/semantics.md, O2).
+A capability is a typed method. Its signature is its contract: the parameters and the return annotation become JSON Schemas, and
+both are enforced at run time. `async def` runs on the cell's loop and must not block it; `def` runs in a thread; an async
+generator streams. A parameter annotated `Context` receives the turn's context and is not part of the contract. An agent handles
+one message at a time unless it says `reentrant = True` (docs/reference/semantics.md, O2).
 
 One class can serve as many agents: what differs is its configuration, declared as a nested pydantic model and given by the plan:
 
@@ -20,8 +19,8 @@ One class can serve as many agents: what differs is its configuration, declared 
         class Config(pydantic.BaseModel):
             tone: str = "dry"                  # `agents: {writer: {use: "agents:Writer", config: {tone: warm}}}`
 
-before `on_start`, `self.config` is that model. An agent whose capabilities are only known at run time (a tool server, say) says
-`open_ended = True` and takes what it has not declared in `handle`.
+`self.config` is set to that model before `on_start`. An agent whose capabilities are only known at run time (a tool server, say)
+says `open_ended = True` and takes what it has not declared in `handle`.
 
 A plain function can be an agent too: `agent_of(function)` wraps it as a type with one capability of the function's name.
 """
@@ -137,7 +136,7 @@ class Turn(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The person on whose behalf a message was sent, as a credential of this platform proves them."""
+    """The person on whose behalf a message was sent, as proven by a credential of this platform."""
 
     id: str  # Such as user:ada; "" where nobody is known.
     roles: tuple[str, ...] = ()
@@ -145,7 +144,7 @@ class Principal:
 
 
 class Context:
-    """The turn an agent is in: who asks, on whose behalf, until when, and everything an agent may do beside computing."""
+    """The context of a turn: its sender, principal and deadline, and the platform's services for the agent."""
 
     __slots__ = ("_turn",)
 
@@ -159,7 +158,7 @@ class Context:
 
     @property
     def sender(self) -> str:
-        """The address of who sent the message that this turn handles."""
+        """The address of the sender of the message that this turn handles."""
         return self._turn.sender
 
     @property
@@ -178,7 +177,7 @@ class Context:
 
     @property
     def principal(self) -> Principal:
-        """The person behind this message, however many agents it went through: proven, where a label only says so."""
+        """The person on whose behalf this message was sent, through any number of agents. Unlike a label, it is authenticated."""
         return self._turn.principal
 
     @property
@@ -241,18 +240,17 @@ class Context:
         every: str | float | timedelta | None = None,
         key: str = "",
     ) -> str:
-        """Have a message delivered, however long that takes: it is on disk when this returns its id (docs/reference/semantics.md,
-        Q1).
+        """Send a durable message, and return its id once it is on disk (docs/reference/semantics.md, Q1).
 
             await ctx.send("archive", {"text": report}, "store")
             await ctx.send("reviewer", "Please look at chapter 2")      # a text, for the one text parameter
 
-        Without `capability` it goes to the agent's only one, else to `ask`. The answer is kept for people, not returned.
+        Without `capability` it goes to the agent's only one, else to `ask`. The answer is stored with the message, not returned.
 
         With a time the message is a timer (docs/guides/messages.md), which replaces this agent's timer with the same `key`:
 
             await ctx.send(ctx.agent, {"order": "A17"}, "remind", after="3d", key="A17")
-            await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its rhythm
+            await ctx.send(ctx.agent, {}, "tidy", every="1h", key="tidy")       # also in `on_start`: it keeps its schedule
 
         `at` is a datetime with a time zone, or seconds since the Unix epoch. With `every`, `at` or `after` is the first time.
         """
@@ -282,9 +280,9 @@ class Context:
 
             now = await ctx.step("now", time.time)
 
-        It is for what would differ the next time: the clock, chance, a file, a web page. The function takes no arguments; a
+        Use it for nondeterministic values: the clock, random numbers, a file, a web page. The function takes no arguments; a
         synchronous one runs in a thread. Its result is a value as in messages. A step that was cut off, or has raised, runs
-        again, so changes outside belong in `effect`. Steps of one name are told apart by their order.
+        again, so side effects belong in `effect`. Steps of one name are told apart by their order.
         """
         from .runtime.turn_keys import Scope
 
@@ -303,26 +301,26 @@ class Context:
         """Wait in durable work, for seconds or a text such as `3d`: the time is recorded, and survives restarts.
 
         A short wait is spent here. A longer one ends the turn with `Sleeping`, and holds no process: the run or the broker sends
-        the message again when it is due, and the work goes on behind its recorded steps.
+        the message again when it is due, and the work continues after its recorded steps.
         """
         await self._turn.sleep(self._turn.keys.numbered("sleep"), seconds_of(duration, "sleep"))
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Say how far this turn is (0 to 1, or None for unknown) to whoever waits for it. Cheap; may be coalesced.
+        """Report this turn's progress (0 to 1, or None for unknown) to its caller. Cheap; may be coalesced.
 
-        It has happened when this returns: `await` is welcome in an async capability and not needed in a synchronous one.
+        The report is made when this returns, so `await` is optional.
         """
         return self._turn.progress(fraction, text)
 
     async def question(self, text: str, schema: Any = str, *, name: str = "") -> Any:
-        """Ask the person who began this, and return the answer.
+        """Ask the person who started this work (human-in-the-loop), and return the answer.
 
             colour = await ctx.question("Which colour?")
             if await ctx.question(f"Delete {path}?", bool): ...
             seat = await ctx.question("Where do you want to sit?", Seat)      # a pydantic model, or a JSON Schema
 
         An answer is a text, a number, true or false, a choice, or an object of these; or, for the schema `aip.Message`, a whole
-        message, with files where the caller's protocol has them. Without one the turn ends here, with
+        message, with files where the caller's protocol has them. Without an answer yet, the turn ends here, with
         `InputNeeded`: the caller sends the message again with the answer, and the work starts again from its beginning. So ask
         before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are put together.
         Callers can answer in advance under the question's `name`. Raises `InputDeclined` if nobody answers.
@@ -360,7 +358,7 @@ class Context:
             asked, name = f"{text} ({problems})", ""  # Another question, so that the caller is asked again.
 
     async def sample(self, prompt: str, *, system: str = "", tokens_max: int = 1_000, name: str = "") -> str:
-        """Let the caller's model answer, as `question` does a person. MCP clients may have one; others decline.
+        """Ask the caller's model (MCP sampling), as `question` asks a person. Callers without a model decline.
 
         For a model of your own, name it in the plan: `ctx.model`.
         """
@@ -391,12 +389,12 @@ class Context:
     async def kill(self, target: str, reason: str = "") -> None:
         """Stop this agent (`ctx.agent`) or one that descends from it: a kill order, in force and on disk when this returns.
 
-        Raises `Denied` for any other target. An order stands until people lower it: an agent takes none back.
+        Raises `Denied` for any other target. Only people can revoke a kill order; agents cannot.
         """
         await self._turn.kill(target, reason)
 
     async def checkpoint(self, state: Any) -> None:
-        """Keep `state` (a value as in messages) for the next activation; returns when it is in the journal."""
+        """Persist `state` (a value as in messages) for the next activation; returns when it is in the journal."""
         await self._turn.checkpoint(state)
 
     async def effect(
@@ -408,15 +406,15 @@ class Context:
         idempotent: bool = False,
         timeout_s: float | None = None,
     ) -> Any:
-        """Touch the outside once: the intent is durable before it begins, its result after (semantics, E1-E6).
+        """Perform a side effect at most once: its intent is recorded before, its result after (semantics, E1-E6).
 
             await ctx.effect("tickets", {"method": "POST", "url": "https://…", "json": {…}})   # the gateway does it
             await ctx.effect("file.append", write)                                              # this agent does it
 
         With a request (a map) `name` is a connector of the platform's effects.yaml that the plan grants this agent (`effects:`).
-        The effect gateway, which alone holds its secrets, asks policy and kill fence and does it (docs/guides/effects.md);
-        whether a repeat in doubt may be done again is the connector's to say. With a function (without arguments, sync: run in a
-        thread, or async) the agent does it itself.
+        The effect gateway, which alone holds its secrets, checks policy and kill switch, and performs it
+        (docs/guides/effects.md); the connector decides whether an effect in doubt may be repeated. With a function (without
+        arguments, sync: run in a thread, or async) the agent does it itself.
 
         `key` names this piece of work; a recorded effect is not done again. Without one, the first effect of a name has the
         turn's idempotency key, and further ones are numbered in their order.
@@ -434,13 +432,13 @@ class Context:
         await self._turn.spend(_whole(amounts, "spend"))
 
     def reserve(self, **amounts: int) -> Reservation:
-        """Hold back budget for something whose price is known only afterwards:
+        """Reserve budget for something whose price is known only afterwards:
 
             async with ctx.reserve(tokens=5_000) as held:     # `BudgetExceeded` here: nothing was done
                 answer = await ...
                 held.settle(tokens=answer.tokens)             # the rest is free again
 
-        What is not settled counts as spent in full: a cost that nobody knows is never taken for none.
+        A reservation that is not settled counts as spent in full, because its cost is unknown.
         """
         return Reservation(self._turn, amounts)
 
@@ -450,19 +448,19 @@ class Context:
             draft = await ctx.split("draft", tokens=20_000, usd_micro=50_000)
             await draft.call("writer", "draft", {...})        # and all that the writer causes
 
-        Parts may promise more than there is, and what one leaves unspent is there for the others: the whole is never overspent.
-        A part holds within one piece of work: its next attempt finds what is left of it. Kill and cancellation reach into it.
+        The parts may add up to more than the budget, but the budget itself is never overspent. Unspent amounts stay available.
+        A part lasts for one piece of work: the next attempt gets its remainder. Kill orders and cancellation apply to it too.
         """
         return Context(await self._turn.split(name, _whole(amounts, "split")))
 
     def only(self, *capabilities: str) -> NarrowedContext:
-        """Narrow what is asked for on behalf of this turn: a context that may call these capabilities and no others.
+        """Restrict this turn's permissions: return a context that may call these capabilities and no others.
 
             careful = ctx.only("tools.git.git_log", "models.*")
             await careful.call("historian", "explain", {...})      # `Denied`: it is not among them
 
-        A name is AGENT.CAPABILITY, AGENT as the plan or its type calls it; `effects.CONNECTOR` is a connector. What those agents
-        ask for in their turn is bound by it as well. Narrowing twice leaves what both allow.
+        A name is AGENT.CAPABILITY, AGENT as the plan or its type calls it; `effects.CONNECTOR` is a connector. The restriction
+        also applies to the calls that those agents make. Narrowing twice leaves what both allow.
         """
         return NarrowedContext(self._turn.only(capabilities))
 
@@ -475,8 +473,8 @@ class Context:
 
             await ctx.add_tasks({"part_1": {"agent": "writer", "capability": "draft", "with": {"chapter": 1}}})
 
-        They are durable when this returns. Whoever waits for this turn's task waits for them too, and sees what came of them as
-        `tasks.NAME.added`. Up to `limits.dynamic_tasks` of the plan; the same again is a repeat and changes nothing. Raises
+        They are durable when this returns. Tasks that depend on this turn's task wait for them too, and see their outcomes as
+        `tasks.NAME.added`. Up to `limits.dynamic_tasks` of the plan; adding the same tasks again changes nothing. Raises
         `PlanInvalid` with every mistake, `UsageError` where the run takes no more.
         """
         await self._turn.add_tasks(tasks)
@@ -484,7 +482,7 @@ class Context:
     async def data_labels(self, *more: str) -> Sequence[str]:
         """Label the answer of this turn with `more`, and return the labels of all data that its run has seen, such as `secret`.
 
-        They stay with the run, or with the conversation outside of one, and policies go by them. So an agent that stores data
+        They stay with the run, or with the conversation outside of one, and policies can test them. So an agent that stores data
         for others keeps these labels with it, and passes them on to whoever reads it.
         """
         return await self._turn.data_labels(more)
@@ -497,18 +495,18 @@ class Context:
         person: str = "",
         personal: Mapping[str, Any] | None = None,
     ) -> None:
-        """Write an entry of this agent's own into the audit log: on disk when this returns, and there for good.
+        """Write a permanent entry to the audit log. It is on disk when this returns.
 
             await ctx.note("mail.sent", {"template": "welcome"}, person="ada@example.org", personal={"name": "Ada Lovelace"})
 
-        Its kind is `note.mail.sent`. What is about a person goes into `personal`: it is encrypted under a key of that person's,
-        whom `aip audit erase ada@example.org` forgets. Up to 16 KiB; more than ten a second, for long, waits
+        Its kind is `note.mail.sent`. Put personal data into `personal`: it is encrypted with that person's key, which `aip audit
+        erase ada@example.org` destroys. A note has up to 16 KiB, and a sustained rate above ten a second is throttled
         (docs/operate/audit.md).
         """
         await self._turn.note(kind, detail or {}, person, personal or {})
 
     def agent_at(self, address: str) -> AgentRef:
-        """A stand-in whose methods are calls: `await ctx.agent_at("greeter/ada").greet(name="Ada")`."""
+        """A proxy whose methods are calls: `await ctx.agent_at("greeter/ada").greet(name="Ada")`."""
         return AgentRef(self, address)
 
     def model(self, name: str) -> ModelRef:
@@ -516,7 +514,7 @@ class Context:
         return ModelRef(self, f"models.{name}")
 
     def memory(self, name: str | None = None) -> AgentRef:
-        """A memory that lasts, by its name: `await ctx.memory("ada").recall(query="where does Ada live?")`.
+        """A persistent memory, by its name: `await ctx.memory("ada").recall(query="where does Ada live?")`.
 
         Without a name it is this agent's own: `guestbook/ada` has the memory `ada`. An agent of a run has that of its name in the
         plan, which other runs use as well.
@@ -547,7 +545,7 @@ class NarrowedContext(Context):
 
 
 class Reservation:
-    """Budget held back for the time of an `async with`."""
+    """Budget that is reserved for the duration of an `async with`."""
 
     __slots__ = ("_amounts", "_spent", "_turn")
 
@@ -630,7 +628,7 @@ class AgentCard:
 
 
 class Agent:
-    """Base of every agent. Construct nothing heavy in `__init__` (it takes no arguments): `on_start` is the place."""
+    """Base of every agent. Do expensive setup in `on_start`, not in `__init__`, which takes no arguments."""
 
     reentrant: ClassVar[bool] = False
     open_ended: ClassVar[bool] = False  # Whether `handle` takes what is not declared.
@@ -663,33 +661,33 @@ class Agent:
         cls.capabilities = found
 
     async def on_upgrade(self, state: Any, version: str) -> Any:
-        """After `aip upgrade`, before `on_start`: a checkpoint of an older `version` (its digest) as this one reads it.
+        """Migrate a checkpoint of an older `version` (its digest). Called after `aip upgrade`, before `on_start`.
 
-        Asked at each start until there is a checkpoint of this version; it is given the same state every time.
+        It is called at each start until there is a checkpoint of this version; it is given the same state every time.
         """
         return state
 
     async def on_start(self, ctx: Context) -> None:
-        """Before the first message of an activation. `ctx.restored` is the last checkpoint."""
+        """Called before the first message of an activation. `ctx.restored` is the last checkpoint."""
 
     async def on_stop(self, ctx: Context) -> None:
-        """After the last message of an activation (passivation, hand-over, shutdown). Checkpoint here what must stay."""
+        """Called after the last message of an activation (passivation, hand-over, shutdown). Checkpoint lasting state here."""
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
-        """After a capability raised; the caller has its answer already. Put inner state right again here."""
+        """Called after a capability raised, once the caller has the error. Repair the agent's state here."""
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
-        """Answer a capability that is not declared. Only asked where the class is `open_ended`."""
+        """Answer a capability that is not declared. Only called if the class is `open_ended`."""
         raise unknown_capability(type(self), capability)
 
     async def handle_stream(
         self, capability: str, arguments: dict[str, Any], ctx: Context
     ) -> AsyncGenerator[Any, None]:
-        """The same for who reads it with `ctx.stream`: part by part. An answer that has no parts is the only one."""
+        """Like `handle`, for callers that use `ctx.stream`. An answer that is not streamed is yielded as the only part."""
         yield await self.handle(capability, arguments, ctx)
 
     def terms_of(self, capability: str) -> Terms:
-        """How a capability that `handle` takes is run."""
+        """Return the terms (durable, effect, approval) of a capability that `handle` answers."""
         return PLAIN
 
     def describe(self) -> Mapping[str, Any]:
@@ -740,13 +738,13 @@ def capability(
 
     `cost` is charged to the caller's budget on every call before it starts; `timeout_s` is the default of its calls.
 
-    With `durable=True` the answers of its calls, effects and steps are recorded, and a repeated attempt continues behind them.
+    With `durable=True` the answers of its calls, effects and steps are recorded, and a repeated attempt continues after them.
     With `effect=True` the whole method is one effect: it runs once for an idempotency key. With `approval` a call waits until a
     person has approved it (docs/guides/durable.md).
 
-    For MCP clients a capability is a tool, unless it is marked as something else (docs/guides/mcp.md). With `resource="notes://{name}"`
-    they read it at these URIs, whose variables are the method's arguments. With `prompt=True` it returns a text or messages for a
-    model.
+    For MCP clients a capability is a tool, unless it is marked as something else (docs/guides/mcp.md). With
+    `resource="notes://{name}"` they read it at these URIs, whose variables are the method's arguments. With `prompt=True` it
+    returns a text or messages for a model.
     """
     name = function if isinstance(function, str) else None
     if name is not None:
@@ -865,7 +863,7 @@ class Capability:
         return bound | {name: value for name, value in defaults.items() if name not in bound}
 
     def promised(self, result: Any) -> Any:
-        """The result, held to the return annotation. Raises `AgentFailed` where the agent broke its own word."""
+        """Check the result against the return annotation. Raises `AgentFailed` if it does not match."""
         if self._gives is None:
             self._build()
         try:
@@ -1052,7 +1050,7 @@ def _outputs(spec: Capability) -> dict[str, Any]:
 
 
 def unknown_capability(kind: type[Agent], name: str) -> UnknownCapability:
-    """The error that lists what there is."""
+    """The error for an unknown capability, which lists the existing ones."""
     return UnknownCapability(
         f"{type_name(kind)} has no capability {name!r}",
         hint=f"it has: {', '.join(sorted(kind.capabilities)) or 'none that is declared'}",

@@ -1,4 +1,4 @@
-"""Messages as protocols carry them, whole: with files, structured data, and what their sender says of them.
+"""Complete messages as protocols carry them: with files, structured data and the sender's metadata.
 
     class Clerk(aip.Agent):
         @aip.capability

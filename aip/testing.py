@@ -13,7 +13,7 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, answers={"colour": "red"})        answers `ctx.question("Which colour?", name="colour")`; None declines
     platform(Clerk, approver=lambda asked: True)      decides approvals: True approves, False or a comment denies
     platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
-    p.kill("greeter/ada"), p.lift("greeter/ada")      raises a kill order, and lifts it
+    p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
 Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
 for the outside world:
@@ -509,7 +509,7 @@ class TestPlatform:
         return cell, envelope
 
     def kill(self, target: str, level: Level = Level.TERMINATE) -> None:
-        """Raise a kill order, which is in force on return, as with `aip kill`."""
+        """Issue a kill order, which is in force on return, as with `aip kill`."""
         order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", level=level)
         self._orders.write(order)
 
@@ -573,7 +573,7 @@ class TestPlatform:
             fields["answers"] = encode_answers(self.answers | denials)
 
     def play(self, player: Player) -> None:
-        """Have the steps of this platform's own calls answered from a transcript."""
+        """Answer the steps of this platform's own calls from a transcript."""
         for cell in self.cells.values():
             cell.player_of = lambda envelope: player if envelope.sender == CLIENT else None
 

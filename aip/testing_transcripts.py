@@ -27,10 +27,10 @@ async def play(
     exact: bool = True,
     answers: Mapping[str, Any] | None = None,
 ) -> Any:
-    """Have an agent (a class, or `configured`) do the work of a transcript again, without models and tools. Returns its answer.
+    """Replay a transcript against an agent (a class, or `configured`), without models and tools. Returns its answer.
 
-    Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends otherwise than on
-    record. `live` names own capabilities that really run. Without `exact` the model may be sent other texts.
+    Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends differently from the
+    transcript. `live` names own capabilities that really run. Without `exact` the model may be sent other texts.
     """
     from .testing import configured, platform
 

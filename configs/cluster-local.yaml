@@ -1,4 +1,4 @@
-# A cluster of machines that are there, described for `aip cluster launch`. The keys are described in docs/operate/cluster.md.
+# A cluster of existing machines, described for `aip cluster launch`. The keys are described in docs/operate/cluster.md.
 name: aip
 provider: local
 hosts:

@@ -1,4 +1,4 @@
-"""`aip identity card | issue | verify | revoke | status`: what strangers can check about the agents of this platform."""
+"""`aip identity card | issue | verify | revoke | status`: cards and credentials that third parties can verify."""
 
 from __future__ import annotations
 

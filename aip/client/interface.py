@@ -33,7 +33,7 @@ OnQuestion = Callable[["Question"], Any]
 
 
 class Place(msgspec.Struct, frozen=True):
-    """The address of a gateway, and the credentials that it is shown. Files are PEM; `ca` verifies its certificate."""
+    """The address of a gateway, and the credentials to present to it. Files are PEM; `ca` verifies its certificate."""
 
     url: str
     key: str
@@ -72,7 +72,7 @@ class RunReader(Protocol):
         ...
 
     def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[Json]:
-        """The events of a run's journal behind index `after`; with `follow` until the run ends."""
+        """The events of a run's journal after index `after`; with `follow` until the run ends."""
         ...
 
     def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[Json]:
@@ -147,7 +147,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     ) -> str:
         """Check a plan, ship its code and start it; the run's id. Raises `PlanInvalid`, `UsageError`, `KeyReused`.
 
-        With `update` a service that runs already goes on with this plan and code, and keeps its state.
+        With `update` a service that is already running continues with this plan and code, and keeps its state.
         """
         ...
 
@@ -201,21 +201,21 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[Json]:
-        """Own and outside agents with this capability, ranked by words, reputation and liveness (docs/advanced/acp-anp.md)."""
+        """Own and external agents with this capability, ranked by words, reputation and liveness (docs/advanced/acp-anp.md)."""
         ...
 
     def announce(self, card: Mapping[str, Any]) -> Json:
-        """Enter the signed card of an outside agent, which is found as long as its heartbeats come. Raises `ProofRefused`."""
+        """Enter the signed card of an external agent, which is found as long as its heartbeats come. Raises `ProofRefused`."""
         ...
 
     def heartbeat(self, agent: str) -> Json:
-        """Keep an outside agent alive. `agent` is its DID. Raises `NotFound` for one that has to be announced again."""
+        """Keep an external agent alive. `agent` is its DID. Raises `NotFound` for one that has to be announced again."""
         ...
 
     def withdraw(self, agent: str) -> None: ...
 
     def outside_card(self, agent: str) -> Json:
-        """The card of an outside agent, as it was announced."""
+        """The card of an external agent, as it was announced."""
         ...
 
     def agents(self, run: str | None = None) -> list[Json]:
@@ -225,7 +225,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def agent(self, address: str) -> Json: ...
 
     def card(self, address: str) -> Json:
-        """The signed card of an agent: what strangers may know of it (docs/advanced/identity.md)."""
+        """The signed card of an agent: what third parties may know of it (docs/advanced/identity.md)."""
         ...
 
     def call(
@@ -264,7 +264,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         *,
         idempotency_key: str = "",
     ) -> str:
-        """Have a message delivered to an agent, however long that takes; its id. Raises `QueueFull`."""
+        """Send a durable message to an agent, and return its id. Raises `QueueFull`."""
         ...
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
@@ -282,7 +282,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def cancel_message(self, id: str) -> Json: ...
 
     def retry_message(self, id: str) -> Json:
-        """Send a message that ended without an answer again, as a new one."""
+        """Resend a message that ended without an answer, as a new message."""
         ...
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> Json:
@@ -290,7 +290,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[Json]:
-        """Take messages from a queue. Each is this consumer's until its lease has ended, or is settled."""
+        """Take messages from a queue. Each is reserved for this consumer until it is settled or its lease expires."""
         ...
 
     def settle_message(self, id: str, lease: str, error: str = "") -> Json:
@@ -298,7 +298,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
         ...
 
     def subscribe(self, topic: str, to: str, capability: str = "") -> Json:
-        """Have what is sent to a topic sent on to an agent, a queue or a URL."""
+        """Subscribe an agent, a queue or a URL to a topic."""
         ...
 
     def unsubscribe(self, topic: str, to: str) -> None: ...
@@ -331,16 +331,16 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
 
 class KillSwitch(Protocol):
-    """Raises and lowers kill orders. A target is written as for `aip kill`."""
+    """Issues, lowers and revokes kill orders. A target is written as for `aip kill`."""
 
     def kill(
         self, target: str, reason: str, level: str = "terminate", rate: float = 0.0, *, local: bool = False
     ) -> Json:
-        """Raise an order, which is durable and in force on return. `local` also ends processes of the target with SIGKILL."""
+        """Issue a kill order, which is durable and in force on return. `local` also ends processes of the target with SIGKILL."""
         ...
 
     def lift(self, target: str, reason: str, operator: str) -> Json:
-        """Lower an order for which one signature is enough. Raises `ResetRefused` where it takes several."""
+        """Revoke a kill order, if one signature is enough. Raises `ResetRefused` if several are needed."""
         ...
 
     def orders(self) -> list[Json]:

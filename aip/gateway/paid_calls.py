@@ -1,4 +1,4 @@
-"""Calls that strangers pay for: `POST /v1/offers/PROJECT/NAME` without a key, by x402 (`aip.protocols.x402`).
+"""Calls that anonymous clients pay for: `POST /v1/offers/PROJECT/NAME` without a key, by x402 (`aip.protocols.x402`).
 
 Here are the terms, and whether a payment fits them. `aip.actors.paid_calls` has it verified and settled, and calls the agent.
 """
@@ -33,7 +33,7 @@ PROBLEMS = [one.code for one in (PaymentNeeded, PaymentMalformed, FacilitatorFai
 
 
 def is_for_sale(service: Service, scope: Scope) -> bool:
-    """Whether strangers can pay for this request."""
+    """Whether anonymous clients can pay for this request."""
     path = scope["path"]
     if service.payments is None or scope["type"] != "http" or not path.startswith(PATH):
         return False

@@ -136,7 +136,7 @@ TOKENS = {
 
 
 class Payments(_Section):
-    """Where strangers pay for offers (docs/advanced/economy.md). To be paid needs no wallet's key."""
+    """Payments of anonymous clients for offers (docs/advanced/economy.md). Receiving them needs no wallet key."""
 
     # It verifies and settles payments. Plain http only on this machine: who can change the answers can call for nothing.
     facilitator: Annotated[

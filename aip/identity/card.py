@@ -1,4 +1,4 @@
-"""Cards: one record of an agent for strangers, signed by its platform.
+"""Cards: one record of an agent for third parties, signed by its platform.
 
 A card has what the registry knows of the agent, whose it is, where and how it is called, and its credentials. Protocols show
 the same record in forms of their own, and sign it as they say: A2A's with `proof.sign_jws`.

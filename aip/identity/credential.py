@@ -1,4 +1,4 @@
-"""Credentials: signed statements about agents that strangers can check (W3C Verifiable Credentials 2.0).
+"""Credentials: signed statements about agents that third parties can check (W3C Verifiable Credentials 2.0).
 
     issue(…)                 a credential, signed by its issuer
     verify(credential, …)    what it says, if a trusted issuer said it, and says it still

@@ -29,8 +29,8 @@ In one ask the agent calls its model, makes the tool calls that the model asks f
 model answers or an error ends the ask. Tool calls are messages of this agent, also those of its own capabilities, so the guard
 decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
-An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and goes on
-behind them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
+An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and continues
+after them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
 (`runtime/tool_list.py`).
 
 In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). An agent with

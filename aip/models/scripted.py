@@ -1,4 +1,4 @@
-"""A model that says what a test has written down (`aip.testing.ScriptedModel`, docs/guides/testing.md)."""
+"""A model that answers from a test's script (`aip.testing.ScriptedModel`, docs/guides/testing.md)."""
 
 from __future__ import annotations
 

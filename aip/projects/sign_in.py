@@ -94,6 +94,6 @@ def _is_of_console(key: AccessKey) -> bool:
 
 
 def _forget_ended(page: Page, now: float) -> None:
-    """Remove ended keys of consoles, which would fill the file."""
+    """Delete console keys that are no longer valid, which would fill the file."""
     for key in [one for one in page.keys.values() if _is_of_console(one) and one.state(now) != "good"]:
         del page.keys[key.id]

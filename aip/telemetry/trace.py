@@ -244,7 +244,7 @@ class Tracer:
         self._of_unit.setdefault((task.name, event["unit"]), []).append(node)
 
     def _voter(self, task: str, unit: int) -> str | None:
-        """The voter of a unit: units go round the task's voters, `AGENT` or `AGENT/NUMBER` by name."""
+        """The voter of a unit, `AGENT` or `AGENT/NUMBER`. Units are assigned to voters round-robin."""
         seen = self._tasks_seen.get(task) or {}
         voters = (seen.get("vote") or seen.get("votes") or {}).get("voters") or ()
         return str(voters[unit % len(voters)]).partition("/")[0] if voters else None

@@ -106,7 +106,7 @@ class Coordinator:
         ]
 
     def newest(self, record: KeyRecord) -> KeyRecord:
-        """A later record that more holders report than may lie, else this one. A home from a backup needs it."""
+        """Return a newer record if at least f+1 holders report it, otherwise `record`. A restored backup needs this."""
         old = record.committee
         reports = [self._presences[one].later for one in old.holders if one in self.nodes]
         for later in (one for report in reports for one in report if one.committee.id == old.id):

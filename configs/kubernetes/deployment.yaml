@@ -1,14 +1,14 @@
 # The architecture guide's Deployment: three replicas that answer at port 8000. Not run on Kubernetes; checked against its definitions.
 #
-# Each replica is a platform of its own, with agents and runs of its own, and what it knows ends with its pod. That fits agents
-# that are asked and keep nothing. For one platform that grows and keeps its state, see configs/kuberay/.
+# Each replica is a platform of its own, with agents and runs of its own, and its state is lost with its pod. That suits
+# stateless agents. For one platform that grows and keeps its state, see configs/kuberay/.
 #
-# Who may come in is the same for all: projects, members and keys, and the issuers of gateway.yaml, from one secret. Made anywhere:
+# All replicas read projects, members, keys and the issuers of gateway.yaml from one secret. Create it on any machine:
 #
-#   export AIP_HOME=$PWD/door
+#   export AIP_HOME=$PWD/access
 #   aip project create acme
 #   aip project key acme --for user:ada --role operator     # shows the key, once
-#   kubectl create secret generic aip-gateway --from-file=door/state/projects.json     # and --from-file=gateway.yaml
+#   kubectl create secret generic aip-gateway --from-file=access/state/projects.json     # and --from-file=gateway.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -19,12 +19,12 @@ spec:
   selector:
     matchLabels: {app: aip}
   strategy:
-    rollingUpdate: {maxUnavailable: 0, maxSurge: 1} # Never fewer that answer than there were.
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1} # A rollout never reduces the number of ready replicas.
   template:
     metadata:
       labels: {app: aip}
     spec:
-      terminationGracePeriodSeconds: 60 # Of which Kubernetes needs 5 to send nobody here any more, and `aip down` the rest.
+      terminationGracePeriodSeconds: 60 # 5 s for Kubernetes to stop sending requests, the rest for `aip down`.
       containers:
         - name: aip
           image: aip:latest
@@ -32,7 +32,7 @@ spec:
           args:
             - |
               mkdir -pm 700 $AIP_HOME/state
-              ln -sf /etc/aip/projects.json $AIP_HOME/state/ # Links: a key that is revoked in the secret ends here too.
+              ln -sf /etc/aip/projects.json $AIP_HOME/state/ # A link, so that revoking a key in the secret takes effect here.
               ln -sf /etc/aip/gateway.yaml $AIP_HOME/
               trap 'sleep 5; aip down' TERM
               aip up --idle-stop 365d && aip gateway up --host 0.0.0.0 --port 8000 || exit 1
@@ -58,7 +58,7 @@ spec:
             runAsUser: 1000
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-            # Sandboxes for the code of others are closed in here, which `RuntimeDefault` forbids.
+            # The pod creates sandboxes for untrusted code, which `RuntimeDefault` forbids.
             seccompProfile: {type: Unconfined}
             appArmorProfile: {type: Unconfined}
           volumeMounts:
@@ -78,6 +78,6 @@ metadata:
   labels: {app: aip}
 spec:
   selector: {app: aip}
-  sessionAffinity: ClientIP # A client finds again what it began: the replicas do not know of each other.
+  sessionAffinity: ClientIP # Replicas share no state, so a client must stay with one.
   ports:
     - {name: http, port: 80, targetPort: http}

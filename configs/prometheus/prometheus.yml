@@ -1,7 +1,7 @@
-# Scrapes every node of a platform. Where they are: aip metrics --targets > targets.json, beside this file; read again when it changes.
-# What listens there is Ray's own exporter: anyone who reaches the port can read it.
+# Scrapes every node of a platform. Write their addresses beside this file: aip metrics --targets > targets.json
+# Prometheus reloads that file. The targets are Ray's own exporters: anyone who reaches the port can read it.
 global:
-  scrape_interval: 10s # Ray hands on what it has every 10 s; more often shows nothing new.
+  scrape_interval: 10s # Ray exports every 10 s, so a shorter interval shows nothing new.
   evaluation_interval: 10s
 
 rule_files: [rules.yaml]

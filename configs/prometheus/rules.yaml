@@ -1,4 +1,4 @@
-# What to do about each alert stands under its name in docs/operate/incidents.md. `page`: somebody looks now; `ticket`: today.
+# docs/operate/incidents.md has a runbook entry for each alert. `page`: act now; `ticket`: act today.
 groups:
   - name: aip
     rules:

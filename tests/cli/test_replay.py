@@ -214,9 +214,7 @@ def test_a_view_that_the_journal_does_not_give_exits_with_8_and_says_where(typed
     assert json.loads(typed("run replay last -o json").stdout)["verified"] is False
 
 
-def test_what_another_version_of_aip_writes_into_a_view_beside_is_no_difference(
-    typed: Type, home: Home
-) -> None:
+def test_replay_ignores_view_fields_added_by_other_versions(typed: Type, home: Home) -> None:
     path = folder(home, RUN) / "view.json"
     shown = json.loads(path.read_text())
     del shown["efficiency"]

@@ -108,7 +108,7 @@ function stop() {
   const options = [...(shown.run ? ['This run'] : []), 'An agent', 'Everything']
   app.ask({
     title: 'Stop', button: 'Stop now', bad: true,
-    told: 'Nothing of it goes on, and nothing new starts, until somebody lifts the order.',
+    told: 'Its work stops, and no new work starts, until the kill order is revoked.',
     fields: [
       {name: 'what', label: 'What', options, plain: true},
       {name: 'agent', label: 'Its name, such as greeter/ada', when: ({what}) => what === 'An agent', required: true},
@@ -169,7 +169,7 @@ const signedOut = () => html`<main id="main" class="out"><h1>Signed out</h1>
   <p class="dim">From elsewhere, log in once with <code>aip login</code>, and type <code>aip --context NAME console</code>.</p></main>`
 
 const away = () => html`<main id="main" class="out"><h1>The platform does not answer</h1>
-  <p>This page goes on by itself when it does. To start the platform:</p>${command('aip up', '')}</main>`
+  <p>This page reconnects automatically. To start the platform:</p>${command('aip up', '')}</main>`
 
 function view() {
   if (connection.state === 'out') return signedOut()
@@ -178,7 +178,7 @@ function view() {
   const names = Object.keys(PAGES).filter(app.has)
   const link = name => html`<a href=${name === 'runs' ? '/console' : `/console?${name}`}
     aria-current=${name === shown.name ? 'page' : 'false'}>${PAGES[name].label}</a>`
-  return html`<a class="skip" href="#main">To the content</a>
+  return html`<a class="skip" href="#main">Skip to content</a>
     <nav class="main" aria-label="Console"><a class="logo" href="/console">aip</a>
       ${names.length > 1 ? html`<span class="links">${names.map(link)}</span>` : nothing}<span class="gap"></span>
       <span class="live ${connection.state}" role="status">${TOLD[connection.state]}</span>

@@ -69,7 +69,7 @@ export function runPage(app, id) {
 
   const act = verb => () => app.perform(() => post(`${path}/${verb}`))
   const cancel = () => app.ask({
-    title: `Cancel ${state.run.plan}?`, told: 'Running tasks are stopped. What can be undone is undone.',
+    title: `Cancel ${state.run.plan}?`, told: 'Running tasks are stopped. Finished tasks with a compensation are undone.',
     fields: [{name: 'reason', label: 'Reason'}], button: 'Cancel the run', act: ({reason}) => post(`${path}/cancel`, {reason}),
   })
 

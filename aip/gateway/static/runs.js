@@ -88,7 +88,7 @@ export function runsPage(app) {
     const last = state.runs.at(-1)?.run
     if (!state.runs.length) {
       const none = html`No runs yet. Start one: <code>aip submit plan.yaml</code>`
-      return html`<p class="empty">${location.search ? 'No run fits.' : none}</p>`
+      return html`<p class="empty">${location.search ? 'No run matches.' : none}</p>`
     }
     return html`<table><thead><tr><th>Run</th><th>Progress</th><th class="num">Started</th><th class="num wide">Took</th>
         <th class="num">Cost</th><th class="wide">By</th></tr></thead><tbody>${state.runs.map(row)}</tbody></table>

@@ -8,7 +8,7 @@ const CHARS = 4_000 // Of a tool's arguments or result. The transcript has all.
 const LINE_CHARS = 200
 const ENDED = ['done', 'failed', 'refused', 'cancelled', 'expired']
 const TOLD = {
-  sending: 'Sending…', accepted: 'Waiting…', working: 'Working…', scheduled: 'Goes on later', cancelled: 'Stopped',
+  sending: 'Sending…', accepted: 'Waiting…', working: 'Working…', scheduled: 'Continues later', cancelled: 'Stopped',
   held: 'Waits for an approval', asking: 'Waits for an answer',
 }
 

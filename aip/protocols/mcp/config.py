@@ -1,4 +1,4 @@
-"""The configuration of an outside MCP server: how it is reached, what it is given, which of its tools may be called."""
+"""The configuration of an external MCP server: how it is reached, what it is given, which of its tools may be called."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ToolName = Annotated[str, Field(min_length=1, max_length=NAME_CHARS_MAX)]
 
 
 class ServerConfig(BaseModel):
-    """One outside MCP server: a program that is started (`command`) or a URL that is called (`url`)."""
+    """One external MCP server: a program that is started (`command`) or a URL that is called (`url`)."""
 
     # A password that was pasted here by mistake must not be quoted by the complaint about it.
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
