@@ -41,6 +41,7 @@ from aip.memory.embedding import load
 from aip.runtime.disk import open_journals
 from aip.settings import Home
 from aip.settings.file import SettingsInvalid, check, section
+from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
 
 PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
 RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
@@ -57,7 +58,7 @@ OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the c
 # Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
 NETWORK_FILE_SYSTEMS = frozenset(
     {
-        "9p", "afs", "ceph", "cifs", "gpfs", "lustre", "nfs", "nfs4", "smb3",
+        "9p", "afs", "ceph", "cifs", "gpfs", "lustre", "nfs", "nfs4", "smb3", "smbfs", "afpfs", "webdav",
         "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
     }
 )  # fmt: skip
@@ -118,6 +119,7 @@ class Facts:
     # By node of the platform, how far its clock is ahead of this one, if it is wrong.
     clocks_off: Mapping[str, float]
     home_file_system: str = ""  # Its kind, such as `ext4`.
+    is_linux: bool = True
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -255,11 +257,13 @@ def _versions(facts: Facts) -> Finding:
 
 
 def _shared_memory(facts: Facts) -> Finding:
+    if not facts.is_linux:
+        return Finding("shared memory", Status.OK, "Ray's object store is a temporary file on this system")
     free_bytes = facts.shm_free_bytes
     text = "no shared memory" if free_bytes is None else f"{size(free_bytes)} of shared memory free"
     if free_bytes is not None and free_bytes >= SHM_BYTES_MIN:
         return Finding("shared memory", Status.OK, text)
-    hint = f"give /dev/shm {size(SHM_BYTES_MIN)} (docker run --shm-size): otherwise large values are on disk"
+    hint = f"give {SHARED_MEMORY} {size(SHM_BYTES_MIN)} (docker run --shm-size): otherwise large values are on disk"
     return Finding("shared memory", Status.WARN, text, hint)
 
 
@@ -332,6 +336,9 @@ def _other_rays(facts: Facts) -> Finding:
 
 def _sandbox(facts: Facts) -> Finding:
     """Report the isolation features for `isolation: container`. If a required one is missing, only such agents are refused."""
+    if not facts.is_linux:
+        hint = "plans with `isolation: container` or an `image` are refused here: see docs/operate/install.md"
+        return Finding("sandbox", Status.WARN, "sandboxes need Linux", hint)
     means = facts.sandbox
     has = ", ".join(mean.value for mean in sorted(means.has)) or "none"
     if missing := means.missing(Demand()):
@@ -418,7 +425,7 @@ def gather(home: Home) -> Facts:
         ray_import_s=import_s,
         ray_import_error=import_error,
         slow_imports=tuple(name for name in SLOW_IMPORTS if importlib.util.find_spec(name) is not None),
-        shm_free_bytes=_free("/dev/shm"),  # noqa: S108  # only its size is read
+        shm_free_bytes=_free(str(SHARED_MEMORY)),
         open_files_hard=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         memory_available_bytes=psutil.virtual_memory().available,
         home=str(home.root),
@@ -434,7 +441,7 @@ def gather(home: Home) -> Facts:
         record_state=record_state,
         other_rays=other_rays,
         difference=version_difference(record.versions, versions_here()) if record else "",
-        ray_open_files=_open_files_of(record.pid) if record else None,
+        ray_open_files=open_files_max(record.pid) if record else None,
         sandbox=sandbox,
         podman=podman,
         podman_problem=podman_problem,
@@ -449,6 +456,7 @@ def gather(home: Home) -> Facts:
         headquarters=headquarters_status(home.state / "kill", time.time()),
         clocks_off=NodeReports(home.state / "kill").clocks_off(),
         home_file_system=file_system_of(home.root),
+        is_linux=is_linux(),
     )
 
 
@@ -524,15 +532,15 @@ def _platform(home: Home) -> tuple[PlatformRecord | None, str, int]:
         alive = "guest" if record.is_guest else "running"
         state = alive if running.head_is_alive(record) else "stale"
         ours = {record.pid, *(process.pid for process in processes.owned_processes(record))}
-    raylets = [p for p in psutil.process_iter(["name"]) if p.info["name"] == "raylet" and p.pid not in ours]
+    raylets = [p for p in all_processes() if p.pid not in ours and _is_raylet(p)]
     return record if state in {"running", "guest"} else None, state, len(raylets)
 
 
-def _open_files_of(pid: int) -> int | None:
+def _is_raylet(process: psutil.Process) -> bool:
     try:
-        return int(psutil.Process(pid).rlimit(psutil.RLIMIT_NOFILE)[0])
-    except psutil.Error:
-        return None
+        return process.name() == "raylet"
+    except process_errors():
+        return False
 
 
 def _opa_server(home: Home) -> tuple[str, str]:

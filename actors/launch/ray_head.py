@@ -13,7 +13,6 @@ import contextlib
 import json
 import os
 import random
-import resource
 import socket
 import subprocess
 import sys
@@ -28,15 +27,13 @@ from typing import Any
 from aip import errors
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
+from aip.system import SOCKET_PATH_BYTES_MAX, ephemeral_port_min, usable_cpus
 
 from ..nodes.paths import NODE_NUMBER
 from . import worker
 from .record import LOOPBACK, MARKER, POLL_S, PORT_FILE, PlatformRecord, connect_environment
 
-SOCKET_PATH_BYTES_MAX = 107  # sockaddr_un.sun_path less its terminating zero, unix(7).
 SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"  # With the largest pid.
-# The raylet needs 3 per worker, so that the usual 1,024 are enough for about 330 workers.
-OPEN_FILES_WANTED = 65_536
 HEAD_SLOTS = 100_000  # At 5 KB each, half a gigabyte of agents; more need a second node.
 # Each takes 0.25 GiB before the first agent, and folder names of two digits keep socket paths short.
 NODES_MAX = 99
@@ -47,8 +44,8 @@ AGENT_PORTS = (
     "runtime-env-agent-port",
 )
 AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
-KERNEL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 REPORT_EVERY_MS = 15_000  # Of Ray's agent on its node and processes; Ray's default is 5,000.
+ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
 LOG_TAIL_LINES = 30  # What a terminal shows at once.
 
 Progress = Callable[[str], None]
@@ -87,7 +84,7 @@ class LaunchOptions:
 
     @property
     def cpus(self) -> int:
-        return self.num_cpus or len(os.sched_getaffinity(0))
+        return self.num_cpus or usable_cpus()
 
 
 def temp_root(candidates: Iterable[str] | None = None) -> str:
@@ -144,7 +141,7 @@ def agent_ports() -> list[str]:
     Without them the raylet waits until its agents have chosen their ports, that is for their imports, and fails after 15 s.
     """
     # Ray opens many ports of the kernel's choice before its agents open theirs: stay below the first that the kernel chooses.
-    end = max(int(KERNEL_PORTS.read_text().split()[0]), AGENT_PORT_MIN + 1_000)
+    end = max(ephemeral_port_min(), AGENT_PORT_MIN + 1_000)
     free = filter(is_free, random.sample(range(AGENT_PORT_MIN, end), 100))
     return [f"--{name}={port}" for name, port in zip(AGENT_PORTS, free, strict=False)]
 
@@ -197,6 +194,9 @@ def _environment(
         "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",  # Otherwise SIGTERM waits 30 s for actors, which never finish.
         "RAY_ROTATION_MAX_BYTES": str(16 * 2**20),  # Ray's default is 512 MiB for each log.
         "RAY_ROTATION_BACKUP_COUNT": "2",
+        # Ray's control store keeps 100,000 of each by default, and each run is one.
+        "RAY_maximum_gcs_destroyed_actor_cached_count": str(ENDED_KEPT_MAX),
+        "RAY_maximum_gcs_dead_worker_cached_count": str(ENDED_KEPT_MAX),
         MARKER: platform.platform_id,
     }
     if platform.dashboard_url is None:
@@ -255,17 +255,6 @@ def prepare_node(ray_params: Any) -> None:
         start_raylet(node, *arguments, **options)
 
     Node.start_raylet = start_at_once
-
-
-def raise_open_files(pid: int) -> None:
-    """Raise the limit of open files for the head, which its child processes inherit, as far as the hard limit allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(OPEN_FILES_WANTED, hard)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return
-    # It has ended; the caller waits for it next, and reports why.
-    with contextlib.suppress(ProcessLookupError):
-        resource.prlimit(pid, resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def free_port() -> int:

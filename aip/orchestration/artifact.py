@@ -33,6 +33,7 @@ from ..at_rest import cipher_at, read_file
 from ..at_rest.sealing import OVERHEAD_BYTES
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound, UsageError
 from ..ids import KEY
+from ..system import sync_file
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
@@ -171,6 +172,23 @@ class ArtifactStore:
         except FileNotFoundError:
             return set()
 
+    def dropped_by(self, run: str) -> set[str]:
+        """The objects that `run` has held, and no longer needs."""
+        try:
+            lines = (
+                self._refs_file(run).read_text(encoding="ascii", errors="replace").splitlines(keepends=True)
+            )
+        except FileNotFoundError:
+            return set()
+        return held(line for line in lines if line.startswith("+")) - held(lines)
+
+    def size_of(self, sha256: str) -> int:
+        """The bytes of an object on disk; 0 if it is deleted."""
+        try:
+            return self._path(sha256).stat().st_size
+        except FileNotFoundError:
+            return 0
+
     def objects(self) -> Iterator[StoredObject]:
         for folder in self._objects.iterdir():
             for path in folder.iterdir():
@@ -191,6 +209,12 @@ class ArtifactStore:
                 if path.stat().st_mtime < now_s - grace_s:
                     path.unlink()
         return Collected(len(gone), sum(one.size_bytes for one in gone))
+
+    def discard(self, sha256: str, touched_before_s: float) -> bool:
+        """Delete an object that no run needs, unless a `put` has renewed it."""
+        return self._path(sha256).stat().st_mtime <= touched_before_s and self._discard(
+            sha256, touched_before_s
+        )
 
     def _discard(self, sha256: str, touched_before_s: float) -> bool:
         """Move the object aside and check its age again, because a `put` may have renewed it after the listing.
@@ -216,7 +240,7 @@ class ArtifactStore:
             with os.fdopen(handle, "wb") as file:
                 file.write(data if cipher is None else cipher.seal(data))
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             path.parent.mkdir(exist_ok=True, mode=0o700)
             Path(name).rename(path)
         except BaseException:
@@ -233,7 +257,7 @@ class ArtifactStore:
             torn = file.read(1) not in (b"", b"\n")
             file.write((f"\n{lines}" if torn else lines).encode())
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     def _path(self, sha256: str) -> Path:
         self._checked(sha256)
@@ -254,6 +278,6 @@ def _sync_folder(folder: Path) -> None:
     """Make a rename durable, which needs an fsync of the folder."""
     handle = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(handle)
+        sync_file(handle)
     finally:
         os.close(handle)
