@@ -224,7 +224,7 @@ class BrokerGuard:
             raise SenderNotAllowed(f"{peer.name} may not send as {sender}{f' for {run}' if run else ''}")
         if budget and budget.partition("/")[0] not in (run, project_account(tenant)):
             raise SenderNotAllowed(
-                f"{sender} would pay from {budget}, which is no account of its run or project"
+                f"{sender} would pay from {budget}, which is not an account of its run or project"
             )
 
     def _check(

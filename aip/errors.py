@@ -293,7 +293,7 @@ class FromLater(AIPError):
     """A later version of AIP wrote this state. It was left unchanged."""
 
     code = "state.from_later"
-    default_hint = "install the AIP that wrote it, or a later one"
+    default_hint = "install the version of AIP that wrote it, or a later one"
 
 
 def to_record(error: BaseException) -> ErrorRecord:

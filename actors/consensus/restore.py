@@ -69,7 +69,7 @@ async def restore_home(
     write_group(home, msgspec.structs.replace(record, unfinished=RESTORE))
     index, table = await _read(group, claim)
     if aside := _set_aside(home):
-        say(f"the files that this home had are in {home.root / aside}")
+        say(f"the files that this data directory had are in {home.root / aside}")
     files = {path: file for path, file in table.files.items() if _is_copied(path)}
     await _write_files(home, files, group, index, say)
     for bundle in home.code.glob("*/"):

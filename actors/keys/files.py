@@ -24,7 +24,7 @@ from ..platform_keys import IDENTITY_FILE, KEY_FILE, whole_issuer_files
 ISSUING, HOME = SHARED_KEYS
 USES = {
     ISSUING: "credentials, cards, status lists",
-    HOME: "seals files of the home",
+    HOME: "encrypts the data directory",
     "audit": "checkpoints of the audit log",
     "platform": "processes, effects, agents' keys",
     "tokens": "tokens for outside systems",
@@ -39,7 +39,7 @@ _FILES = {
     "tokens": f"platform/{IDENTITY_FILE}",
     "council": "keys/councils/*.key",
 }
-_DAMAGED = "restore that file from a backup of this home"
+_DAMAGED = "restore that file from a backup of this data directory"
 
 Json = dict[str, Any]
 

@@ -48,7 +48,7 @@ async def unseal(site: NodePaths, folder: str) -> None:
         if record is None:
             record = await holders.make_key()
             files.store(home, files.HOME, record)
-        step.say("asking the nodes for the key of this home")
+        step.say("asking the nodes for the key of this data directory")
         memory.keep(home, (await holders.unseal(record)).hex())
     finally:
         holders.end()
@@ -67,7 +67,7 @@ class _Holders:
 
     async def make_key(self) -> KeyRecord:
         recovery, found = files.require_recovery(self._site.home), self._coordinator
-        step.say("the nodes make a key for this home")
+        step.say("the nodes make a key for this data directory")
         await self._find()
         while len(found.nodes) < HOLDERS_MIN:
             if not await self._wait(len(found.nodes), HOLDERS_MIN):
@@ -89,7 +89,7 @@ class _Holders:
             elif not await self._wait(len(ready), committee.need):
                 missing = ", ".join(name_of(one) for one in committee.holders if one not in ready)
                 where = lasting_folders(self._site.root, self._folder)
-                problem = f"the key of this home takes {committee.need} holders, and no node has {missing} in {where}"
+                problem = f"the key of this data directory needs {committee.need} holders, and no node has {missing} in {where}"
                 raise TooFewHolders("; ".join([problem, *self._coordinator.absent.values()]))
 
     def end(self) -> None:

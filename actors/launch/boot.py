@@ -125,7 +125,7 @@ def main() -> None:
     home, idle_stop_s = Home(Path(sys.argv[1])), float(sys.argv[2])
     platform = launcher.find(home)
     if platform is None:
-        print("no platform runs in this home", file=sys.stderr)
+        print("no platform runs in this data directory", file=sys.stderr)
         raise SystemExit(7)
     started = time.monotonic()
     _start(home, platform, idle_stop_s)

@@ -112,7 +112,7 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
     elif known is not None and formation.replicas == 1:
         (home.root / GROUP_RECORD).unlink()
         where = lasting_folders(str(home.root), formation.folder)
-        on_progress(f"this home has no replicas any more: remove {where}/*/replica-* on every node")
+        on_progress(f"this data directory has no replicas any more: remove {where}/*/replica-* on every node")
     elif known is not None:
         write_group(
             home, msgspec.structs.replace(known, replicas=formation.replicas, folder=formation.folder)

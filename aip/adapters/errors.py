@@ -41,7 +41,7 @@ class Misbehaved(AdapterFailed):
 
     code = "adapter.misbehaved"
     retryable = True
-    default_hint = "make the output type simpler, or take a better model"
+    default_hint = "make the output type simpler, or use a more capable model"
 
 
 class GuardrailTripped(AdapterFailed):

@@ -52,7 +52,7 @@ def console(address: RunAddress | None, port: int | None, chat: str, no_browser:
     within a minute, for 12 hours or until `aip down`.
     """
     if chat and address is not None:
-        raise UsageError("the console opens at a run or at a chat, not at both", hint="leave out one")
+        raise UsageError("the console can open at a run or at a chat, not at both", hint="leave out one")
     view = chat or address
     session = current_session()
     _, place = session.place

@@ -94,7 +94,7 @@ def send(
 ) -> None:
     """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash."""
     if words is not None and inputs:
-        raise UsageError("a message is a text or arguments, not both", hint="leave out TEXT or -i")
+        raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
     session = current_session()
     given = collect_inputs(inputs)
     with session.started_platform() as platform:

@@ -240,7 +240,8 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
     is_person = what.startswith("user:")
     if is_person is not (role is not None or take_back) and not (take_back and not is_person):
         raise UsageError(
-            "a person needs a role, and a resource has none", hint="aip project grant acme user:ada viewer"
+            "a grant to a person needs a role, and a grant of a resource takes none",
+            hint="aip project grant acme user:ada viewer",
         )
     with ProjectStore(session.home).changed(recorder(session)) as page:
         found = page.project(name)
@@ -415,7 +416,7 @@ def offer(
         raise UsageError("--within needs --stake", hint="add --stake")
     if stake and not 0 < PENALTY_TIMES * price <= stake:
         raise UsageError(
-            f"a stake backs at least one call, with {PENALTY_TIMES} times its price",
+            f"the stake is too small: it must be at least {PENALTY_TIMES} times the price",
             hint="raise --stake, or --price",
         )
     with ProjectStore(session.home).changed(recorder(session)) as page:

@@ -67,10 +67,14 @@ CHAOS_POLL_S = 0.05
 @click.option(
     "--update",
     is_flag=True,
-    help="If this service runs already, give it this plan and code, and keep its state.",
+    help="If this service is already running, give it this plan and code, and keep its state.",
 )
 @click.option(
-    "-f", is_flag=True, expose_value=False, hidden=True, help="Ignored; kubectl has it before a file."
+    "-f",
+    is_flag=True,
+    expose_value=False,
+    hidden=True,
+    help="Ignored; accepted for those who are used to kubectl's -f.",
 )
 @click.option(
     "--idempotency-key",
@@ -116,8 +120,8 @@ def submit(
     Starts a platform if none is running. The first Ctrl-C cancels the run and waits until it has ended; the second one leaves at
     once.
 
-    A plan without tasks is a service. With --update one that runs keeps its conversations, checkpoints, approvals, timers and
-    spending; if the update fails, the old version goes on.
+    A plan without tasks is a service. With --update a running service keeps its conversations, checkpoints, approvals, timers and
+    spending; if the update fails, the old version keeps serving.
     """
     from ..governance.audit import log_path
     from ..orchestration.parse import resolve_inputs
@@ -314,9 +318,7 @@ class JobPlatform:
     def _lost(self) -> PlatformUnavailable:
         output = "\n".join(text.line(line) for line in self._foreign_lines if line.strip())
         if "No module named" in output or "not found" in output:
-            hint = (
-                "install AIP in the Python environment of the cluster's Ray: see docs/operate/cluster.md"
-            )
+            hint = "install AIP in the Python environment of the cluster's Ray: see docs/operate/cluster.md"
         else:
             hint = "if the run had started, it continues on the cluster"
         return PlatformUnavailable(

@@ -100,7 +100,7 @@ def problems_of(text: str, definitions: Iterable[str] = ()) -> list[str]:
 
 def _problems(document: Any, known: Mapping[tuple[str, str], Json], gates: Collection[str]) -> Iterator[str]:
     if not isinstance(document, dict):
-        yield f"{document!r:.80} is no manifest"
+        yield f"{document!r:.80} is not a manifest"
     elif "cluster_name" in document:
         yield from _schema_problems(ray_schema(), document, "")
         yield from _ray_stop(document)

@@ -122,7 +122,7 @@ def _run(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
         except subprocess.TimeoutExpired:
             raise PlanInvalid(
                 f"importing {', '.join(entries)} did not end within {TIMEOUT_S:g} s",
-                hint="move work out of the module's top level",
+                hint="move slow work out of the module's top level, for example into `on_start`",
             ) from None
         if not answer.exists():
             tail = done.stderr.decode(errors="replace").strip().splitlines()[-3:]

@@ -135,8 +135,8 @@ class PromptTooLong(ModelFailed):
     code = "model.too_long"
     retryable = False
     default_hint = (
-        "send less (fewer tools, shorter results, a smaller memory.bytes_max), lower max_output_tokens, "
-        "or take a model with a larger window"
+        "send less (fewer tools, shorter results, a smaller memory.bytes_max), lower max_output_tokens, or use a "
+        "model with a larger window"
     )
 
 
@@ -153,7 +153,7 @@ class Declined(ModelFailed):
 
     code = "model.declined"
     retryable = False
-    default_hint = "change the prompt, or take another model"
+    default_hint = "change the prompt, or use another model"
 
 
 class OutputLimitReached(ModelFailed):
@@ -169,7 +169,7 @@ class EmptyAnswer(ModelFailed):
 
     code = "model.empty"
     retryable = False
-    default_hint = "ask more plainly, or take another model; `retry: {on: [any]}` of the task asks again"
+    default_hint = "write a clearer prompt, or use another model; `retry: {on: [any]}` of the task asks again"
 
 
 class Unstructured(ModelFailed):
@@ -177,7 +177,7 @@ class Unstructured(ModelFailed):
 
     code = "model.unstructured"
     retryable = False
-    default_hint = "make the schema simpler, raise max_output_tokens, or take a larger model"
+    default_hint = "make the schema simpler, raise max_output_tokens, or use a larger model"
 
 
 class Unpriced(Refused):
@@ -323,7 +323,7 @@ def _hint(status: int, said: Mapping[str, Any], words: str) -> str:
     if status < 400:
         return "write the address that it redirects to as base_url"
     if status in (401, 403):
-        return "is api_key the right one? keep it with `aip secret set NAME`"
+        return "is api_key the right one? store it with `aip secret set NAME`"
     if status == 404:
         return "is `model` its name at this endpoint, and base_url complete, such as https://HOST/v1? does it speak this `api`?"
     if any(word in words for word in ("thinking", "effort")):
@@ -332,5 +332,5 @@ def _hint(status: int, said: Mapping[str, Any], words: str) -> str:
         return "set max_output_tokens to what this model can write"
     param = said.get("param")
     if isinstance(param, str) and param:
-        return f"this endpoint does not take `{param[:80]}` so: change it, or leave it out"
-    return "the request is not what this endpoint takes"
+        return f"this endpoint does not accept this `{param[:80]}`: change it, or leave it out"
+    return "this endpoint does not accept the request"

@@ -175,7 +175,7 @@ class LLMAgent(Agent):
         config = self.config = self.config.model_copy(update=of_class)
         for name in _attributes(kind, NOT_SETTINGS):  # Not refused: the author's own code may read it.
             ctx.log.warning(
-                "%s.%s is no setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
+                "%s.%s is not a setting of an LLMAgent: write %s", kind.__name__, name, NOT_SETTINGS[name]
             )
         self._instructions = kind.instructions if config.instructions is None else config.instructions
         model = config.model or kind.model
@@ -657,7 +657,7 @@ class Looped(AskFailed):
     """The model made the same tool call with the same arguments a third time."""
 
     code = "llm.looped"
-    default_hint = "say in the instructions what to do with that answer, or take a better model"
+    default_hint = "say in the instructions what to do with that answer, or use a more capable model"
 
 
 class StepsExhausted(AskFailed):
@@ -671,7 +671,7 @@ class BadArguments(AskFailed):
     """The model twice wrote arguments that are no JSON object or do not fit the tool."""
 
     code = "llm.bad_arguments"
-    default_hint = "describe the tool's parameters better, or take a better model"
+    default_hint = "describe the tool's parameters better, or use a more capable model"
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ class RunQueued(Refused):
 
     code = "refused.turn"
     retryable = True
-    default_hint = "try again in a moment: it keeps its place in the queue for 10 s"
+    default_hint = "try again in a moment: the request keeps its place in the queue for 10 s"
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ def check_use(use: str) -> str:
     """The grant in the form in which plans are checked against it. Raises `UsageError`."""
     if not USE.match(use):
         raise UsageError(
-            f"not something that can be granted: {use!r}",
+            f"cannot be granted: {use!r}",
             hint="write chat:SERVICE.AGENT, secret:NAME, cloud:azure (vertex, bedrock), connector:NAME, origin:https://HOST, "
             "agent:module:Name or image:NAME@sha256:DIGEST",
         )

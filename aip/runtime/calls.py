@@ -33,7 +33,7 @@ NEVER = float("inf")
 # however many deadlines follow each other; ten thousand open calls end 10 ms late at worst.
 PAUSE_PER_CALL_S = 1e-6
 PROBE_AFTER_S = 1.0  # A call that has waited for so long may wait in a circle.
-LATE_HINT = "allow more time (--timeout, timeout_s): an agent that sleeps has to start first"
+LATE_HINT = "allow more time (--timeout, timeout_s): an agent that is not in memory has to start first"
 BUCKETS = 64  # The last one begins at 2^62 µs: no clock counts so far.
 
 

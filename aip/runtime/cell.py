@@ -304,7 +304,7 @@ class Cell:
     def _check(self, envelope: Envelope, now: float) -> AIPError | None:
         if len(envelope.chain) > self.limits.call_depth_max:
             raise Deadlock(
-                f"a chain of {len(envelope.chain)} calls is too deep",
+                f"calls are nested too deeply: {len(envelope.chain)} levels",
                 cycle=list(envelope.chain[-5:]),
                 depth=True,
             )

@@ -140,7 +140,7 @@ class FrameAuth:
         if envelope.budget:
             payer = envelope.budget.partition("/")[0]
             if payer != envelope.run and payer != project_account(envelope.tenant):
-                return f"{sender} would pay from {envelope.budget}, which is no account of its run or project"
+                return f"{sender} would pay from {envelope.budget}, which is not an account of its run or project"
         return ""
 
     def _remember(self, source: str, sender: str) -> None:

@@ -806,7 +806,9 @@ class CellTurn:
         """The account of work whose plan sets no budget: without a limit, unlike the parts that are split off it."""
         task = self.labels.get("task")
         if not self.run or not task:
-            raise UsageError("this work has no account: there is no budget to split", hint="run it by a plan")
+            raise UsageError(
+                "this work has no account: there is no budget to split", hint="run it as a task of a plan"
+            )
         return f"{self.run}/{task}"
 
     # Envelopes ------------------------------------------------------------------------------------------------------

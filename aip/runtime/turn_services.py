@@ -106,7 +106,7 @@ class TurnServices:
         if not run or not attempt or self._resolver is None:
             raise UsageError(
                 "this turn works for no task of a run: there is nothing to add tasks to",
-                hint="run it by a plan",
+                hint="run it as a task of a plan",
             )
         await self._resolver.add_tasks(run, attempt, tasks)
 

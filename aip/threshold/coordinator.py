@@ -30,7 +30,9 @@ REASON_CHARS_MAX = 300
 CONFLICTS_MAX = 4  # An abandoned request may reach a holder late, and change the size that it knows.
 DISPUTE = "has seen another history of the audit log"
 WRONG_PART = Fault("signed with a share of another epoch or key, or with none")
-_AFTER_DISPUTE = "see `aip audit verify`; a home from a backup needs `aip keys recover --key issuing`"
+_AFTER_DISPUTE = (
+    "see `aip audit verify`; a data directory from a backup needs `aip keys recover --key issuing`"
+)
 
 T = TypeVar("T")
 Transport = Callable[

@@ -375,7 +375,7 @@ def test_a_second_ctrl_c_leaves_at_once(hello: Path, typed: Type, platform: Doub
     result = typed("submit", str(hello))
     assert result.exit_code == 5
     assert platform.watched == 2
-    assert "left; the cancellation continues" in result.stderr
+    assert "detached; the cancellation continues" in result.stderr
 
 
 def test_ctrl_c_outside_a_run_is_an_interruption(typed: Type, platform: Double) -> None:

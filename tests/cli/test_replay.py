@@ -313,7 +313,7 @@ def test_another_result_than_the_recorded_exits_with_1_and_shows_where(
     result = typed("run replay last/total")
     assert result.exit_code == 1
     assert "$.value  3 | 103" in result.stdout  # It began from the checkpoint that is on record.
-    assert "another outcome than in the run" in result.stderr
+    assert "the outcome differs from that in the run" in result.stderr
 
 
 def test_other_agents_of_the_plan_answer_by_their_names(typed: Type) -> None:

@@ -134,7 +134,7 @@ def test_an_unreadable_log_does_not_end_the_run(
         with log_path(home.audit).open("ab") as file:
             file.write(b"no entry\n")
         until(lambda: said)
-    assert said[0].startswith("failed starts are not watched: ")
+    assert said[0].startswith("cannot watch for failed starts: ")
 
 
 def test_a_missing_log_causes_no_warning(home: Home, said: list[str], tmp_path: Path) -> None:

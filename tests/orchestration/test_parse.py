@@ -483,7 +483,7 @@ MISTAKES: list[tuple[str, str, str, str, str]] = [
                 "finally: {y: {agent: a, capability: c, needs: [x]}}",
                 "plan.unknown_task",
                 "x]",
-                "always ended",
+                "always ends",
                 "remove",
             ),
             (

@@ -50,7 +50,7 @@ def test_an_address_is_an_agent_of_the_plan(use: str, url: str, config: str, rea
         ("use: 'a2a://'", "agents.a.use cannot be"),
         ("use: 'a2a://h/a?key=1'", "agents.a.use cannot be"),
         ("use: 'a2a://h/a b'", "agents.a.use cannot be"),
-        ("use: 'a2a://h', replicas: 3", "agents.a.replicas is for agents of the plan's own code"),
+        ("use: 'a2a://h', replicas: 3", "agents.a.replicas only applies to agents of the plan's own code"),
         ("use: 'a2a://h', config: {allow: [x]}", "agents.a.config has no `allow`"),
         ("use: 'a2a://h', config: {headers: {Authorization: key}}", "secret"),
     ],

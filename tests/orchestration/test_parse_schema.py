@@ -73,7 +73,7 @@ def test_what_the_schema_can_see_it_refuses_too(row: tuple[str, str, str, str, s
         "votes have no weights",
         "weights and weight",
         "counts once",
-        "always ended",
+        "always ends",
         "for_each: [1], max_parallel: 3",
         "at most 3600s",
     )

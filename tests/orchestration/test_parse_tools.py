@@ -233,8 +233,14 @@ def test_a_password_in_the_short_form_is_refused_and_not_repeated() -> None:
         ),
         ("use: 'mcp://stdio/x', config: {allow: [x], command: [y]}", "agents.a.config has no `command`"),
         ("use: 'mcp://stdio/x', config: {allow: [x], timeout_s: 3}", "agents.a.config has no `timeout_s`"),
-        ("use: 'mcp://h/mcp', config: {allow: [x]}, replicas: 3", "agents.a.replicas is for agents of the"),
-        ("use: 'mcp://h/mcp', config: {allow: [x]}, isolation: cell", "agents.a.isolation is for agents"),
+        (
+            "use: 'mcp://h/mcp', config: {allow: [x]}, replicas: 3",
+            "agents.a.replicas only applies to agents of the",
+        ),
+        (
+            "use: 'mcp://h/mcp', config: {allow: [x]}, isolation: cell",
+            "agents.a.isolation only applies to agents",
+        ),
         ("use: 'mcp://h/mcp', config: [x]", "agents.a.config is a list, not a map"),
     ],
 )

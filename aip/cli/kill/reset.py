@@ -28,12 +28,8 @@ OPERATOR_COLUMNS = (
 @click.group(
     "reset",
     cls=CommandGroup,
-    examples="""
-    aip kill reset key ada
-    aip kill reset make --all --reason "the cause is mended" --out reset.json
-    aip kill reset sign reset.json --as eve --key eve.key
-    aip kill reset submit reset.json
-    """,
+    examples='\n    aip kill reset key ada\n    aip kill reset make --all --reason "the cause is fixed" --out reset.json\n    '
+    "aip kill reset sign reset.json --as eve --key eve.key\n    aip kill reset submit reset.json\n    ",
 )
 def reset() -> None:
     """Lower a kill order with signatures: make a reset, have operators sign it, submit it.

@@ -246,7 +246,7 @@ def _model(url: str | None, name: str | None, key: str) -> dict[str, Any]:
     settings = with_defaults({field: value for field, value in given.items() if value})
     if not {"base_url", "model"} <= settings.keys():
         hint = "give --model PROVIDER:NAME, or --model-url and --model-name"
-        raise UsageError("a model needs an address and a name", hint=hint)
+        raise UsageError("the model's address or name is missing", hint=hint)
     return settings if "provider" in settings else {**settings, "max_output_tokens": MODEL_TOKENS_MAX}
 
 

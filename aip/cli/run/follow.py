@@ -52,7 +52,7 @@ def follow(session: Session, platform: RunWatcher, run_id: str) -> ExitCode:
             platform.cancel(run_id, "Ctrl-C")
             _watch(session, platform, run_id)
         except KeyboardInterrupt:
-            session.say(f"left; the cancellation continues: aip run show {run_id}")
+            session.say(f"detached; the cancellation continues: aip run show {run_id}")
             return ExitCode.CANCELLED_OR_KILLED
     return show_outcome(session, platform, platform.run(run_id))
 
@@ -328,4 +328,4 @@ class StartFailureWatch:
         except NotFound:
             return  # The run is on another machine, and so is its audit log.
         except AIPError as error:  # An unreadable log must not end the run.
-            self._session.say(f"failed starts are not watched: {error.message}")
+            self._session.say(f"cannot watch for failed starts: {error.message}")

@@ -248,7 +248,7 @@ def place_of(package: str) -> tuple[str, str]:
     """The file or folder name of an installed package, and its path."""
     spec = importlib.util.find_spec(package)
     assert spec is not None, f"aip was installed without {package}"
-    assert spec.origin is not None, f"{package} is no package with code"
+    assert spec.origin is not None, f"{package} is not a package with code"
     place = Path(spec.origin)
     if spec.submodule_search_locations is not None:
         place = place.parent

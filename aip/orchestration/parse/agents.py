@@ -455,7 +455,9 @@ def _only_configured(reader: Reader, name: str, node: Node, what: str) -> Sectio
     found = reader.section(node, "agent", f"agents.{name}")
     for key in found.entries:
         if key not in ("use", "config"):
-            message = f"{found.path(key)} is for agents of the plan's own code, and this one is {what}"
+            message = (
+                f"{found.path(key)} only applies to agents of the plan's own code, and this one is {what}"
+            )
             found.problem(key, "plan.value", message, f"remove {key}")
     return found
 

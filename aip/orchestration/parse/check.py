@@ -372,7 +372,9 @@ def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> It
     for unit in budget:
         meant = _MEANT_UNITS.get(unit.replace("_", "").removesuffix("s"), unit)
         if unit not in (meant, USD_MICRO):
-            message = f"{what}.{unit} limits only what agents spend under this very name"
+            message = (
+                f"{what}.{unit} is a custom unit: it limits only what agents spend under exactly this name"
+            )
             yield _problem("check.unused", place, message, f"did you mean `{meant}`?")
 
 

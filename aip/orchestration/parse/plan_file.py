@@ -215,7 +215,7 @@ def _slot_price(found: Section) -> dict[str, int]:
     entries = found.reader.entries(node, what, NODE_FORM, hint)
     if isinstance(node.value, dict) and len(entries) != 1:
         found.problem("slot_price", "plan.value", f"{what} must name one kind of node", hint)
-    found.require("deadline", "what a run pays for slots is held until its deadline: add one, such as 2h")
+    found.require("deadline", "the money for slots is reserved until the run's deadline: add one, such as 2h")
     prices = {
         kind: found.reader.usd_micro(price, f"{what}.{kind}", SLOT_PRICE_USD_MAX)
         for kind, price in entries.items()
@@ -373,7 +373,7 @@ def _linked_closing(
             if need in closing:
                 needs[need] = None
             elif need in work:
-                message = f"{quoted(need)} is a task of the work, which has always ended before `finally`"
+                message = f"{quoted(need)} is under `tasks`, and so always ends before `finally`"
                 reader.problem("plan.unknown_task", node, message, "remove it from `needs`")
             else:
                 _unknown_task(reader, (node.line, node.column), need, closing)

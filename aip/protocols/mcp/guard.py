@@ -323,7 +323,9 @@ class Conversation:
         if not messages and self._strays < STRAYS_SHOWN_MAX:
             self._strays += 1
             shown = line[: 4 * SHOWN_CHARS_MAX].decode(errors="replace").strip()[:SHOWN_CHARS_MAX]
-            yield Report(f"the server printed what is no message of MCP, and belongs on stderr: {shown!r}")
+            yield Report(
+                f"the server printed a line that is not an MCP message, and belongs on stderr: {shown!r}"
+            )
         for message in messages:
             if message.method or message.id is None:
                 yield ToClient(message.line)

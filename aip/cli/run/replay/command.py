@@ -187,4 +187,6 @@ def _show_attempt(session: Session, result: Mapping[str, Any]) -> None:
         session.say(f"effect {key}: answered from its record, not performed")
     for key in result["effects_refused"]:
         session.say(f"effect {key}: refused, since it is not on record")
-    session.say("the same outcome as in the run" if result["same"] else "another outcome than in the run")
+    session.say(
+        "the same outcome as in the run" if result["same"] else "the outcome differs from that in the run"
+    )
