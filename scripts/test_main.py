@@ -1,4 +1,5 @@
-"""`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`.
+"""`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`;
+`--nightly` runs those in `NIGHTLY` instead.
 
 Parts begin in the order of `PARTS`. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
 fail, the tests stop. A failed test with the mark `load_sensitive` (`tests/load_sensitive.py`) runs once more, alone, and then its
@@ -45,6 +46,7 @@ class Part:
     computes: bool = (
         False  # It hardly waits, so it leaves the processor to parts that have platforms running.
     )
+    options: Sequence[str] = ()  # pytest's arguments that a repeated test needs too.
     process: subprocess.Popen[str] | None = field(default=None, init=False)
     code: int = field(default=0, init=False)
     outcomes: dict[str, str] = field(default_factory=dict, init=False)  # By test: passed, failed or skipped.
@@ -60,7 +62,7 @@ class Part:
         nice = ("nice", "-n", "7") if self.computes else ()
         if not self.tests:
             return (*nice, "scripts/check")
-        return (*nice, *PYTEST, f"--outcomes={outcomes}", *self.tests)
+        return (*nice, *PYTEST, f"--outcomes={outcomes}", *self.options, *self.tests)
 
     def read(self, outcomes: Path) -> None:
         """Take over what pytest has reported. A test that passes and then fails to clean up has failed."""
@@ -94,6 +96,15 @@ PARTS = (
     Part("commands", COMMANDS, computes=True),
 )
 
+THOROUGH = ("--hypothesis-profile=search",)
+KILLS = "tests/ray/test_ray_durable_loop.py"
+NIGHTLY = (
+    Part("kills", ("-m", "nightly", KILLS, "-k", "LLMAgent or pydantic"), options=THOROUGH),
+    Part("more kills", ("-m", "nightly", KILLS, "-k", "not LLMAgent and not pydantic"), options=THOROUGH),
+    Part("platforms", ("-m", "nightly", *(one for one in RAY if one != KILLS)), options=THOROUGH),
+    Part("without Ray", ("-m", "nightly", "tests", "--ignore=tests/ray"), computes=True, options=THOROUGH),
+)
+
 
 class Runner:
     """Runs parts in threads. `stop` ends those that run, and no further one begins."""
@@ -122,7 +133,7 @@ class Runner:
         part.repeated = [test for test in part.failed if test in part.marked]
         if not part.repeated:
             return
-        alone = Part(f"{part.name}, again", part.repeated)
+        alone = Part(f"{part.name}, again", part.repeated, options=part.options)
         self.parts.append(alone)
         try:
             self._run(alone)
@@ -229,6 +240,8 @@ def main() -> int:
     # Programs that a shell starts in the background ignore Ctrl-C, and would pass that on to the tests.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+    if "--nightly" in sys.argv:
+        return run(NIGHTLY)
     if "--all" in sys.argv:
         return run((CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)))
     return run(PARTS, "test: those marked slow were left out; `scripts/test --all` runs them too")

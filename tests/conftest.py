@@ -2,7 +2,7 @@
 
 Hypothesis draws the same examples in every run, so that a failure is the same for everybody. `scripts/test --random` uses the
 profile "search": new examples from a seed that it prints, in full what other runs sample (the fixture `thorough`), and the tests
-marked `nightly`.
+marked `nightly`, which `scripts/test --nightly` runs alone.
 
 Tests marked `hosts` change this machine's network and install packages, so they run only with `-m hosts`.
 """
@@ -47,7 +47,7 @@ def is_thorough(config: pytest.Config) -> bool:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     unasked = {
         "hosts": "makes hosts of network namespaces: scripts/test -m hosts",
-        "nightly": "runs every night: scripts/test --random",
+        "nightly": "runs every night: scripts/test --nightly",
     }
     if "hosts" in config.getoption("markexpr"):
         del unasked["hosts"]
