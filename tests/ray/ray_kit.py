@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,17 @@ def pids(platform: Platform) -> dict[str, int]:
 def at_work(platform: Platform, address: str) -> None:
     """Wait until this agent has begun what it was asked."""
     until(lambda: any(agent["running"] for agent in platform.agents() if agent["address"].endswith(address)))
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """The files below a folder of a running platform, which renames and removes some of them meanwhile."""
+    found = {}
+    for parent, _, names in os.walk(folder):
+        for path in (Path(parent, name) for name in names):
+            with suppress(FileNotFoundError):
+                if path.is_file():
+                    found[path] = path.read_bytes()
+    return found
 
 
 def kill9(pid: int) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import CommandLine, kill9, pids, until
+from ray_kit import CommandLine, contents, kill9, pids, until
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "protocols" / "mcp_guard"))
 from stdio_client import StdioClient, hostile
@@ -63,9 +63,7 @@ def test_the_agent_is_listed_and_the_log_says_who_asked_for_what(platform: Platf
     assert "user:" in json.dumps(message)
     assert client.end()[0] == 0
     assert not [one for one in platform.agents() if one["type"] == "tools.clock"]
-    for path in platform.home.root.rglob("*"):
-        if path.is_file():
-            assert b"t0ps3cret" not in path.read_bytes(), path
+    assert not [path for path, data in contents(platform.home.root).items() if b"t0ps3cret" in data]
 
 
 def test_a_policy_forbids_one_tool(platform: Platform, guard: Guard, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from ray_kit import CommandLine, until
+from ray_kit import CommandLine, contents, until
 
 pytestmark = pytest.mark.ray
 
@@ -70,4 +70,4 @@ def test_an_agents_note_is_read_and_erased_and_its_messages_are_proved(platform,
     assert personal() == "erased"
     assert json.loads(aip("audit", "verify", "-o", "json"))["ok"]
     proved()
-    assert not any(b"Lovelace" in path.read_bytes() for path in log.rglob("*") if path.is_file())
+    assert not any(b"Lovelace" in data for data in contents(log).values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from ray_kit import kill9, pids, until
+from ray_kit import contents, kill9, pids, until
 
 pytestmark = pytest.mark.ray
 
@@ -52,5 +52,5 @@ def test_a_result_whose_time_is_over_after_the_run_is_let_go(platform):
     run = platform.submit(FOLDER / "passing.yaml", {})
     assert last(platform.watch(run))["state"] == "succeeded"
     journal = platform.home.runs / run / "journal"
-    until(lambda: any(b"output_expired" in part.read_bytes() for part in journal.iterdir()))
+    until(lambda: any(b"output_expired" in part for part in contents(journal).values()))
     assert last(platform.watch(run))["state"] == "succeeded"

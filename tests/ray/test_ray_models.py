@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
-from ray_kit import until
+from ray_kit import contents, until
 from scripted_server import Say, scripted
 
 from aip.secret import keep_in_file
@@ -66,8 +66,9 @@ def test_two_hundred_agents_share_a_dollar_and_never_overspend_it(platform, home
         assert view["outputs"]["thoughts"] == ["a thought"] * 200
         assert view["spend"]["spent"]["usd_micro"] == 200 * 8_000
         assert {headers["authorization"] for headers in server.headers} == {f"Bearer {KEY}"}
-    written = [path for path in home.root.rglob("*") if path.is_file() and path.parent.name != "secrets"]
-    assert not [path for path in written if KEY.encode() in path.read_bytes()]
+    assert {path.parent.name for path, data in contents(home.root).items() if KEY.encode() in data} == {
+        "secrets"
+    }
 
 
 def test_a_secret_that_nobody_has_fails_the_task_by_its_name(platform, tmp_path):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray_kit import AGENTS, CommandLine, kill9, pids, until
+from ray_kit import AGENTS, CommandLine, contents, kill9, pids, until
 
 from aip.actors.launch import launcher, local_nodes, processes
 from aip.actors.launch.ray_head import LaunchOptions
@@ -164,9 +164,7 @@ def test_a_restored_home_has_all_that_was_acknowledged(aip: CommandLine, tmp_pat
     aip("memory", "add", "ada", "Ada likes gooseberries")
     lost = lose_control_node(home)
 
-    on_members = b"".join(
-        path.read_bytes() for path in Path(f"{home.root}.nodes").rglob("*") if path.is_file()
-    )
+    on_members = b"".join(contents(Path(f"{home.root}.nodes")).values())
     for private in ("secrets/TOKEN", "keys/audit.key", "platform/effects.key"):
         assert (lost / private).read_bytes() not in on_members
     assert b"gooseberries" not in on_members, "the replicas of a sealed home are sealed"
