@@ -63,13 +63,14 @@ def rows(stage: Stage, *, rounds: int = ROUNDS, count: int = COUNT) -> list[Row]
     within = measure(stage, free, here=True)
     between = measure(stage, free, here=False)
     ray = bare_ray.rounds(stage.record, RAY_COUNT, RAY_ROUNDS)
+    spread_out(stage, proven)  # Another plan, another pool: while that grows, agents move.
     found = [
         *_within_rows(within, f"{checks}, audit; no budget set"),
         *_between_rows(between, ray, f"{checks}, audit; no budget set"),
         _credential_row(measure(stage, free, here=True), measure(stage, proven, here=True)),
     ]
     try:
-        spread_out(stage, paid)  # Another plan, another pool: while that grows, agents move.
+        spread_out(stage, paid)
         found += _within_rows(measure(stage, paid, here=True), f"{checks}, audit; budget drawn on")
     except RunFailed as failed:
         found.append(

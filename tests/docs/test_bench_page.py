@@ -1,0 +1,51 @@
+"""docs/benchmarks.md is its template with the rows of a run."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import click
+import pytest
+
+sys.path.append(str(Path(__file__).parents[2] / "scripts"))
+from bench_page_main import HEAD, PAGE, TABLE, TEMPLATE, page
+
+
+def row(name, value, reference=None, reference_value=None):
+    ratio = value / reference_value if value and reference_value else None
+    return {"bench": "b", "unit": "us", "goal": 7} | {
+        "row": name,
+        "value": value,
+        "reference": reference,
+        "reference_value": reference_value,
+        "ratio": ratio,
+    }
+
+
+def test_a_figure_stands_once_beside_all_its_references_and_without_its_goal():
+    rows = [
+        row("call", 12345.0, "queue", 100.0),
+        row("check", 0.5, "goal", 7),
+        row("call", 12345.0, "peer", 24690.0),
+        row("call", 99.0, "queue", 1.0),
+        row("wake", None),
+    ]
+    assert page("{{ rows b }}", rows, "").splitlines()[3:] == [
+        "| call | 12,300 µs | queue: 100 µs | 120 |",
+        "| | | peer: 24,700 µs | 0.5 |",
+        "| check | 0.5 µs | | |",
+        "| wake | did not end | | |",
+    ]
+
+
+def test_a_run_that_lacks_a_benchmark_is_refused():
+    with pytest.raises(click.ClickException, match="no rows of c"):
+        page("{{ rows b c }}", [row("call", 1.0)], "")
+
+
+def test_the_page_has_the_text_of_its_template():
+    pattern = re.escape(HEAD + TABLE.sub("TABLE", TEMPLATE.read_text(encoding="utf-8")))
+    pattern = pattern.replace("TABLE", r"(?:\|.*\n)*\|.*").replace(re.escape("{{ run }}"), ".+")
+    assert re.fullmatch(pattern, PAGE.read_text(encoding="utf-8")), "run scripts/bench-page"
