@@ -5,11 +5,12 @@
     checkpoint   a signed checkpoint over all entries so far, with the key to verify it
     erase        destroys a person's key; the entry about it is durable first
     retain       drops the bodies of old segments; the entry about it is durable first
+    archive      moves old segments into the archive; the entry about it is durable first
     keys         requests to the keeper of the keys that nodes hold (`keys/keeper.py`)
 
 An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
 covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`audit_witnesses.py`): a
-slow one delays nothing.
+slow one delays nothing. Sealed segments are compressed in the background too.
 
 Personal values are sealed before they are written (`aip.governance.audit`). If the log does not open or its disk fails,
 `append` is not answered. Every effect waits for its record, so there are no effects then.
@@ -27,13 +28,21 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from aip.errors import Corrupt
-from aip.governance.audit import Batch, settings
-from aip.governance.audit.entry import ERASED
+from aip.governance.audit import Batch, archive, settings
+from aip.governance.audit.compressed import compress, is_compressed
+from aip.governance.audit.entry import ARCHIVED, ERASED
 from aip.governance.audit.erasure import PersonKeyFolder, Vault
 from aip.governance.audit.index import AuditIndex
 from aip.governance.audit.log_writer import REASON_CHARS_MAX, LogUnwritable, LogWriter
 from aip.governance.audit.message_records import MessageRecordWriter
-from aip.governance.audit.segments import Retention, dropped_before, log_path, sealed_ranges
+from aip.governance.audit.segments import (
+    Retention,
+    active_first,
+    dropped_before,
+    log_path,
+    sealed_ranges,
+    unarchived_segments,
+)
 from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.audit_note import PERSONAL
@@ -52,6 +61,8 @@ __all__ = ["AuditLog", "LogUnwritable"]
 CHECKPOINT_EVERY_S = 1.0  # An entry is protected by the hash chain alone until a signature covers it.
 CHECKPOINT_ENTRIES = 1_000
 INDEX_EVERY_S = 5.0  # A query updates the index itself; this keeps that short.
+COMPRESS_EVERY_S = 5.0
+COMPRESS_AGAIN_S = 60.0  # After a failure, such as a full disk.
 
 
 class AuditLog(Process):
@@ -70,6 +81,7 @@ class AuditLog(Process):
         self._messages_error = ""  # Why messages cannot be kept now, which is reported once.
         self._batches = msgspec.msgpack.Decoder(Batch)
         self._syncing, self._signing, self._sealing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
+        self._moving = asyncio.Lock()  # Held to compress, archive or drop segments.
         self._many_unsigned = asyncio.Event()
         there = witnesses_of(home, self.clock)
         self._cosigning = Cosigner(
@@ -80,6 +92,7 @@ class AuditLog(Process):
         self.methods["checkpoint"] = rpc(self._checkpoint)
         self.methods["erase"] = rpc(self._erase)
         self.methods["retain"] = rpc(self._retain)
+        self.methods["archive"] = rpc(self._archive)
         self.methods["keys"] = rpc(self._keys)
         self._keeper: Keeper | None = None
         self.feed._send = self._append_batch  # The log appends its own entries directly.
@@ -89,6 +102,7 @@ class AuditLog(Process):
         self.task(self._sign_on())
         self.task(self._cosign_on())
         self.task(self._index_on(self.site.home.audit))
+        self.task(self._compress_on(log_path(self.site.home.audit)))
         self.task(self._follow_settings())
         if self.site.home.shared_keys:
             self._start_keeper()
@@ -216,13 +230,46 @@ class AuditLog(Process):
         """Drop old segments, a few at a time: a caller repeats this until none is dropped."""
         await self._sign()
         path = log_path(self.site.home.audit)
-        segments = await asyncio.to_thread(sealed_ranges, path)
-        end = dropped_before(segments, Retention(keep_days, short), time.time(), self._writer.signed)
-        going = await asyncio.to_thread(self._writer.droppable, end)
-        self._writer.drop(going, time.time(), by)
+        async with self._moving:
+            segments = await asyncio.to_thread(sealed_ranges, path)
+            end = dropped_before(segments, Retention(keep_days, short), time.time(), self._writer.signed)
+            going = await asyncio.to_thread(self._writer.droppable, end)
+            self._writer.drop(going, time.time(), by)
         if going:
             self._message_records.drop(going[-1].end)
         return {"dropped": sum(segment.end - segment.first for segment in going)}
+
+    async def _archive(self, keep_days: float, by: str = "", dry_run: bool = False) -> dict[str, int]:
+        """Archive old segments, a few at a time: a caller repeats this until there are none. A `dry_run` counts all."""
+        path = log_path(self.site.home.audit)
+        async with self._moving:
+            going = await asyncio.to_thread(archive.due, path, keep_days, time.time(), self._writer.signed)
+            if not dry_run:
+                going = going[: archive.SEGMENTS_AT_ONCE_MAX]
+            found = await asyncio.to_thread(archive.summary, path, going)
+            if going and not dry_run:
+                self._writer.enter(time.time(), ARCHIVED, self._writer.origin, archive.detail(going, by))
+                await self._sync()
+                await asyncio.to_thread(archive.move, path, going)
+        return found
+
+    async def _compress_on(self, path: Path) -> None:
+        """Compress sealed segments: those from before the start, then each new one. A plain one is as good, only larger."""
+        done, trouble = 0, ""  # All segments before this entry are compressed.
+        while True:
+            await asyncio.sleep(COMPRESS_AGAIN_S if trouble else COMPRESS_EVERY_S)
+            try:
+                if (first := active_first(path)) is None or first == done:
+                    continue
+                for segment in await asyncio.to_thread(unarchived_segments, path):
+                    async with self._moving:
+                        if not is_compressed(segment.path) and segment.path.exists():
+                            await asyncio.to_thread(compress, segment.path)
+                done, trouble = first, ""
+            except OSError as error:
+                if not trouble:
+                    self.feed.note("audit.not_compressed", self.name, {"error": str(error)[:500]})
+                trouble = str(error)
 
     async def _index_on(self, folder: Path) -> None:
         """Keep the index up to date. The log does not depend on it: the index can be rebuilt from the log."""

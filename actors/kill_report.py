@@ -18,7 +18,8 @@ import msgspec
 from aip.at_rest import read_file
 from aip.errors import AIPError, Corrupt, NotFound
 from aip.governance.audit.entry_fields import effects_in_doubt
-from aip.governance.audit.segments import entries, log_path, read, sealed_segments
+from aip.governance.audit.lookup import open_effects
+from aip.governance.audit.segments import entries, log_path, unarchived_segments
 from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
 from aip.governance.kill.nodes import NodeReports, node_states
 from aip.governance.kill.orders import capability_targets, names_of
@@ -49,7 +50,7 @@ def standing(home: Home) -> Json:
         "follows": fence.follows(),
         "lease": "lapsed" if fence.lease.lapsed() else "holds" if fence.follows() else "not needed",
         **_reach(home),
-        "in_doubt": effects_in_doubt(read(log_path(home.audit))),
+        "in_doubt": open_effects(log_path(home.audit)),
     }
 
 
@@ -73,7 +74,7 @@ def behind(home: Home, target: str, ended: Collection[str]) -> Json:
     order is in force anyway.
     """
     # An emergency stop does not read years of log: running effects began in the last segments.
-    segments = sealed_segments(log_path(home.audit))
+    segments = unarchived_segments(log_path(home.audit))
     unreachable = [name for name in _reach(home)["unreachable"] if name not in ended]
     found: Json = {"unreachable": unreachable, "in_doubt": [], "near": None}
     try:

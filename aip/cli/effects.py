@@ -170,12 +170,11 @@ def list_in_doubt() -> None:
 
     Reads the audit log, so no platform is needed. Effects that are running now are listed too.
     """
-    from ..governance.audit.entry_fields import effects_in_doubt
-    from ..governance.audit.segments import log_path, read
+    from ..governance.audit.lookup import open_effects
+    from ..governance.audit.segments import log_path
 
     session = current_session()
-    path = log_path(session.home.audit)
-    rows = effects_in_doubt(read(path)) if path.exists() else []
+    rows = open_effects(log_path(session.home.audit))
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="the outcome of every effect is known")
 
 

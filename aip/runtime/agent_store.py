@@ -195,7 +195,8 @@ class AgentStore:
             # A damaged page stays. Its agents get the error when they wake, and all others go on.
             with suppress(Corrupt):
                 self._dissolve(page)
-        tired, staying = {}, {}
+        tired: dict[str, StoredAgent] = {}
+        staying: dict[str, StoredAgent] = {}
         for address, known in self._awake():
             stays = known.forgets or (known.cell and address in self._in_use) or not can_sleep(address)
             (staying if stays else tired)[address] = known

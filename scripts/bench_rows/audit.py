@@ -17,14 +17,18 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from aip.governance.audit import Batch, Note, log_path, verify
-from aip.governance.audit.index import AuditIndex, Query
+from aip.governance.audit.compressed import compress
+from aip.governance.audit.index import AuditIndex, Query, index_path
 from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.merkle_tree import inclusion_proof, open_tree
-from aip.governance.audit.segments import lines, tree_path
+from aip.governance.audit.segments import lines, sealed_segments, tree_path
 from aip.governance.audit.signed_note import Signer
+from aip.ids import new_id
 
 from .row import Row, measured, quantile
 
@@ -40,14 +44,80 @@ EVENTS_GOAL = 20_000
 VERIFY_GOAL = 500_000
 QUERY_P99_GOAL_MS = 10.0
 PROOF_GOAL_MS = 5.0
+OPERATIONS = 20_000
+OPERATION_GOAL_BYTES = 200
 KINDS = ("message.refused", "effect.begun", "effect.done", "flush", "process.started")
+POLICY = f"sha256:{hashlib.sha256(b'a policy').hexdigest()}"
 T0 = 1_800_000_000.0
 
 
 def rows(size: int = SIZE, kills: int = KILLS) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="aip-bench-") as folder:
         place = Path(folder)
-        return [_durable_row(place), *_rows_of_a_log(place / "log", size), _crash_row(place / "crash", kills)]
+        return [
+            _durable_row(place),
+            *_rows_of_a_log(place / "log", size),
+            *compressed_rows(place / "operations"),
+            _crash_row(place / "crash", kills),
+        ]
+
+
+def compressed_rows(folder: Path, operations: int = OPERATIONS) -> list[Row]:
+    """Operations in the active segment, and the same once it is sealed and compressed: log, index and tree."""
+    rng, writer, runs = random.Random(3), LogWriter(folder, KEY), []
+    for number in range(0, operations, 10):
+        runs.append(new_id("r", T0 + number, rng))
+        writer.append(Batch(f"cell-7819cfa34018-0#{number}", _notes_of_a_run(runs[-1], T0 + number, rng)))
+    writer.close()
+
+    def size_bytes() -> float:
+        with AuditIndex(folder) as index:
+            index.catch_up()
+        return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) / operations
+
+    active = size_bytes()
+    index_path(log_path(folder)).unlink()  # Its free pages would serve the next segment.
+    with closing(LogWriter(folder, KEY, segment_bytes_max=1)) as writer:
+        writer.enter(T0 + operations, "process.started", "audit", {})
+    for segment in sealed_segments(log_path(folder)):
+        compress(segment.path)
+    sealed = size_bytes()
+    with AuditIndex(folder) as index:
+        questions = [Query(run=rng.choice(runs)) for _ in range(ASKED)]
+        times = [_seconds(partial(index.search, question)) * 1e3 for question in questions]
+    name = "disk for an operation in a compressed segment, with index and tree"
+    return [
+        Row("audit", name, sealed, "B", "in the active segment", active, goal=OPERATION_GOAL_BYTES),
+        Row(
+            "audit",
+            "query by run in a compressed segment, p99",
+            quantile(times, 0.99),
+            "ms",
+            goal=QUERY_P99_GOAL_MS,
+        ),
+    ]
+
+
+def _notes_of_a_run(run: str, at: float, rng: random.Random) -> list[Note]:
+    """Ten operations, as a platform enters them: eight calls, two of them with an effect, and the run's start and end."""
+    agent, told = f"shop.6c3e5e8a@7819cfa34018/{run}.shop.0", []
+    told.append(("agent.started", agent, {"incarnation": 1, "run": run}))
+    for call in range(8):
+        id = f"run-{run}.1048576.06170fea0e.{call}"
+        row = [id, "", "", f"run/{run}", agent, "refund", at + rng.random(), at + 1 + rng.random(), ""]
+        told.append(("flush", f"run-{run}#1048576", {"admitted": 1, "root": rng.randbytes(32).hex()}))
+        if call % 2:
+            told.append(("messages", run, {"run": run, "rows": [row]}))
+        if call % 4 == 0:
+            effect = {
+                "effect": "refund",
+                "key": f"refund:{run}/help/0:{rng.randbytes(12).hex()}-1",
+                "run": run,
+            }
+            told.append(("effect.begun", agent, {**effect, "decision": id, "policy": POLICY}))
+            told.append(("effect.done", agent, effect))
+    told.append(("run.ended", run, {"state": "succeeded"}))
+    return [Note(number, at + number / 10 + rng.random() / 10, *one) for number, one in enumerate(told)]
 
 
 def _crash_row(folder: Path, kills: int) -> Row:

@@ -298,6 +298,27 @@ async def test_old_segments_are_dropped_when_asked_and_the_log_still_verifies(si
     assert verify(log_path(site.home.audit)).ok
 
 
+async def test_sealed_segments_are_compressed_and_archived_when_asked(site, start, monkeypatch):
+    monkeypatch.setattr("aip.actors.audit_log.COMPRESS_EVERY_S", 0.01)
+    log, folder = await start(AuditLog, "audit"), site.home.audit
+    log._writer._segment_bytes_max = 2_000
+    for n in range(0, 30, 5):
+        await append(log, batch(n, 5))
+    await asked(log, "checkpoint")
+    async with asyncio.timeout(60):
+        while list(folder.glob("audit-*.jsonl")):
+            await asyncio.sleep(0.01)
+    assert (await asked(log, "archive", keep_days=1e6))["segments"] == 0
+    would = await asked(log, "archive", keep_days=0, dry_run=True)
+    assert not (folder / "archive").exists()
+    moved = 0
+    while more := (await asked(log, "archive", keep_days=0, by="retention"))["segments"]:
+        moved += more
+    assert len(list((folder / "archive").iterdir())) == moved >= would["segments"] > 0
+    assert verify(log_path(folder)).ok
+    assert next(read(log_path(folder)))["index"] == 0
+
+
 async def test_a_log_that_was_cut_does_not_open(site, start):
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 5))

@@ -10,6 +10,7 @@ from audit_kit import Log
 
 from aip.errors import UsageError
 from aip.governance.audit import Batch, Note, read
+from aip.governance.audit.compressed import compress
 from aip.governance.audit.index import AuditIndex, Query
 from aip.governance.audit.segments import sealed_segments
 
@@ -30,8 +31,13 @@ def written(folder, count=300, seed=5):
 
 
 @pytest.fixture
-def log(tmp_path):
-    return written(tmp_path / "audit")
+def log(tmp_path, monkeypatch):
+    """A log with compressed, plain and active segments, each of several blocks."""
+    monkeypatch.setattr("aip.governance.audit.index.BLOCK_BYTES", 2_000)
+    log = written(tmp_path / "audit")
+    for segment in sealed_segments(log.path)[:2]:
+        compress(segment.path)
+    return log
 
 
 @pytest.fixture
@@ -105,7 +111,11 @@ def test_what_comes_later_is_indexed_later_and_once(log, index):
     before = index.catch_up()
     log.write(5)
     assert index.catch_up() >= before + 5
-    assert index.catch_up() == len(list(read(log.path)))
+    log.write(100)  # Its segment is sealed meanwhile.
+    assert index.catch_up() == len(every := list(read(log.path)))
+    assert sorted(entry["index"] for entry in index.search(Query(limit=10_000)).entries) == list(
+        range(len(every))
+    )
 
 
 @pytest.mark.parametrize("harm", ["gone", "garbage", "another format", "another log"])
@@ -146,6 +156,11 @@ def test_a_look_through_that_was_cut_says_so(log, index, monkeypatch):
     answer = index.search(Query(subject="a/1", tenant="north"))
     assert not answer.complete
     assert all(entry["detail"]["tenant"] == "north" for entry in answer.entries)
+
+
+def test_a_search_of_sealed_segments_that_was_cut_says_so(log, index, monkeypatch):
+    monkeypatch.setattr("aip.governance.audit.index.EXAMINED_MAX", 100)
+    assert not index.search(Query(subject_has="c/3")).complete
 
 
 def test_a_limit_out_of_bounds_is_refused(index):

@@ -10,9 +10,10 @@ import io
 import json
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
@@ -130,73 +131,79 @@ def log_of(session: Session, path: Path | None) -> Path:
 class LogReader:
     """Reads a log that is being written. `new()` returns the complete entries behind those that it returned before.
 
-    A segment is sealed from time to time: the file gets another name, and a new one replaces it. The reader remembers its file by
-    the inode, and first reads that file to its end.
+    A segment is sealed from time to time, and then compressed. The reader knows its segment by the first line, and first reads
+    that one to its end.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, first: int = 0) -> None:
         self._path = path
-        self._inode: int | None = None
+        self._first = first  # The entry to begin with; later that of the segment.
+        self._first_line = b""
+        self._inode = 0  # Of the segment while it is the active one.
         self._offset = 0
 
     @classmethod
     def from_end(cls, path: Path) -> LogReader:
         """A reader that skips the entries that exist now."""
+        from ...governance.audit.segments import active_first, open_segments
+
         log = cls(path)
-        if path.exists():
-            stat = path.stat()
-            log._inode, log._offset = stat.st_ino, stat.st_size
+        for file in open_segments(path, active_first(path) or 0):
+            if line := _first_line(file):
+                log._enter(file, line, file.seek(0, io.SEEK_END))
         return log
 
     def new(self) -> Iterator[Json]:
-        try:
-            file = self._path.open("rb")
-        except FileNotFoundError:
-            # No entry exists yet, or the last segment was sealed and no entry followed.
-            yield from self._read_sealed(active=-1)
-            return
-        with file:
-            inode = os.fstat(file.fileno()).st_ino
-            if inode != self._inode:
-                yield from self._read_sealed(inode)
-                self._inode, self._offset = inode, 0
-            if file.seek(0, io.SEEK_END) < self._offset:
-                raise Corrupt(f"{self._path} became shorter: it was rewritten", hint="see `aip audit verify`")
+        from ...governance.audit.segments import open_segments
+
+        reached = not self._first_line
+        for file in open_segments(self._path, self._first):
+            offset = file.tell()
+            line = _first_line(file)
+            if reached and line:
+                self._enter(file, line, offset)
+            elif reached or line != self._first_line:
+                continue
+            elif self._inode_of(file) not in (0, self._inode) or file.seek(0, io.SEEK_END) < self._offset:
+                break
+            reached = True
             yield from self._read_on(file)
-
-    def _read_sealed(self, active: int) -> Iterator[Json]:
-        """The rest of the last segment, and the segments that were sealed since."""
-        from ...governance.audit.segments import sealed_segments
-
-        reached = self._inode is None
-        for segment in sealed_segments(self._path):
-            with segment.path.open("rb") as file:
-                inode = os.fstat(file.fileno()).st_ino
-                if inode == active:
-                    break
-                if inode == self._inode:
-                    reached = True
-                elif reached:
-                    self._inode, self._offset = inode, 0
-                if reached:
-                    yield from self._read_on(file)
         if not reached:
-            raise Corrupt(f"{self._path} was replaced by another file", hint="see `aip audit verify`")
+            raise Corrupt(
+                f"{self._path} became shorter, or was replaced by another file", hint="see `aip audit verify`"
+            )
 
-    def _read_on(self, file: io.BufferedReader) -> Iterator[Json]:
+    def _enter(self, file: BinaryIO, first_line: bytes, offset: int) -> None:
+        self._first_line, self._inode, self._offset = first_line, self._inode_of(file), offset
+        with suppress(ValueError, KeyError, TypeError):  # Reading the line reports it.
+            self._first = int(json.loads(first_line)["index"])
+
+    def _inode_of(self, file: BinaryIO) -> int:
+        return os.fstat(file.fileno()).st_ino if file.name == str(self._path) else 0
+
+    def _read_on(self, file: BinaryIO) -> Iterator[Json]:
         from ...governance.audit import LINE_BYTES_MAX
 
         file.seek(self._offset)
         while (line := file.readline(LINE_BYTES_MAX)).endswith(b"\n"):
             self._offset += len(line)
-            yield self._parse(line)
+            yield self.parse(line)
 
-    def _parse(self, line: bytes) -> Json:
+    def parse(self, line: bytes) -> Json:
         try:
             entry = json.loads(line)
             return {**entry, "kind": str(entry["kind"]), "subject": str(entry["subject"])}
         except (ValueError, KeyError, TypeError) as error:
             raise Corrupt(f"{self._path} cannot be read: {error}", hint="see `aip audit verify`") from None
+
+
+def _first_line(file: BinaryIO) -> bytes:
+    """The first line of a segment; empty until it is whole."""
+    from ...governance.audit import LINE_BYTES_MAX
+
+    file.seek(0)
+    line = file.readline(LINE_BYTES_MAX)
+    return line if line.endswith(b"\n") else b""
 
 
 def disclosure(session: Session, log: Path) -> Disclosure:

@@ -6,12 +6,14 @@ import heapq
 import time
 from collections import deque
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...errors import UsageError
+from ...ids import RUN as WHOLE_ID
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
@@ -23,7 +25,8 @@ if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
     from ...runtime.envelope import Envelope
 
-POLL_EVERY_S = 0.3  # One `stat` of a file each time.
+POLL_EVERY_S = 0.3  # One line of a file is read each time.
+TAIL_ENTRIES = 2_000  # `tail` looks at so many first, and at older ones only if too few of them match.
 ROWS_MAX = 100_000  # Of one answer, which is collected before a table is printed.
 FLUSHES_MAX = 10_000  # That one query for messages reads, newest first.
 
@@ -60,11 +63,18 @@ ENTRY_COLUMNS = (
 def tail(path: Path | None, limit: int, kinds: tuple[str, ...], subject: str, follow: bool) -> None:
     """Print the last entries of the log."""
     from ...governance.audit import select
+    from ...governance.audit.lookup import lines_of_kinds
+    from ...governance.audit.segments import last_index
 
     session = current_session()
     found = log_of(session, path)
-    log, disclosed = LogReader(found), disclosure(session, found)
+    first = max(0, (last_index(found) or 0) + 1 - max(limit, TAIL_ENTRIES))
+    log, disclosed = LogReader(found, first), disclosure(session, found)
     last = deque(select(log.new(), kinds, subject), limit)
+    if first and len(last) < limit:
+        lines = (line for line in lines_of_kinds(found, kinds) if line.endswith(b"\n"))
+        older = takewhile(lambda entry: entry.get("index", 0) < first, map(log.parse, lines))
+        last = deque([*deque(select(older, kinds, subject), limit), *last], limit)
     if not follow:
         show_rows(session, map(disclosed, last), ENTRY_COLUMNS, nothing="no such entries")
         return
@@ -134,12 +144,14 @@ def query(path: Path | None, limit: int, messages: bool, **options: Any) -> None
 def trace(address: RunAddress) -> None:
     """Print all entries about a run, including kill orders; `aip run trace` shows causes and effects."""
     from ...governance.audit.entry_fields import Selection
+    from ...governance.audit.lookup import about_run
 
     session = current_session()
     with session.runs() as known:
-        run = address.find(known)
+        # The log outlasts a run that was removed.
+        run = address.run if WHOLE_ID.match(address.run) else address.find(known)
     log = log_of(session, None)
-    found = deque(Selection(run=run).of(LogReader(log).new()), ROWS_MAX)
+    found = deque(Selection(run=run).of(about_run(log, run)), ROWS_MAX)
     entries = map(disclosure(session, log), found)
     show_rows(session, entries, ENTRY_COLUMNS, nothing="the log has no entries about that run")
 

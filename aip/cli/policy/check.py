@@ -279,9 +279,9 @@ def _read_input(path: str) -> Any:
 
 def _recorded_input(session: Session, wanted: str) -> Any:
     """The input of a decision in the audit log, by the number of its entry or by the decision's id."""
-    from ...governance.audit import log_path, read
+    from ...governance.audit import entries
 
-    for entry in read(log_path(session.home.audit)):
+    for entry in entries(session.home.audit, int(wanted) if wanted.isdecimal() else 0):
         detail = entry.get("detail") or {}
         if wanted not in (str(entry.get("index")), detail.get("decision"), detail.get("id")):
             continue

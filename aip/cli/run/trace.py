@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from ...errors import Corrupt, UsageError
+from ...errors import UsageError
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command, chosen_output
@@ -71,22 +70,12 @@ def trace(address: RunAddress, send: bool, content: bool) -> None:
 
 
 def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]) -> Trace:
+    """Without an audit log the trace is made from the run's journal alone."""
+    from ...governance.audit.lookup import about_run
+    from ...governance.audit.segments import log_path
     from ...telemetry.trace import trace_of
 
-    return trace_of(run_id, view, events, _entries(session.home.audit))
-
-
-def _entries(folder: Path) -> Iterator[Json]:
-    """The entries of the audit log. Without a log the trace is made from the run's journal alone."""
-    from ...governance.audit.segments import is_log, log_path, read
-
-    path = log_path(folder)
-    if not is_log(path):
-        return
-    try:
-        yield from read(path)
-    except ValueError as error:
-        raise Corrupt(f"{path} cannot be read: {error}", hint="see `aip audit verify`") from None
+    return trace_of(run_id, view, events, about_run(log_path(session.home.audit), run_id))
 
 
 def resource() -> dict[str, str | bool | int | float]:

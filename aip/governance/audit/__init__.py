@@ -19,8 +19,9 @@ Cells do not enter each admitted message. Each flush of a cell is one `flush` en
 root of their records, which are kept beside the log for a while (`message_records.py`).
 
     written by    feed.py (in each process) -> log_writer.py (in the log's process, or offline)
-    stored as     segments.py, merkle_tree.py, message_records.py
-    read by       index.py (queries), entry_fields.py (what an entry says), `governance/audit_export` (exports, proofs, reports)
+    stored as     segments.py (compressed.py, archive.py), merkle_tree.py, message_records.py
+    read by       index.py (queries), lookup.py (traces, open effects), entry_fields.py (what an entry says),
+                  `governance/audit_export` (exports, proofs, reports)
     verified by   verification.py; root_log.py signs one root for several logs
 """
 

@@ -33,6 +33,7 @@ PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # Of them in the first line of a segm
 GAP = "audit.gap"
 SEGMENT = "audit.segment"
 DROPPED = "audit.dropped"
+ARCHIVED = "audit.archived"
 ERASED = "audit.erased"
 OWN_NUMBER = -1  # The number of the log's own entries.
 

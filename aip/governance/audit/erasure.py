@@ -42,6 +42,7 @@ from ...private_file import shred, write_private
 from ...runtime.audit_note import PERSON_CHARS_MAX, PERSONAL, is_person
 from ...settings import Home
 from .entry import ERASED, OWN_NUMBER, Note, decode_head
+from .lookup import lines_of_kinds
 from .segments import lines
 
 KEY_BYTES = 32
@@ -248,7 +249,7 @@ class Disclosure:
 
     def _look(self) -> None:
         last = b""
-        for line in lines(self._log, self._next):
+        for line in lines(self._log, self._next) if self._next else lines_of_kinds(self._log, [ERASED]):
             if not line.endswith(b"\n"):
                 break  # Torn: read it again when it is whole.
             last = line

@@ -1,12 +1,13 @@
 """Query the audit log through an SQLite index beside it, which can be deleted at any time.
 
-The index holds the position of each entry and the fields that queries use: time, kind, subject, run, tenant, producer, refused or
-not. Results are read from the log itself, and each is checked to be the entry that the index names. An index that is missing,
+For the active segment the index holds the position of each entry and the fields that queries use: time, kind, subject, run,
+tenant, producer, refused or not. For sealed segments it only knows which blocks of entries have a value (`block_index.py`).
+Results are read from the log itself, and each is checked to be the entry that the index names. An index that is missing,
 damaged, of an older format or of another log is built again from the log (some ten seconds for a million entries).
 
 Results come newest first, by the time that producers state. A query with one field, with or without a range of time, uses one SQL
 index. With two fields, the one listed first in `_FIELDS` is looked up, and the result is searched for the other one, up to
-`EXAMINED_MAX` entries; a result that was cut short there is not `complete`.
+`EXAMINED_MAX` entries of each of the two parts; a result that was cut short there is not `complete`.
 
 `entry_fields.py` defines the run of an entry and whether it is refused.
 """
@@ -14,23 +15,28 @@ index. With two fields, the one listed first in `_FIELDS` is looked up, and the 
 from __future__ import annotations
 
 import heapq
+import io
+import re
 import sqlite3
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, BinaryIO, Self
+from typing import Any, BinaryIO, NamedTuple, Self
 
 import msgspec
 
 from ...errors import Corrupt, UsageError
-from .entry import LINE_BYTES_MAX
-from .entry_fields import is_refusal_kind, run_said
-from .segments import first_head, log_path, open_segments, sealed_path, sealed_segments
+from . import block_index
+from .block_index import EVERY, Block, BlockIndex, term
+from .compressed import BLOCK_BYTES
+from .entry import LINE_BYTES_MAX, SEGMENT
+from .entry_fields import EFFECT_BEGUN, EFFECT_ENDED, is_refusal_kind, run_said
+from .segments import active_first, is_kept, log_path, open_sealed, open_segments, sealed_segments
 
-FORMAT = 2  # An index of another format is built again.
+FORMAT = 3  # An index of another format is built again.
 ROWS_AT_ONCE = 5_000  # Of one transaction, which blocks another writer for some 50 ms.
 LIMIT_MAX = 10_000
 EXAMINED_MAX = 100_000  # Entries that one query may search, in some 50 ms.
@@ -38,6 +44,7 @@ KINDS_MAX = (
     1_000  # Kinds that match a query; each is looked up by itself. Kinds come from code, not from data.
 )
 BUSY_TIMEOUT_S = 30.0
+OPEN_FILES_MAX = 8  # Of one query, which may read a thousand segments.
 
 _SCHEMA = f"""
 CREATE TABLE entries (
@@ -51,6 +58,7 @@ CREATE INDEX by_producer ON entries (producer, at);
 CREATE INDEX by_run ON entries (run, at) WHERE run IS NOT NULL;
 CREATE INDEX by_tenant ON entries (tenant, refused, at) WHERE tenant IS NOT NULL;
 CREATE INDEX by_refused ON entries (refused, at);
+{block_index.SCHEMA}
 PRAGMA user_version = {FORMAT};
 """
 # The most selective field comes first, and determines the index.
@@ -68,6 +76,8 @@ _CONDITIONS = {  # Without an index: checked on the rows that another field give
     "but": "kind <> :but",
 }
 _LAST = chr(0x10FFFF)  # Sorts behind every text with the same beginning.
+_PLAIN = re.compile(r"[A-Za-z0-9 _.:/@#+=-]+")  # Stands in a line as it is.
+_SEGMENT_NAME = re.compile(r"-(\d+)\.jsonl")
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
@@ -105,6 +115,7 @@ class QueryResult:
 class _Detail(msgspec.Struct, frozen=True):
     run: Any = None
     tenant: Any = None
+    key: Any = ""
 
 
 class _Indexed(msgspec.Struct, frozen=True):
@@ -115,6 +126,21 @@ class _Indexed(msgspec.Struct, frozen=True):
     producer: str
     detail: _Detail
 
+
+class _Row(NamedTuple):
+    n: int
+    at: float
+    kind: str
+    subject: str
+    producer: str
+    run: str | None
+    tenant: str | None
+    refused: int
+    segment: int
+    byte: int
+
+
+_Hit = tuple[float, int, int, int]  # at, n, segment, byte
 
 _decode = msgspec.json.Decoder(_Indexed).decode
 
@@ -130,6 +156,10 @@ class AuditIndex:
         self._log = log_path(folder)
         self._path = index_path(self._log)
         self._database = self._open()
+
+    @property
+    def _blocks(self) -> BlockIndex:
+        return BlockIndex(self._database)
 
     def __enter__(self) -> Self:
         return self
@@ -156,15 +186,87 @@ class AuditIndex:
         """Search the indexed entries. Call `catch_up` before to include the latest ones."""
         if not 0 < query.limit <= LIMIT_MAX:
             raise UsageError(f"limit: {query.limit} is not within 1 and {LIMIT_MAX}")
-        query = self._with_run(query)
-        rows = [(n, segment, byte) for n, _, segment, byte in self._rows(query)]
-        more = len(rows) > query.limit
-        cut = len(rows) < query.limit and self._looked_through(query)
-        with _EntryReader(self._log) as lines:
-            found = [lines.entry(*row) for row in rows[: query.limit]]
-        return QueryResult(found, not more and not cut)
+        with _transaction(self._database, "DEFERRED"), _EntryReader(self._log) as lines:
+            query = self._with_run(query)
+            hits = [(at, n, segment, byte) for n, at, segment, byte in self._rows(query)]
+            cut = len(hits) <= query.limit and self._looked_through(query)
+            entries: dict[int, bytes] = {}
+            if not cut:
+                hits, cut = self._with_sealed(query, hits, lines, entries)
+            found = [
+                msgspec.json.decode(entries[n]) if n in entries else lines.entry(n, segment, byte)
+                for _, n, segment, byte in hits[: query.limit]
+            ]
+        return QueryResult(found, len(hits) <= query.limit and not cut)
 
-    # Queries
+    # Look-ups in sealed segments (`lookup.py`). Each returns lines, and the first entry that it knows nothing about.
+
+    def about_run(self, run: str) -> tuple[Iterator[bytes], int]:
+        with _transaction(self._database, "DEFERRED"):
+            return self._lines_with([term("run", run)])
+
+    def of_kinds(self, kinds: Sequence[str]) -> tuple[Iterator[bytes], int]:
+        with _transaction(self._database, "DEFERRED"):
+            found = self._sealed_kinds(Query(kinds=tuple(kinds)))
+            return self._lines_with([EVERY] if found is None else [term("kind", kind) for kind in found])
+
+    def begun(self) -> tuple[Iterator[bytes], int]:
+        with _transaction(self._database, "DEFERRED"):
+            return (iter(list(self._blocks.begun())), self._blocks.end()) if self._fits() else (iter(()), 0)
+
+    def _lines_with(self, terms: list[int]) -> tuple[Iterator[bytes], int]:
+        if not self._fits():
+            return iter(()), 0
+        return _lines_of(self._log, sorted(self._blocks.newest_first(terms, None, None))), self._blocks.end()
+
+    # Queries of sealed segments
+
+    def _with_sealed(
+        self, query: Query, hits: list[_Hit], reader: _EntryReader, entries: dict[int, bytes]
+    ) -> tuple[list[_Hit], bool]:
+        """One more than the limit of these hits and those in blocks, newest first, and whether the search was cut short.
+
+        `entries` gets the lines of hits in blocks.
+        """
+        blocks, best, examined = self._blocks, sorted(hits), 0
+        first, *others = self._terms(query)
+        part = _part_of_each(query)
+        for block in blocks.newest_first(first, query.since, query.until):
+            if len(best) > query.limit and best[0][0] > block.latest:
+                break
+            if examined >= EXAMINED_MAX:
+                return sorted((hit for hit in best if hit[0] > block.latest), reverse=True), True
+            if not all(blocks.has(block, terms) for terms in others):
+                examined += 1
+                continue
+            matches = [one for one in reader.rows(block, part) if _matches(one[0], query)]
+            examined += 0 if matches else block.entries
+            for row, line in matches:
+                entries[row.n] = line
+                heapq.heappush(best, (row.at, row.n, row.segment, row.byte))
+                if len(best) > query.limit + 1:
+                    entries.pop(heapq.heappop(best)[1], None)
+        return sorted(best, reverse=True), False
+
+    def _terms(self, query: Query) -> list[list[int]]:
+        """For each field of the query, the terms of which a block must have one. The most selective field comes first."""
+        found = []
+        for field in _FIELDS:
+            if field == "kind":
+                if (kinds := self._sealed_kinds(query)) is not None:
+                    found.append([term(field, kind) for kind in kinds])
+            elif (value := getattr(query, field)) is not None:
+                found.append([term(field, str(value))])
+        return found or [[EVERY]]
+
+    def _sealed_kinds(self, query: Query) -> list[str] | None:
+        """The matching kinds in blocks, or None for any kind."""
+        if not (ranges := _kind_ranges(query)):
+            return None
+        found = {kind for within in ranges for kind in self._blocks.names("kind", *within, KINDS_MAX)}
+        return None if len(found) >= KINDS_MAX else sorted(found)
+
+    # Queries of the active segment
 
     def _with_run(self, query: Query) -> Query:
         """Replace the beginning of a run's id by the whole id if only one run matches, since whole ids have an index."""
@@ -175,8 +277,9 @@ class AuditIndex:
             "SELECT (SELECT min(run) FROM entries WHERE run >= :begins AND run < :below),"
             " (SELECT max(run) FROM entries WHERE run >= :begins AND run < :below)"
         )
-        first, last = self._database.execute(statement, {"begins": begins, "below": below}).fetchone()
-        return replace(query, run=first or begins) if first == last else query
+        active = self._database.execute(statement, {"begins": begins, "below": below}).fetchone()
+        runs = {*filter(None, active), *self._blocks.names("run", begins, below, 2)}
+        return replace(query, run=min(runs, default=begins)) if len(runs) < 2 else query
 
     def _rows(self, query: Query) -> Iterator[tuple[int, float, int, int]]:
         """One more than the limit, newest first: (n, at, segment, byte)."""
@@ -208,12 +311,7 @@ class AuditIndex:
 
     def _kinds(self, query: Query) -> list[str] | list[None]:
         """The matching kinds in the log, or `[None]` for any kind."""
-        wanted = query.kind
-        if wanted is not None:
-            ranges = [(wanted, f"{wanted}\0"), (f"{wanted}.", f"{wanted}/")]
-        elif query.kinds:
-            ranges = [(begins, begins + _LAST) for begins in query.kinds]
-        else:
+        if not (ranges := _kind_ranges(query)):
             return [None]
         found = set(self._kinds_within(ranges))
         return sorted(kind for kind in found if not query.kinds or kind.startswith(query.kinds))
@@ -259,9 +357,13 @@ class AuditIndex:
             (format_,) = database.execute("PRAGMA user_version").fetchone()
             if format_ == FORMAT:
                 return  # Another process was first.
-            database.execute("DROP TABLE IF EXISTS entries")
+            for table in ("entries", *block_index.TABLES):
+                database.execute(f"DROP TABLE IF EXISTS {table}")
             for statement in _SCHEMA.split(";"):
                 database.execute(statement)
+        if format_:
+            with suppress(sqlite3.OperationalError):  # Another process uses it: later entries fill the room.
+                database.execute("VACUUM")
 
     def _remove(self) -> None:
         for suffix in ("", "-wal", "-shm"):
@@ -273,39 +375,132 @@ class AuditIndex:
         self._database = self._open()
 
     def _fits(self) -> bool:
-        """Whether the last indexed entry is in the log at its indexed position."""
+        """Whether the last indexed entries are in the log at their positions, and no older segment has come back."""
         row = self._database.execute(
             "SELECT n, segment, byte FROM entries ORDER BY n DESC LIMIT 1"
         ).fetchone()
-        if row is None:
-            return True
+        first, last = self._blocks.first(), self._blocks.last()
         try:
             with _EntryReader(self._log) as lines:
-                lines.entry(*row)
+                if row is not None:
+                    lines.entry(*row)
+                if last is not None:
+                    lines.entry(last.n, last.segment, last.byte)
+                if first is None or not first.n or not is_kept(self._log, first.segment):
+                    return True
+                oldest = lines.entry(first.n, first.segment, first.byte)
         except Corrupt:
             return False
-        return True
+        before = _SEGMENT_NAME.search(oldest["subject"]) if oldest["kind"] == SEGMENT else None
+        return before is None or not is_kept(self._log, int(before[1]))
 
     def _index_rest(self) -> int:
-        while self._index_some():
-            pass
         self._forget_dropped()
-        (count,) = self._database.execute("SELECT count(*) FROM entries").fetchone()
-        return int(count)
+        while self._index_sealed() or self._index_some():
+            pass
+        lowest, highest = self._database.execute(
+            "SELECT (SELECT min(n) FROM entries), (SELECT max(n) FROM entries)"
+        ).fetchone()
+        first = self._blocks.first()
+        return (0 if lowest is None else int(highest - lowest + 1)) + (
+            0 if first is None else self._blocks.end() - first.n
+        )
 
     def _index_some(self) -> bool:
         """Index the entries of one transaction. Returns whether there may be more."""
         with _transaction(self._database):
             (last,) = self._database.execute("SELECT max(n) FROM entries").fetchone()
-            rows = list(islice(_indexed(self._log, 0 if last is None else last + 1), ROWS_AT_ONCE))
+            first = self._blocks.end() if last is None else last + 1
+            rows = [row for row, _, _ in islice(_indexed(self._log, first), ROWS_AT_ONCE)]
             self._database.executemany(_INSERT, rows)
         return len(rows) == ROWS_AT_ONCE
 
+    def _index_sealed(self) -> bool:
+        """Put the entries of one transaction into blocks, in the place of their rows. Returns whether there were any."""
+        blocks, end = self._blocks, active_first(self._log) or 0
+        if blocks.end() >= end:
+            return False
+        with _transaction(self._database):
+            sealed = takewhile(lambda one: one[0].n < end, _indexed(self._log, blocks.end()))
+            found = list(islice(sealed, ROWS_AT_ONCE))
+            for _, group in groupby(found, key=lambda one: (one[0].segment, one[0].byte // BLOCK_BYTES)):
+                _add_block(blocks, list(group))
+            self._database.execute("DELETE FROM entries WHERE n < ?", (blocks.end() if found else end,))
+        return bool(found)
+
     def _forget_dropped(self) -> None:
-        files = [segment.path for segment in sealed_segments(self._log)] + [self._log]
-        head = first_head(files[0])
-        if head is not None:
-            self._database.execute("DELETE FROM entries WHERE n < ?", (head.index,))
+        first = self._blocks.first()
+        if first is not None and not is_kept(self._log, first.segment):
+            kept = sealed_segments(self._log)
+            with _transaction(self._database):
+                self._blocks.forget_before(kept[0].first if kept else self._blocks.end())
+
+
+def _add_block(blocks: BlockIndex, found: list[tuple[_Row, _Indexed, bytes]]) -> None:
+    rows = [row for row, _, _ in found]
+    values = {(field, getattr(row, field)) for row in rows for field in _FIELDS}
+    names = [(field, value) for field, value in values if field in ("kind", "run") and value is not None]
+    for row, entry, line in found:
+        # A trace of a run has the entries of its agents too.
+        for named in (row.subject, row.subject.partition("/")[2].partition(".")[0]):
+            if named.startswith("r-"):
+                values.add(("run", named))
+        if row.kind == EFFECT_BEGUN:
+            blocks.effect_began(row.subject, repr(entry.detail.key), row.n, line)
+        elif row.kind in EFFECT_ENDED:
+            blocks.effect_ended(row.subject, repr(entry.detail.key))
+    terms = [
+        term(field, str(bool(value) if field == "refused" else value))
+        for field, value in values
+        if value is not None
+    ]
+    first, times, size = rows[0], [row.at for row in rows], sum(len(line) for _, _, line in found)
+    block = Block(first.n, rows[-1].n + 1 - first.n, first.segment, first.byte, size, min(times), max(times))
+    blocks.add(block, terms, names)
+
+
+def _kind_ranges(query: Query) -> list[tuple[str, str]]:
+    """The ranges of kinds in which those lie that match; none for any kind."""
+    if (wanted := query.kind) is not None:
+        return [(wanted, f"{wanted}\0"), (f"{wanted}.", f"{wanted}/")]
+    return [(begins, begins + _LAST) for begins in query.kinds]
+
+
+def _part_of_each(query: Query) -> bytes:
+    """Bytes that each matching line has: the other lines of a block need not be decoded."""
+    texts = (query.run, query.subject, query.subject_has, query.run_begins, query.kind, query.tenant)
+    more = (
+        query.kinds[0] if len(query.kinds) == 1 else "",
+        "refused" if query.refused else "",
+        query.producer,
+    )
+    return next((text.encode() for text in (*texts, *more) if text and _PLAIN.fullmatch(text)), b"")
+
+
+def _matches(row: _Row, query: Query) -> bool:
+    """What `_conditions` asks of the rows of the active segment."""
+    return (
+        (query.since is None or row.at >= query.since)
+        and (query.until is None or row.at < query.until)
+        and (query.kind is None or f"{row.kind}.".startswith(f"{query.kind}."))
+        and (not query.kinds or row.kind.startswith(query.kinds))
+        and row.kind != query.but
+        and query.subject in (None, row.subject)
+        and (query.subject_has or "") in row.subject
+        and query.run in (None, row.run)
+        and (query.run_begins is None or (row.run is not None and row.run.startswith(query.run_begins)))
+        and query.tenant in (None, row.tenant)
+        and query.producer in (None, row.producer)
+        and query.refused in (None, bool(row.refused))
+    )
+
+
+def _lines_of(path: Path, blocks: list[Block]) -> Iterator[bytes]:
+    for segment, within in groupby(blocks, key=lambda block: block.segment):
+        if is_kept(path, segment):
+            with _EntryReader(path) as reader:
+                for block in within:
+                    yield from reader.lines(block)
 
 
 def _conditions(query: Query, kind: str | None) -> tuple[str, str, str, dict[str, Any]]:
@@ -329,7 +524,7 @@ def _conditions(query: Query, kind: str | None) -> tuple[str, str, str, dict[str
     return _FIELDS.get(first, "by_at"), " AND ".join(inner) or "1", " AND ".join(outer) or "1", values
 
 
-def _indexed(path: Path, first: int) -> Iterator[tuple[Any, ...]]:
+def _indexed(path: Path, first: int) -> Iterator[tuple[_Row, _Indexed, bytes]]:
     for file in open_segments(path, first):
         byte = file.tell()
         file.seek(0)
@@ -342,17 +537,18 @@ def _indexed(path: Path, first: int) -> Iterator[tuple[Any, ...]]:
             if not line.endswith(b"\n"):
                 return
             try:
-                yield _row(_decode(line), segment, byte)
+                entry = _decode(line)
             except msgspec.DecodeError as error:
                 raise Corrupt(f"{file.name}, byte {byte}: {error}", hint="see `aip audit verify`") from None
+            yield _row(entry, segment, byte), entry, line
             byte += len(line)
 
 
-def _row(entry: _Indexed, segment: int, byte: int) -> tuple[Any, ...]:
+def _row(entry: _Indexed, segment: int, byte: int) -> _Row:
     said, tenant = (
         value if isinstance(value, str) else "" for value in (entry.detail.run, entry.detail.tenant)
     )
-    return (
+    return _Row(
         entry.index,
         entry.at,
         entry.kind,
@@ -381,9 +577,7 @@ class _EntryReader:
             file.close()
 
     def entry(self, index: int, segment: int, byte: int) -> dict[str, Any]:
-        file = self._files.get(segment)
-        if file is None:
-            file = self._files[segment] = self._open(segment)
+        file = self._file(segment)
         file.seek(byte)
         try:
             entry: dict[str, Any] = msgspec.json.decode(file.readline(LINE_BYTES_MAX))
@@ -391,22 +585,49 @@ class _EntryReader:
                 return entry
         except (msgspec.DecodeError, KeyError, TypeError):
             pass  # Another line than the index says: raise the error below.
-        raise Corrupt(
-            f"{file.name}, byte {byte}: not entry {index}, which the index has there",
-            hint="see `aip audit verify`",
-        )
+        raise _not_there(file, byte, index)
+
+    def lines(self, block: Block) -> list[bytes]:
+        file = self._file(block.segment)
+        file.seek(block.byte)
+        return io.BytesIO(file.read(block.size)).readlines()
+
+    def rows(self, block: Block, part: bytes) -> Iterator[tuple[_Row, bytes]]:
+        """The entries of a block whose lines have these bytes."""
+        for line in [line for line in self.lines(block) if part in line]:
+            try:
+                entry = _decode(line)
+            except msgspec.DecodeError:
+                entry = None
+            if entry is None or not 0 <= entry.index - block.n < block.entries:
+                raise _not_there(self._file(block.segment), block.byte, block.n)
+            yield _row(entry, block.segment, block.byte), line
+
+    def _file(self, segment: int) -> BinaryIO:
+        if segment not in self._files:
+            if len(self._files) >= OPEN_FILES_MAX:
+                self._files.pop(next(iter(self._files))).close()
+            self._files[segment] = self._open(segment)
+        return self._files[segment]
 
     def _open(self, segment: int) -> BinaryIO:
         try:
-            return sealed_path(self._path, segment).open("rb")
+            return open_sealed(self._path, segment)
         except FileNotFoundError:
             return self._path.open("rb")  # Not sealed yet. (If it was dropped, the entry is not found.)
 
 
+def _not_there(file: BinaryIO, byte: int, index: int) -> Corrupt:
+    return Corrupt(
+        f"{file.name}, byte {byte}: not entry {index}, which the index has there",
+        hint="see `aip audit verify`",
+    )
+
+
 @contextmanager
-def _transaction(database: sqlite3.Connection) -> Iterator[None]:
-    """A write transaction from its beginning on, so that two processes that catch up take turns."""
-    database.execute("BEGIN IMMEDIATE")
+def _transaction(database: sqlite3.Connection, kind: str = "IMMEDIATE") -> Iterator[None]:
+    """By default a write transaction from its beginning on, so that two processes that catch up take turns."""
+    database.execute(f"BEGIN {kind}")
     try:
         yield
     except BaseException:

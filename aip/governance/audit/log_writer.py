@@ -41,7 +41,8 @@ from ...private_file import cut_file, sync_folder, write_private
 from ...runtime.audit_note import PERSONAL
 from ...settings import Home
 from ...system import sync_data
-from .entry import DROPPED, ERASED, AuditChain, Batch
+from . import archive
+from .entry import ARCHIVED, DROPPED, ERASED, AuditChain, Batch
 from .erasure import Vault
 from .merkle_tree import FileLevels, Tree
 from .message_records import MessageRecordWriter
@@ -52,6 +53,8 @@ from .segments import (
     dropped_before,
     lines,
     log_path,
+    open_sealed,
+    places_of,
     resume,
     sealed_path,
     sealed_ranges,
@@ -191,7 +194,7 @@ class LogWriter:
         covered = [one for one in sealed_ranges(self._path) if one.end <= min(end, self._signed)]
         going = covered[:SEGMENTS_AT_ONCE_MAX]
         for segment in going:
-            self._check_leaves(sealed_path(self._path, segment.first), segment.first, segment.end)
+            self._check_leaves(segment.first, segment.end)
         return going
 
     def drop(self, going: Sequence[SealedRange], at: float, by: str = "") -> None:
@@ -205,9 +208,11 @@ class LogWriter:
         self._levels.sync()
         self.enter(at, DROPPED, self.origin, detail)
         self.sync()
-        for path in paths:
-            path.unlink()
-        sync_folder(self._path.parent)
+        places = [place for one in going for place in places_of(self._path, one.first) if place.exists()]
+        for place in places:
+            place.unlink()
+        for folder in {place.parent for place in places}:
+            sync_folder(folder)
 
     def close(self) -> None:
         """Release the log, without a sync."""
@@ -308,7 +313,8 @@ class LogWriter:
             before = sealed_segments(self._path)
             self._first = self._chain.index
             mark = self._chain.mark("")
-            self._write([self._chain.segment(at, before[-1].path.name if before else "")], mark)
+            after = sealed_path(self._path, before[-1].first).name if before else ""
+            self._write([self._chain.segment(at, after)], mark)
 
     def _write(self, found: Sequence[bytes], mark: Mark) -> int:
         if not found:
@@ -363,9 +369,10 @@ class LogWriter:
         if self._failed:
             raise LogUnwritable(f"the audit log failed earlier: {self._failed}")
 
-    def _check_leaves(self, path: Path, first: int, end: int) -> None:
+    def _check_leaves(self, first: int, end: int) -> None:
         at = first
-        with path.open("rb") as file:
+        with open_sealed(self._path, first) as file:
+            path = file.name
             for leaves in _leaves_at_once(file):
                 if self._tree.leaves(at, len(leaves)) != leaves:
                     raise Corrupt(
@@ -393,7 +400,7 @@ def _whole(found: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class OfflineLog:
-    """The audit log while no platform runs: enter an act, erase a person, drop old segments.
+    """The audit log while no platform runs: enter an act, erase a person, archive or drop old segments.
 
     A context manager, which signs a checkpoint when the block ends without an error. It holds the log as its one writer, so it
     gets `LogHeld` while another process has the log, and a platform that starts meanwhile waits. It checks the log against its
@@ -443,6 +450,18 @@ class OfflineLog:
         if going:
             MessageRecordWriter(self._path, 0).drop(going[-1].end)
         return sum(segment.end - segment.first for segment in going)
+
+    def archive(self, keep_days: float, by: str, now: float, dry_run: bool = False) -> dict[str, int]:
+        """Archive some of the segments that are old enough: repeat until there are no `segments`. A `dry_run` counts all."""
+        going = archive.due(self._path, keep_days, now, self._writer.signed)
+        if not dry_run:
+            going = going[: archive.SEGMENTS_AT_ONCE_MAX]
+        found = archive.summary(self._path, going)
+        if going and not dry_run:
+            self._writer.enter(now, ARCHIVED, self._writer.origin, archive.detail(going, by))
+            self._writer.sync()
+            archive.move(self._path, going)
+        return found
 
     def _sign(self) -> None:
         _sign_durable(self._writer, self._path.parent)

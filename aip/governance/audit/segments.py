@@ -2,6 +2,7 @@
 
     audit.jsonl                  the active segment: new entries are appended to it
     audit-000000000000.jsonl     a sealed segment, named by the index of its first entry; it never changes
+    audit-000000000000.jsonl.gz  the same, which a platform makes of it (`compressed.py`); old ones lie in archive/ (`archive.py`)
     audit.checkpoint             the last signed checkpoint                    audit.vkey         the log's public keys
     audit.witnessed              the last checkpoint that witnesses cosigned   audit.witnesses    their public keys
     audit.tree/0, 1, …           hashes of the Merkle tree by level (`merkle_tree.py`)
@@ -19,22 +20,25 @@ missing. The active segment is never dropped. `LogWriter.drop` does the work.
 
 from __future__ import annotations
 
+import io
+import itertools
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import msgspec
 
 from ...errors import Corrupt, UsageError
+from .compressed import SUFFIX, open_file
 from .entry import LINE_BYTES_MAX, AuditChain, Head, decode_head
 
 INDEX_DIGITS = 12
+ARCHIVE = "archive"
 DAY_S = 86_400.0
 KEEP_DAYS_MIN = (
     183  # EU AI Act, Articles 19(1) and 26(6): automatically generated logs are kept for at least six months.
@@ -67,6 +71,19 @@ def sealed_path(path: Path, first: int) -> Path:
     return path.with_name(f"{path.stem}-{first:0{INDEX_DIGITS}d}{path.suffix}")
 
 
+def compressed_path(path: Path, first: int) -> Path:
+    return path.with_name(sealed_path(path, first).name + SUFFIX)
+
+
+def archived_path(path: Path, first: int) -> Path:
+    return path.parent / ARCHIVE / compressed_path(path, first).name
+
+
+def places_of(path: Path, first: int) -> tuple[Path, ...]:
+    """Where a sealed segment may be, in the order in which it gets there. After a crash it may be in two places."""
+    return sealed_path(path, first), compressed_path(path, first), archived_path(path, first)
+
+
 def checkpoint_path(path: Path) -> Path:
     return path.with_suffix(".checkpoint")
 
@@ -88,13 +105,35 @@ def tree_path(path: Path) -> Path:
 
 
 def sealed_segments(path: Path) -> list[Segment]:
-    """The sealed segments of a log, in order."""
-    form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix))
-    names = os.listdir(path.parent) if path.parent.is_dir() else []
-    found = [(match, name) for name in names if (match := form.fullmatch(name))]
-    return sorted(
-        (Segment(path.parent / name, int(match[1])) for match, name in found), key=lambda s: s.first
-    )
+    """The sealed segments of a log, in order. They may move at any time: read them with `open_sealed`."""
+    here = unarchived_segments(path)  # First, so that one that moves meanwhile is seen.
+    found = {one.first: one for one in (*_segments_in(path.parent / ARCHIVE, path, SUFFIX), *here)}
+    return [found[first] for first in sorted(found)]
+
+
+def unarchived_segments(path: Path) -> list[Segment]:
+    return _segments_in(path.parent, path, f"(?:{SUFFIX})?")
+
+
+def _segments_in(folder: Path, path: Path, ending: str) -> list[Segment]:
+    form = re.compile(re.escape(path.stem) + rf"-(\d{{{INDEX_DIGITS}}})" + re.escape(path.suffix) + ending)
+    names = sorted(os.listdir(folder), reverse=True) if folder.is_dir() else []  # The plain form counts.
+    found = {int(match[1]): name for name in names if (match := form.fullmatch(name))}
+    return [Segment(folder / found[first], first) for first in sorted(found)]
+
+
+def open_sealed(path: Path, first: int) -> BinaryIO:
+    """The sealed segment that begins with entry `first`, wherever it is. Raises `FileNotFoundError`."""
+    *earlier, last = places_of(path, first)
+    for place in earlier:
+        with suppress(FileNotFoundError):
+            return open_file(place)
+    return open_file(last)
+
+
+def is_kept(path: Path, first: int) -> bool:
+    """Whether the log has the sealed segment that begins with entry `first`."""
+    return any(place.exists() for place in places_of(path, first))
 
 
 def is_log(path: Path) -> bool:
@@ -104,24 +143,69 @@ def is_log(path: Path) -> bool:
 
 def sealed_ranges(path: Path) -> list[SealedRange]:
     """The entries of each sealed segment, which ends where the next one, or the active one, begins."""
-    files = [segment.path for segment in sealed_segments(path)] + [path]
-    heads = [head for file in files if (head := first_head(file)) is not None]
-    return [SealedRange(here.index, after.index, after.at) for here, after in pairwise(heads)]
+    return list(ranges_of(path, sealed_segments(path)))
+
+
+def ranges_of(path: Path, segments: Iterable[Segment]) -> Iterator[SealedRange]:
+    """The same for the last sealed segments, each of which is read when its turn comes."""
+    heads = itertools.chain((_sealed_head(path, one.first) for one in segments), map(first_head, [path]))
+    for here, after in itertools.pairwise(head for head in heads if head is not None):
+        yield SealedRange(here.index, after.index, after.at)
 
 
 def first_head(path: Path) -> Head | None:
     """The first entry of a file, or None if the file is missing or has no whole line yet."""
     try:
-        with path.open("rb") as file:
-            line = file.readline(LINE_BYTES_MAX)
+        with open_file(path) as file:
+            return _head_of(file)
     except FileNotFoundError:
         return None
+
+
+def active_first(path: Path) -> int | None:
+    """The first entry of the active segment; None if it has none that can be read."""
+    with _opened(path) as active:
+        return _first_of(active)
+
+
+def last_index(path: Path) -> int | None:
+    """The last entry of the active segment; None if it has none that can be read."""
+    with _opened(path) as active:
+        if active is None:
+            return None
+        active.seek(max(0, active.seek(0, io.SEEK_END) - 2 * LINE_BYTES_MAX))
+        line = active.read().rpartition(b"\n")[0].rpartition(b"\n")[2]
+    try:
+        return decode_head(line).index
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def _sealed_head(path: Path, first: int) -> Head | None:
+    try:
+        with open_sealed(path, first) as file:
+            return _head_of(file)
+    except FileNotFoundError:
+        return None
+
+
+def _first_of(file: BinaryIO | None) -> int | None:
+    try:
+        head = None if file is None else _head_of(file)
+    except Corrupt:
+        return None  # The reader of the line reports it.
+    return None if head is None else head.index
+
+
+def _head_of(file: BinaryIO) -> Head | None:
+    file.seek(0)
+    line = file.readline(LINE_BYTES_MAX)
     if not line.endswith(b"\n"):
         return None
     try:
         return decode_head(line)
-    except msgspec.DecodeError as error:
-        raise Corrupt(f"{path}: not an entry: {error}", hint="see `aip audit verify`") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Corrupt(f"{file.name}: not an entry: {error}", hint="see `aip audit verify`") from None
 
 
 def lines(path: Path, first: int = 0) -> Iterator[bytes]:
@@ -133,19 +217,27 @@ def lines(path: Path, first: int = 0) -> Iterator[bytes]:
 def open_segments(path: Path, first: int = 0) -> Iterator[BinaryIO]:
     """The log's files in order, each positioned at entry `first` or at its beginning, and closed when the next one is read."""
     with _opened(path) as active:
-        inode = os.fstat(active.fileno()).st_ino if active else -1
-        before = sealed_segments(path)
+        begins = _first_of(active) if first else None
+        before = sealed_segments(path) if begins is None or first < begins else []
+        if active and before and _was_sealed(active, path):  # Since it was opened here.
+            begins = _first_of(active)
+            before = [segment for segment in before if begins is None or segment.first < begins]
         for number, segment in enumerate(before, 1):
             if number < len(before) and before[number].first <= first:
                 continue  # It ends before `first`.
-            with segment.path.open("rb") as file:
-                if os.fstat(file.fileno()).st_ino == inode:
-                    continue  # The active segment, which was sealed since it was opened here.
+            with open_sealed(path, segment.first) as file:
                 seek(file, first)
                 yield file
         if active:
             seek(active, first)
             yield active
+
+
+def _was_sealed(active: BinaryIO, path: Path) -> bool:
+    try:
+        return not os.path.samestat(os.fstat(active.fileno()), path.stat())
+    except FileNotFoundError:
+        return True
 
 
 @contextmanager
@@ -162,7 +254,7 @@ def _opened(path: Path) -> Iterator[BinaryIO | None]:
 
 def seek(file: BinaryIO, index: int) -> None:
     """Find the first line whose entry is `index` or later, by binary search."""
-    low, high = 0, os.fstat(file.fileno()).st_size
+    low, high = 0, file.seek(0, io.SEEK_END)
     if index <= 0 or _index_behind(file, 0) >= index:
         file.seek(0)
         return
@@ -226,7 +318,7 @@ def resume(path: Path) -> tuple[AuditChain, int]:
 
 def _read_into(chain: AuditChain, path: Path) -> int:
     size = 0
-    with path.open("rb") as file:
+    with open_file(path) as file:
         for line in iter(lambda: file.readline(LINE_BYTES_MAX), b""):
             if not line.endswith(b"\n"):
                 break

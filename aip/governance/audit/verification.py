@@ -2,10 +2,11 @@
 
 Each problem begins with one of these words:
 
-    changed        the content of a line does not match its hash; a line is no entry, or too long for one
+    changed        the content of a line does not match its hash; a line is no entry, or too long for one; a compressed
+                   segment is damaged
     moved          an entry has another number than the next one: entries are missing, added or in another order
     broken chain   an entry does not follow the one before it
-    missing        the log does not begin with entry 0, and no entry says that retention dropped the others
+    missing        the log does not begin with entry 0, and no entry says that the others were dropped or archived
     cut tail       the log's own signed checkpoint covers more entries than there are
     rewritten      the entries do not have the root that a checkpoint states for them
     rollback       an earlier checkpoint covers more entries than the log now signs: an older tree was signed again
@@ -33,8 +34,8 @@ entry, and logs from before RFC 8785 was followed can be verified.
 
 from __future__ import annotations
 
+import io
 import multiprocessing
-import os
 import signal
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -47,7 +48,10 @@ from typing import BinaryIO
 
 import msgspec
 
+from ...errors import Corrupt
+from .compressed import read_at
 from .entry import (
+    ARCHIVED,
     DROPPED,
     GAP,
     GENESIS,
@@ -78,7 +82,7 @@ RANGE_BYTES = 2**20  # Three thousand entries, a hundredth of a second.
 LINES_AT_ONCE = 256  # So few fit into a core's cache with all that is computed from them.
 PROCESSES_MAX = 16  # The caller does a hundredth of their work, and no disk is faster than so many processes.
 ALONE_BYTES_MAX = 8 * 2**20  # Too little work for a fork: a tenth of a second.
-COUNTED = frozenset({GAP, DROPPED})  # Kinds of the log's own entries whose content matters here.
+COUNTED = frozenset({GAP, DROPPED, ARCHIVED})  # Kinds of the log's own entries whose content matters here.
 
 # Whole lists are compared, since a step of Python for each entry would cost as much as its hashes.
 _HASH, _INDEX, _NUMBER, _PREVIOUS = map(attrgetter, ("hash", "index", "number", "previous"))
@@ -118,11 +122,14 @@ def verify(path: Path, trusted: Iterable[Checkpoint] = (), *, processes: int = 1
     kept = FileLevels(tree_path(path))
     range_check = RangeCheck(kept, kept.size(0), sorted(known))
     check = _LogCheck(report, range_check, known)
-    for file in open_segments(path):
-        if not all(
-            check.append_range(file, *found) for found in checked_ranges(file, range_check, processes)
-        ):
-            break
+    try:
+        for file in open_segments(path):
+            ranges = checked_ranges(file, range_check, processes)
+            if not all(check.append_range(file, *found) for found in ranges):
+                break
+    except Corrupt as error:
+        report.problem(f"changed: {error.message}; what follows was not checked")
+        return report
     check.end()
     _report_roots(report, own, check)
     _report_sizes(report, own, known, check)
@@ -291,7 +298,7 @@ class _LogCheck:
         if head.number != OWN_NUMBER:
             return  # Producers may use any kind; only entries of the log itself count.
         self._report.gaps += head.kind == GAP
-        if head.kind == DROPPED:
+        if head.kind in (DROPPED, ARCHIVED):
             end = msgspec.json.decode(content)["detail"].get("end")
             self._dropped_end = max(self._dropped_end, end if isinstance(end, int) else 0)
 
@@ -441,20 +448,20 @@ def checked_ranges(file: BinaryIO, range_check: RangeCheck, processes: int) -> I
     many = min(processes, PROCESSES_MAX, len(spans))
     if many < 2 or size <= ALONE_BYTES_MAX or threading.active_count() > 1:
         for span in spans:
-            yield span, _read_and_check(file.fileno(), range_check, span)
+            yield span, _read_and_check(file, range_check, span)
         return
-    with _forked(file.fileno(), range_check, [spans[first::many] for first in range(many)]) as readers:
+    with _forked(file, range_check, [spans[first::many] for first in range(many)]) as readers:
         for number, span in enumerate(spans):
             try:
                 found = readers[number % many].recv()
             except (EOFError, OSError):
-                found = _read_and_check(file.fileno(), range_check, span)
+                found = _read_and_check(file, range_check, span)
             yield span, found
 
 
 def _spans(file: BinaryIO) -> Iterator[Span]:
     """Split a file into ranges, each of which ends behind a newline unless a line is too long."""
-    offset, end = 0, os.fstat(file.fileno()).st_size
+    offset, end = 0, file.seek(0, io.SEEK_END)
     while offset < end:
         behind = file.seek(offset + RANGE_BYTES) + len(file.readline(LINE_BYTES_MAX))
         behind = min(behind, end)
@@ -462,12 +469,18 @@ def _spans(file: BinaryIO) -> Iterator[Span]:
         offset = behind
 
 
-def _read_and_check(fd: int, range_check: RangeCheck, span: Span) -> Checked:
-    return range_check(os.pread(fd, span.size, span.offset))
+def _read_and_check(file: BinaryIO, range_check: RangeCheck, span: Span) -> Checked:
+    try:
+        block = read_at(file, span.size, span.offset)
+    except Corrupt:
+        return None  # Reading it line by line finds the place.
+    return range_check(block)
 
 
 @contextmanager
-def _forked(fd: int, range_check: RangeCheck, shares: Sequence[Sequence[Span]]) -> Iterator[list[Connection]]:
+def _forked(
+    file: BinaryIO, range_check: RangeCheck, shares: Sequence[Sequence[Span]]
+) -> Iterator[list[Connection]]:
     """Start a process for each share of the ranges. Each sends its results through a pipe, and waits while it is full."""
     context = multiprocessing.get_context("fork")
     readers, children = [], []
@@ -476,7 +489,7 @@ def _forked(fd: int, range_check: RangeCheck, shares: Sequence[Sequence[Span]]) 
             reader, writer = context.Pipe(duplex=False)
             readers.append(reader)
             child = context.Process(
-                target=_check_share, args=(fd, range_check, share, readers[:], writer), daemon=True
+                target=_check_share, args=(file, range_check, share, readers[:], writer), daemon=True
             )
             child.start()
             children.append(child)
@@ -491,13 +504,17 @@ def _forked(fd: int, range_check: RangeCheck, shares: Sequence[Sequence[Span]]) 
 
 
 def _check_share(
-    fd: int, range_check: RangeCheck, share: Sequence[Span], readers: Sequence[Connection], writer: Connection
+    file: BinaryIO,
+    range_check: RangeCheck,
+    share: Sequence[Span],
+    readers: Sequence[Connection],
+    writer: Connection,
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and ends this process.
     for reader in readers:
         reader.close()  # Only the parent may hold a reading end, so that writes here fail when it ends.
     try:
         for span in share:
-            writer.send(_read_and_check(fd, range_check, span))
+            writer.send(_read_and_check(file, range_check, span))
     except BrokenPipeError:
         return

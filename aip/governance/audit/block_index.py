@@ -1,0 +1,118 @@
+"""The index of sealed segments: for each term, the blocks of entries that have it. `index.py` says what the terms are.
+
+A row for each entry would take three times the room of the compressed log. A block is what begins within 64 KiB of a segment, and
+a term is a 32-bit hash, so a block that is found may have no entry that matches: its reader checks each.
+
+    blocks      where each block lies, and the times of its entries
+    postings    the blocks of each term, by their latest time
+    names       kinds and runs, which queries also name by their beginning
+    begun       effects that had begun and not ended at the end of the last block
+"""
+
+from __future__ import annotations
+
+import heapq
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+from zlib import crc32
+
+SCHEMA = """
+CREATE TABLE blocks (
+    n INTEGER PRIMARY KEY, entries INTEGER NOT NULL, segment INTEGER NOT NULL, byte INTEGER NOT NULL, size INTEGER NOT NULL,
+    earliest REAL NOT NULL, latest REAL NOT NULL
+);
+CREATE INDEX by_span ON blocks (latest - earliest);
+CREATE TABLE postings (term INTEGER, latest REAL, n INTEGER, PRIMARY KEY (term, latest, n)) WITHOUT ROWID;
+CREATE TABLE names (field TEXT, name TEXT, n INTEGER NOT NULL, PRIMARY KEY (field, name)) WITHOUT ROWID;
+CREATE TABLE begun (subject TEXT, key TEXT, n INTEGER NOT NULL, line BLOB NOT NULL, UNIQUE (subject, key));
+"""
+TABLES = ("blocks", "postings", "names", "begun")
+EVERY = 0  # The term of all blocks.
+
+
+class Block(NamedTuple):
+    """`entries` from entry `n` on, in `size` bytes from `byte` on of the segment that begins with entry `segment`."""
+
+    n: int
+    entries: int
+    segment: int
+    byte: int
+    size: int
+    earliest: float
+    latest: float
+
+
+def term(field: str, value: str) -> int:
+    return crc32(f"{field}:{value}".encode(errors="replace")) - 2**31  # Signed, it takes four bytes.
+
+
+class BlockIndex:
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._execute, self._execute_many = database.execute, database.executemany
+
+    def first(self) -> Block | None:
+        return self._one("ASC")
+
+    def last(self) -> Block | None:
+        return self._one("DESC")
+
+    def end(self) -> int:
+        """The first entry behind all blocks."""
+        last = self.last()
+        return 0 if last is None else last.n + last.entries
+
+    def _one(self, order: str) -> Block | None:
+        row = self._execute(f"SELECT * FROM blocks ORDER BY n {order} LIMIT 1").fetchone()  # noqa: S608
+        return None if row is None else Block(*row)
+
+    # Changes
+
+    def add(self, block: Block, terms: Iterable[int], names: Iterable[tuple[str, str]]) -> None:
+        self._execute("INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?)", block)
+        postings = [(one, block.latest, block.n) for one in {EVERY, *terms}]
+        self._execute_many("INSERT INTO postings VALUES (?, ?, ?)", postings)
+        self._execute_many("REPLACE INTO names VALUES (?, ?, ?)", [(*name, block.n) for name in names])
+
+    def effect_began(self, subject: str, key: str, n: int, line: bytes) -> None:
+        self._execute(
+            "INSERT INTO begun VALUES (?, ?, ?, ?) ON CONFLICT (subject, key) DO UPDATE SET n = excluded.n, line = excluded.line",
+            (subject, key, n, line),
+        )
+
+    def effect_ended(self, subject: str, key: str) -> None:
+        self._execute("DELETE FROM begun WHERE subject = ? AND key = ?", (subject, key))
+
+    def forget_before(self, n: int) -> None:
+        """Remove what is known of the segments before the one that begins with entry `n`."""
+        for table in TABLES:
+            self._execute(f"DELETE FROM {table} WHERE n < ?", (n,))  # noqa: S608
+
+    # Look-ups
+
+    def begun(self) -> Iterator[bytes]:
+        """The entries with which open effects began."""
+        return (line for (line,) in self._execute("SELECT line FROM begun ORDER BY rowid"))
+
+    def names(self, field: str, lowest: str, below: str, limit: int) -> list[str]:
+        statement = "SELECT name FROM names WHERE field = ? AND name >= ? AND name < ? LIMIT ?"
+        return [name for (name,) in self._execute(statement, (field, lowest, below, limit))]
+
+    def newest_first(self, terms: Iterable[int], since: float | None, until: float | None) -> Iterator[Block]:
+        """The blocks with one of the terms that may have entries of this time, by their latest time."""
+        (span,) = self._execute("SELECT max(latest - earliest) FROM blocks").fetchone()
+        since, until = float("-inf") if since is None else since, float("inf") if until is None else until
+        statement = (
+            "SELECT blocks.* FROM postings CROSS JOIN blocks USING (n) WHERE term = ? AND postings.latest BETWEEN ? AND ?"
+            " AND earliest < ? ORDER BY postings.latest DESC, postings.n DESC"
+        )
+        latest = until + 2 * (span or 0.0)  # Twice, against rounding.
+        found = [map(Block._make, self._execute(statement, (one, since, latest, until))) for one in terms]
+        merged = heapq.merge(*found, key=lambda block: (block.latest, block.n), reverse=True)
+        return (block for block, _ in groupby(merged))
+
+    def has(self, block: Block, terms: Sequence[int]) -> bool:
+        """Whether a block has one of the terms."""
+        statement = "SELECT 1 FROM postings WHERE term = ? AND latest = ? AND n = ?"
+        return any(self._execute(statement, (one, block.latest, block.n)).fetchone() for one in terms)

@@ -1,0 +1,147 @@
+"""A sealed segment as a gzip file (RFC 1952) that can be read from any offset. `zcat` gives back the segment byte for byte.
+
+    first member    empty; extra field `AI`: version u8 | size of the segment u64 | size of a block u32 | u32 for each member
+    members         one for each block of the segment, with these compressed sizes
+
+Offsets in a compressed segment are those of the plain one, so readers and the index treat both alike. A reader accepts no byte
+that the first member does not account for: `zcat` cannot show other entries than those that were verified. Source: BGZF, in
+section 4.1 of the SAM format specification.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import zlib
+from itertools import accumulate
+from pathlib import Path
+from struct import Struct
+from typing import Any, BinaryIO
+
+from ...errors import Corrupt, FromLater
+from ...private_file import private_file
+
+SUFFIX = ".gz"
+VERSION = 1
+BLOCK_BYTES = 64 * 2**10  # Reading one entry takes one or two blocks. Larger ones are hardly smaller.
+BLOCK_BYTES_MAX = 64 * 2**20  # Of a segment of a terabyte.
+BLOCKS_MAX = 16_000  # An extra field has 64 KiB at most.
+
+_GZIP = 31  # For zlib: with the head and the checksum of gzip.
+_BEGINNING = b"\x1f\x8b\x08\x04\x00\x00\x00\x00\x00\xff"  # Deflate, with an extra field, without a time.
+_FIELD = Struct("<H2sHBQI")
+_EMPTY = b"\x03\x00" + bytes(8)  # Deflate of nothing, its checksum and its size.
+
+
+def _first_member(size_bytes: int, block_bytes: int, sizes: list[int]) -> bytes:
+    field_bytes = _FIELD.size - 6 + 4 * len(sizes)
+    field = _FIELD.pack(field_bytes + 4, b"AI", field_bytes, VERSION, size_bytes, block_bytes)
+    return _BEGINNING + field + Struct(f"<{len(sizes)}I").pack(*sizes) + _EMPTY
+
+
+def compress(plain: Path) -> None:
+    """Replace a sealed segment by its compressed form, which is durable before the plain one goes. Raises `OSError`."""
+    with plain.open("rb") as source, private_file(plain.with_name(plain.name + SUFFIX), replace=True) as file:
+        size_bytes = os.fstat(source.fileno()).st_size
+        block_bytes = max(BLOCK_BYTES, -(-size_bytes // BLOCKS_MAX))
+        sizes = [0] * -(-size_bytes // block_bytes)
+        file.write(_first_member(size_bytes, block_bytes, sizes))
+        for number in range(len(sizes)):
+            # Short matches within hashes cost more than they save.
+            deflater = zlib.compressobj(wbits=_GZIP, strategy=zlib.Z_FILTERED)
+            sizes[number] = file.write(deflater.compress(source.read(block_bytes)) + deflater.flush())
+        file.seek(0)
+        file.write(_first_member(size_bytes, block_bytes, sizes))
+    plain.unlink()
+
+
+class _Blocks(io.RawIOBase):
+    """Reads with `pread`, so a forked process has a position of its own."""
+
+    def __init__(self, path: Path) -> None:
+        self.name = str(path)
+        self._file = -1
+        self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._position = 0
+        self._last = -1, b""
+        try:
+            self._read_first_member()
+        except BaseException:
+            self.close()
+            raise
+
+    def _read_first_member(self) -> None:
+        fixed_bytes = len(_BEGINNING) + _FIELD.size
+        data = os.pread(self._file, fixed_bytes + 4 * BLOCKS_MAX + len(_EMPTY), 0)
+        if len(data) < fixed_bytes or not data.startswith(_BEGINNING):
+            raise self._damaged("not a segment that AIP has compressed")
+        *_, version, self._size_bytes, self._block_bytes = _FIELD.unpack_from(data, len(_BEGINNING))
+        if version > VERSION:
+            raise FromLater(f"{self.name} has version {version} of its format, which this AIP does not know")
+        count = -(-self._size_bytes // max(self._block_bytes, 1))
+        if self._block_bytes > BLOCK_BYTES_MAX or count > BLOCKS_MAX or fixed_bytes + 4 * count > len(data):
+            raise self._damaged("its table of blocks is damaged")
+        sizes = list(Struct(f"<{count}I").unpack_from(data, fixed_bytes))
+        first = _first_member(self._size_bytes, self._block_bytes, sizes)
+        self._offsets = list(accumulate(sizes, initial=len(first)))
+        if not data.startswith(first) or self._offsets[-1] != os.fstat(self._file).st_size:
+            raise self._damaged("it does not have the blocks that its table names")
+
+    def _block(self, number: int) -> bytes:
+        if self._last[0] != number:
+            begins, ends = self._offsets[number : number + 2]
+            size_bytes = min(self._block_bytes, self._size_bytes - number * self._block_bytes)
+            inflater = zlib.decompressobj(_GZIP)
+            try:
+                block = inflater.decompress(os.pread(self._file, ends - begins, begins), size_bytes + 1)
+            except zlib.error as error:
+                raise self._damaged(f"the block at byte {begins} is damaged ({error})") from None
+            if len(block) != size_bytes or not inflater.eof or inflater.unused_data:
+                raise self._damaged(f"the block at byte {begins} does not have its size")
+            self._last = number, block
+        return self._last[1]
+
+    def _damaged(self, why: str) -> Corrupt:
+        return Corrupt(f"{self.name}: {why}", hint="restore the file from a backup; see `aip audit verify`")
+
+    def readinto(self, buffer: Any) -> int:
+        if self._position >= self._size_bytes:
+            return 0
+        number, at = divmod(self._position, self._block_bytes)
+        part = memoryview(self._block(number))[at : at + len(buffer)]
+        buffer[: len(part)] = part
+        self._position += len(part)
+        return len(part)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size_bytes)[whence]
+        return self._position
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+        super().close()
+
+
+def open_file(path: Path) -> BinaryIO:
+    """A segment for reading, compressed or not. Reading a damaged compressed one raises `Corrupt`."""
+    return io.BufferedReader(_Blocks(path), BLOCK_BYTES) if is_compressed(path) else path.open("rb")
+
+
+def is_compressed(path: Path | str) -> bool:
+    return str(path).endswith(SUFFIX)
+
+
+def read_at(file: BinaryIO, size_bytes: int, offset: int) -> bytes:
+    """Bytes of a segment that `open_file` opened, also in a forked process."""
+    if not is_compressed(file.name):
+        return os.pread(file.fileno(), size_bytes, offset)
+    file.seek(offset)
+    return file.read(size_bytes)
