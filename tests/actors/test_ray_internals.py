@@ -9,19 +9,21 @@ import ast
 import inspect
 import os
 import pkgutil
+import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
 import ray
 
 from aip.actors import doctor, peers
-from aip.actors.launch import fork_server, ray_job, record, worker
+from aip.actors.launch import fork_server, processes, ray_head, ray_job, record, worker
 from aip.cluster import kuberay
 
 RAY = Path(ray.__file__).parent
-PRIVATE = ("ray._", "ray.autoscaler.v2.", "ray.experimental.")
+PRIVATE = ("ray._", "ray.autoscaler.v2.", "ray.core.", "ray.experimental.")
 # Names that are imported, called or replaced, with the parameters on which a caller relies.
 NAMES = {
     "ray._private.authentication.http_token_authentication:get_auth_headers_if_auth_enabled": [
@@ -59,19 +61,78 @@ MODULES = [
     *(name for name in fork_server.LATE_IMPORTS if name.startswith("ray.")),
     *ray_job.VERBOSE_MODULES,
 ]
-# Marks, flags, variables, and a function whose import takes seconds, each with a file of Ray that has it.
+# Marks, flags, names of files and processes, and a function whose import takes seconds, each with a file of Ray that has it.
 WORDS = {
     "__ray_tracing_wrapped__": "util/tracing/tracing_helper.py",
     "def main():": "scripts/scripts.py",
-    "RAY_START_HOOK": "scripts/scripts.py",
-    "RAY_AUTH_SKIP_METRICS": "_private/authentication/authentication_utils.py",
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "_private/ray_constants.py",
+    **{f"--{name}": "scripts/scripts.py" for name in ray_head.AGENT_PORTS},
+    "ray-dashboard-": "dashboard/subprocesses/module.py",
+    "session_{date_str}_{os.getpid()}": "_private/node.py",
+    '"sockets"': "_private/node.py",
+    'default_prefix="raylet"': "_private/node.py",
+    'default_prefix="plasma_store"': "_private/node.py",
+    "REPORTER_UPDATE_INTERVAL_MS": "dashboard/modules/reporter/reporter_consts.py",
+    "head_start_ray_commands": "autoscaler/ray-schema.json",
     "--runtime-env-hash": "_private/workers/default_worker.py",
     "--node_id=": "_private/services.py",
     "--node_ip_address=": "_private/services.py",
     "--gcs-address=": "_private/services.py",
     "--python_worker_command=": "_private/services.py",
 }
+GCS, RAYLET = "core/src/ray/gcs/gcs_server", "core/src/ray/raylet/raylet"
+CONSTANTS = "_private/ray_constants.py"
+# Variables of the environment that the platform sets or reads, each with a file of Ray that reads it.
+VARIABLES = {
+    "RAY_ADDRESS": CONSTANTS,
+    "RAY_AUTH_MODE": "_private/authentication/authentication_token_setup.py",
+    "RAY_AUTH_SKIP_METRICS": "_private/authentication/authentication_utils.py",
+    "RAY_AUTH_TOKEN": RAYLET,
+    "RAY_AUTH_TOKEN_PATH": RAYLET,
+    "RAY_CLOUD_INSTANCE_ID": RAYLET,
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": CONSTANTS,
+    "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": CONSTANTS,
+    "RAY_JOB_ID": RAYLET,
+    "RAY_JOB_STOP_WAIT_TIME_S": "dashboard/modules/job/job_supervisor.py",
+    "RAY_NODE_TYPE_NAME": RAYLET,
+    "RAY_RAYLET_PID": RAYLET,
+    "RAY_REDIS_ADDRESS": "scripts/scripts.py",
+    "RAY_ROTATION_BACKUP_COUNT": "_private/node.py",
+    "RAY_ROTATION_MAX_BYTES": "_private/node.py",
+    "RAY_SERVE_ENABLE_HA_PROXY": "serve/_private/constants.py",
+    "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "serve/_private/constants.py",
+    "RAY_SERVE_THROUGHPUT_OPTIMIZED": "serve/_private/constants.py",
+    "RAY_START_HOOK": "scripts/scripts.py",
+    "RAY_TLS_CA_CERT": "_common/tls_utils.py",
+    "RAY_TLS_SERVER_CERT": "_common/tls_utils.py",
+    "RAY_TLS_SERVER_KEY": "_common/tls_utils.py",
+    "RAY_UP_enable_autoscaler_v2": "autoscaler/_private/commands.py",
+    "RAY_USAGE_STATS_ENABLED": "_common/usage/usage_constants.py",
+    "RAY_USE_TLS": "_common/tls_utils.py",
+    "RAY_enable_autoscaler_v2": GCS,
+    "RAY_external_storage_namespace": GCS,
+    "RAY_gcs_rpc_server_reconnect_timeout_s": GCS,
+    "RAY_health_check_failure_threshold": GCS,
+    "RAY_health_check_period_ms": GCS,
+    "RAY_health_check_timeout_ms": GCS,
+    "RAY_maximum_gcs_dead_worker_cached_count": GCS,
+    "RAY_maximum_gcs_destroyed_actor_cached_count": GCS,
+    "RAY_prestart_worker_first_driver": GCS,
+    "RAY_worker_niceness": GCS,
+}
+# Manifests are only checked for these, which KubeRay's operator sets.
+OF_KUBERAY = {
+    "RAY_CLUSTER_NAME",
+    "RAY_CLUSTER_NAMESPACE",
+    "RAY_ROLE",
+    "RAY_gcs_storage",
+    "RAY_gcs_storage_path",
+}
+
+
+@cache
+def sources() -> list[str]:
+    folders = (Path(peers.__file__).parent, Path(kuberay.__file__).parents[1])
+    return [path.read_text() for folder in folders for path in folder.rglob("*.py")]
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -81,19 +142,35 @@ def test_ray_has_each_private_name(name: str) -> None:
         assert set(NAMES[name]) <= inspect.signature(found).parameters.keys()
 
 
-def test_each_private_import_of_the_platform_is_listed() -> None:
-    listed = [f"{name.replace(':', '.')}." for name in NAMES]
-    imported = {
-        f"{node.module}.{alias.name}."
-        for path in Path(peers.__file__).parent.rglob("*.py")
-        if "from ray" in (text := path.read_text())
-        for node in ast.walk(ast.parse(text))
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-    }
-    private = {name for name in imported if name.startswith(PRIVATE)}
+def test_each_private_name_in_the_platform_is_listed() -> None:
+    """Imported ones, those reached through `ray.`, and those in strings."""
+    listed = [f"{name.replace(':', '.')}." for name in (*NAMES, *MODULES)]
+    used = set()
+    for text in (text for text in sources() if re.search(r"\b(from|import) ray\b|\"ray\.", text)):
+        used |= set(re.findall(r"\bray(?:\.\w+)+", text))
+        imports = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.ImportFrom)]
+        used |= {f"{node.module}.{alias.name}" for node in imports for alias in node.names}
+    private = {f"{name}." for name in used if name.startswith(PRIVATE)}
     assert private
     assert not {name for name in private if not any(known.startswith(name) for known in listed)}
+
+
+def test_ray_reads_each_variable_that_the_platform_sets() -> None:
+    """Ray ignores a variable that it does not know. Those in lower case are settings of its C++ programs."""
+    ours = {name for text in sources() for name in re.findall(r'"(RAY_\w+)["=]', text)} - OF_KUBERAY
+    assert ours == set(VARIABLES)
+    unknown = []
+    for file in set(VARIABLES.values()):
+        content, prefix = (RAY / file).read_bytes(), "RAY_" if file == GCS else ""
+        names = [name for name in VARIABLES if VARIABLES[name] == file]
+        unknown += [name for name in names if name.removeprefix(prefix).encode() not in content]
+    assert sorted(unknown) == []
+
+
+def test_ray_has_the_programs_by_which_its_processes_are_recognised() -> None:
+    files = [part for part, _ in processes.RAY_COMMANDS if "/" in part]
+    places = (RAY, RAY / "_private", RAY / "core" / "src" / "ray")
+    assert [file for file in files if not any((place / file).is_file() for place in places)] == []
 
 
 @pytest.mark.parametrize("name", MODULES)
@@ -115,6 +192,13 @@ def test_the_constants_that_are_copied_from_ray_are_its_own() -> None:
     assert ray.JobID.nil().hex() == fork_server.NO_JOB
     assert ray.__version__.startswith(f"{doctor.RAY_VERSION}.")
     assert kuberay.RAY.startswith(f"{doctor.RAY_VERSION}.")
+
+
+def test_the_autoscaler_reports_its_requests_in_the_fields_that_are_read() -> None:
+    from ray.core.generated.autoscaler_pb2 import ClusterResourceState
+
+    state = ClusterResourceState()
+    assert not state.cluster_resource_constraints.add().resource_requests.add().request.resources_bundle
 
 
 def test_ray_asks_for_a_token_by_default() -> None:

@@ -8,23 +8,14 @@ import zipfile
 from pathlib import Path
 
 import pytest
-
-ROOT = Path(__file__).parents[2]
+from wheel_kit import ROOT, build
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The content of the wheel, in a folder of its own."""
     place = tmp_path_factory.mktemp("wheel")
-    source = place / "source"  # Setuptools writes beside what it packs.
-    subprocess.run(["git", "clone", "--quiet", "--shared", ROOT, source], check=True)
-    changed = subprocess.run(["git", "diff", "HEAD"], cwd=ROOT, check=True, capture_output=True).stdout
-    if changed:
-        subprocess.run(["git", "apply"], cwd=source, input=changed, check=True)
-    build = ["pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", place, source]
-    subprocess.run([sys.executable, "-m", *build], check=True)
-    (wheel,) = place.glob("*.whl")
-    zipfile.ZipFile(wheel).extractall(place / "installed")
+    zipfile.ZipFile(build(place)).extractall(place / "installed")
     return place / "installed"
 
 

@@ -1,0 +1,202 @@
+"""pyproject.toml declares what the code imports, and the locks install on every supported system. No test needs a network."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import sys
+import tomllib
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging import tags
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from aip import extras
+
+ROOT = Path(__file__).parents[2]
+LOCKS = ROOT / "configs" / "locks"
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
+GLIBC, MACOS = 34, (15, 0)  # The oldest, as docs/operate/install.md names them.
+SYSTEMS = [("Linux", "x86_64"), ("Linux", "aarch64"), ("Darwin", "arm64")]
+# The files that may import the packages of an extra.
+USERS = {
+    "azure": ("aip/models/cloud.py",),
+    "bedrock": ("aip/models/cloud.py",),
+    "embed": ("aip/memory/embedding.py",),
+    "langgraph": ("aip/adapters/langgraph",),
+    "opa": ("aip/governance/policy/opa_client.py",),
+    "openai": ("aip/adapters/chat_completions.py",),
+    "openai-agents": ("aip/adapters/openai_agents.py",),
+    "otel": ("aip/telemetry/otel.py",),
+    "pydantic-ai": ("aip/adapters/pydantic_ai.py",),
+    "releases": ("aip/deployment/releases/", "aip/cli/release.py"),
+    "tee": ("aip/compute/attestation/tdx.py",),
+    "threshold": ("aip/threshold/bls.py",),
+    "vertex": ("aip/models/cloud.py",),
+}
+BY_NAME = re.compile(r"""(?:import_module|find_spec)\("([\w.]+)"\)""")
+
+
+def declared(extra: str = "") -> dict[str, Requirement]:
+    found = map(Requirement, PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"])
+    return {canonicalize_name(one.name): one for one in found if one.name != PROJECT["name"]}
+
+
+def pins(kind: str) -> list[Requirement]:
+    lines = (LOCKS / f"{kind}.txt").read_text().splitlines()
+    return [Requirement(line.removesuffix("\\")) for line in lines if line[:1].isalnum()]
+
+
+def version_of(pin: Requirement) -> str:
+    (exact,) = pin.specifier
+    return exact.version
+
+
+# Imports -------------------------------------------------------------------------------------------------------------------
+
+
+def imports_of(text: str) -> Iterator[str]:
+    yield from BY_NAME.findall(text)
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+@cache
+def providers() -> dict[str, set[str]]:
+    """Installed distributions by the modules and packages in which they have files. Several share `google`, for example."""
+    found = defaultdict(set)
+    for one in metadata.distributions():
+        name = canonicalize_name(one.name)
+        for path in set(re.findall(r"^([\w/]+)[\w.-]*\.(?:py|so),", one.read_text("RECORD") or "", re.M)):
+            while path and name not in found[path]:
+                found[path].add(name)
+                path = path.rpartition("/")[0]
+    return found
+
+
+def provider_of(module: str) -> str:
+    """The distribution of a module; its first name if none is installed, as on a system that needs none."""
+    parts = module.split(".")
+    for end in range(len(parts), 0, -1):
+        if found := providers().get("/".join(parts[:end])):
+            return " or ".join(sorted(found))
+    return canonicalize_name(parts[0])
+
+
+@cache
+def imported() -> dict[str, set[str]]:
+    """The product's files by the distributions that they import."""
+    ours = {"aip", "actors", *sys.stdlib_module_names}
+    found = defaultdict(set)
+    for path in [*(ROOT / "aip").rglob("*.py"), *(ROOT / "actors").rglob("*.py")]:
+        for module in imports_of(path.read_text()):
+            if module.partition(".")[0] not in ours:
+                found[provider_of(module)].add(str(path.relative_to(ROOT)))
+    return dict(found)
+
+
+def test_each_import_is_required_or_in_an_extra_of_its_file() -> None:
+    allowed = dict.fromkeys(declared(), ("",))
+    allowed |= {name: files for extra, files in USERS.items() for name in declared(extra)}
+    undeclared = [
+        f"{file} imports {name}"
+        for name, files in imported().items()
+        for file in files
+        if not file.startswith(allowed.get(name, ()))
+    ]
+    assert sorted(undeclared) == []
+
+
+def test_each_dependency_is_imported() -> None:
+    assert {*USERS, "dev"} == set(PROJECT["optional-dependencies"])
+    names = {name for extra in ("", *USERS) for name in declared(extra)}
+    assert names - set(imported()) == {"packaging"}  # examples/release-gate imports it.
+
+
+def test_each_module_of_an_extra_comes_with_that_extra() -> None:
+    for module, extra in extras.BY_MODULE.items():
+        assert providers()[module] & set(declared(extra)), module
+
+
+def test_the_policy_engines_are_pinned_to_the_versions_that_the_certificates_name() -> None:
+    """With another version each process would compare the engines again before its first decision."""
+    engine, reference = (version_of(declared()[name]) for name in ("gordon-to-regorus", "regopy"))
+    certificates = [json.loads(path.read_text()) for path in (ROOT / "policies").rglob(".certificate.json")]
+    assert {(one["engine"], one["reference"]) for one in certificates} == {
+        (f"regorus {engine}", f"rego-cpp {reference}")
+    }
+
+
+# Locks ---------------------------------------------------------------------------------------------------------------------
+
+
+def accepted_tags(system: str, machine: str, python: str) -> set[tags.Tag]:
+    if system == "Darwin":
+        platforms = list(tags.mac_platforms(MACOS, machine))
+    else:
+        names = [*(f"_2_{minor}" for minor in range(5, GLIBC + 1)), "1", "2010", "2014"]
+        platforms = [f"manylinux{name}_{machine}" for name in names]
+    version, short = tuple(map(int, python.split("."))), f"cp{python.replace('.', '')}"
+    return {*tags.cpython_tags(version, [short], platforms), *tags.compatible_tags(version, short, platforms)}
+
+
+def markers(system: str, machine: str, python: str, patch: int) -> dict[str, str]:
+    return {
+        "platform_system": system,
+        "sys_platform": system.lower(),
+        "platform_machine": machine,
+        "python_version": python,
+        "python_full_version": f"{python}.{patch}",
+    }
+
+
+@cache
+def wheels() -> dict[str, set[tags.Tag]]:
+    rows = [line.split() for line in (LOCKS / "wheels.txt").read_text().splitlines()[1:]]
+    return {pin: {tag for text in texts for tag in tags.parse_tag(text)} for pin, *texts in rows}
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+@pytest.mark.parametrize(("system", "machine"), SYSTEMS)
+def test_each_locked_package_has_a_wheel(system: str, machine: str, python: str) -> None:
+    accepted = accepted_tags(system, machine, python)
+    environments = [markers(system, machine, python, patch) for patch in (0, 99)]
+    needed = {
+        f"{pin.name}=={version_of(pin)}"
+        for pin in [*pins("runtime"), *pins("dev")]
+        if pin.marker is None or any(map(pin.marker.evaluate, environments))
+    }
+    assert needed <= set(wheels()), "run scripts/lock"
+    assert sorted(pin for pin in needed if not wheels()[pin] & accepted) == []
+
+
+def test_the_named_pythons_are_those_that_may_install() -> None:
+    required = Requirement(f"python{PROJECT['requires-python']}").specifier
+    assert list(required.filter(f"3.{minor}" for minor in range(30))) == PYTHONS
+
+
+@pytest.mark.parametrize(("kind", "with_extras"), [("runtime", ()), ("dev", (*USERS, "dev"))])
+def test_the_lock_satisfies_pyproject(kind: str, with_extras: tuple[str, ...]) -> None:
+    locked = defaultdict(list)
+    for pin in pins(kind):
+        locked[pin.name].append(version_of(pin))
+    for extra in ("", *with_extras):
+        for name, wanted in declared(extra).items():
+            assert locked[name], f"{name}: run scripts/lock"
+            assert all(one in wanted.specifier for one in locked[name]), f"{name}: run scripts/lock"
+
+
+@pytest.mark.parametrize("name", ["runtime.txt", "dev.txt", "wheels.txt"])
+def test_a_lock_names_no_index(name: str) -> None:
+    assert "://" not in (LOCKS / name).read_text()
