@@ -29,7 +29,7 @@ BODY_PROBLEMS = ("user.usage", "payload.malformed", "payload.too_large", "payloa
 ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
 REFERENCE = "#/components/schemas/{model}"
 PROBLEM: Json = {
-    "description": "An error (RFC 9457). `code` identifies it; docs/operate/gateway.md lists the codes of the gateway.",
+    "description": "An error (RFC 9457). `code` identifies it; docs/reference/errors.md lists the codes.",
     "type": "object",
     "required": ["type", "title", "status", "detail", "code", "retryable", "hint", "details"],
     "properties": {

@@ -1,6 +1,6 @@
 """The routes of the gateway: `/v1`, the platform as REST, and the public key of agents' identities.
 
-docs/operate/gateway.md describes the requests and answers of each path. Each handler checks the role and scope that it needs.
+The OpenAPI document (`openapi.py`) describes the requests of each path. Each handler checks the role and scope that it needs.
 """
 
 from __future__ import annotations
