@@ -169,7 +169,7 @@ def test_what_was_imported_can_be_imported() -> None:
 
 @pytest.mark.parametrize(
     "path",
-    sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("examples/**/*.py"), ROOT / "README.md"]),
+    sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py"), ROOT / "README.md"]),
     ids=lambda p: p.name,
 )
 def test_what_documents_and_examples_import_is_there(path: Path) -> None:
