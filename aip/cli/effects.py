@@ -71,7 +71,7 @@ def effects() -> None:
     """,
 )
 def list_connectors() -> None:
-    """List the connectors in force, what they allow, and how many effects are kept. Secrets are shown by name only."""
+    """List the connectors in force, what they allow, and how many effects are queued. Secrets are shown by name only."""
     session = current_session()
     with connectors_in_force(session) as found:
         kept = _kept(found)
@@ -118,7 +118,7 @@ def describe(connector: str, request: str) -> None:
 
 @effects.command("reload", examples="aip effects reload")
 def reload() -> None:
-    """Bring effects.yaml into force. If it is invalid, nothing changes; running effects finish with the old settings."""
+    """Reload effects.yaml. If it is invalid, nothing changes; running effects finish with the old settings."""
     session = current_session()
     with session.local_platform() as platform:
         read_config(file_of(session))  # An invalid file needs no gateway to be refused.
@@ -137,7 +137,7 @@ def reload() -> None:
 )
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
 def check(path: Path | None) -> None:
-    """Check a file of connectors, by default effects.yaml of the home. Exit code 3 if it is invalid.
+    """Check a file of connectors, by default AIP_HOME/effects.yaml. Exit code 3 if it is invalid.
 
     A secret, folder or program that is missing on this machine is a warning, which does not change the exit code.
     """

@@ -92,14 +92,16 @@ def idempotency_key(request: Request) -> str:
     """The header as it was sent, with quotation marks; "" where there is none."""
     key = request.headers.get("idempotency-key", "")
     if len(key) > KEY_CHARS_MAX:
-        raise UsageError(f"an Idempotency-Key has {KEY_CHARS_MAX} characters at most", hint="send a UUID")
+        raise UsageError(
+            f"the Idempotency-Key is too long: the limit is {KEY_CHARS_MAX} characters", hint="send a UUID"
+        )
     return key
 
 
 def int_parameter(request: Request, name: str, default: int) -> int:
     text = request.query_params.get(name, str(default))
     if not text.isdecimal() or len(text) > 15:
-        raise UsageError(f"{name} is no number: {text[:50]!r}")
+        raise UsageError(f"{name} is not a number: {text[:50]!r}")
     return int(text)
 
 
@@ -108,7 +110,7 @@ def float_parameter(request: Request, name: str) -> float | None:
     try:
         return float(text) if text else None
     except ValueError:
-        raise UsageError(f"{name} is no number: {text[:50]!r}") from None
+        raise UsageError(f"{name} is not a number: {text[:50]!r}") from None
 
 
 def bool_parameter(request: Request, name: str) -> bool:

@@ -240,7 +240,7 @@ class CheckpointTable:
         if known.forgets:
             if self._succession.successor(agent):
                 return None
-            raise Fenced(f"{agent} goes on with its state from before", current=incarnation)
+            raise Fenced(f"{agent} continues with its state from before", current=incarnation)
         if known.state is not None and len(state) > WHOLE_BYTES:
             before, after = _kept(known.state, state)
             if 2 * (before + after) > len(state):
@@ -300,7 +300,7 @@ class CheckpointTable:
                 f"{agent}: incarnation {incarnation} is not the current one ({current})", current=current
             )
         if known.state is None and self._predecessors(agent):
-            raise Fenced(f"{agent} goes on with what its older version left", current=incarnation)
+            raise Fenced(f"{agent} continues with what its older version left", current=incarnation)
         return known
 
     # Upgrades -------------------------------------------------------------------------------------------------------
@@ -336,7 +336,7 @@ class CheckpointTable:
         if share < has:
             raise UsageError(
                 f"{successor} has {has} % of the agents already",
-                hint="a share only grows: take the upgrade back with --back, and begin again with less",
+                hint="a share only grows: roll the upgrade back with --back, and begin again with less",
             )
         in_charge = self.in_charge(older)
         for kind in dict.fromkeys(in_charge.values()):
@@ -345,8 +345,8 @@ class CheckpointTable:
                 if (successor, share) == (trial.before, ALL):
                     return ReturnRecord(kind, before=False)
                 raise UsageError(
-                    f"{kind} is on trial with {trial.share} % of the agents",
-                    hint="let it have all with --share 100%, or take it back with --back; then upgrade again",
+                    f"{kind} is a canary for {trial.share} % of the agents",
+                    hint="promote it with --share 100%, or roll it back with --back; then upgrade again",
                 )
         if seen is not None and seen != in_charge:
             raise UsageError(
@@ -375,7 +375,7 @@ class CheckpointTable:
         """The record that takes back the last upgrade to this version. Raises `NotFound` if that is not possible."""
         if successor not in self._succession.upgrades:
             raise NotFound(
-                f"there is no upgrade to {successor} that could be taken back",
+                f"there is no upgrade to {successor} that could be rolled back",
                 hint="it is final a day after all agents have moved: upgrade with the older code instead",
             )
         return ReturnRecord(successor, before)

@@ -129,7 +129,7 @@ def test_a_person_without_a_name_cannot_be_erased(vault):
 def test_sealed_values_that_are_spelt_otherwise_are_not_what_was_sealed(log, vault, harm):
     entry = next(read(log.path))
     entry["detail"]["personal"]["sealed"] = harm(entry["detail"]["personal"]["sealed"])
-    with pytest.raises(Corrupt, match="not what was sealed"):
+    with pytest.raises(Corrupt, match="fail authentication"):
         vault.opened(entry)
 
 

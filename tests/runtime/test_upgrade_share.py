@@ -104,7 +104,7 @@ def test_a_second_upgrade_is_refused_while_one_is_on_trial_or_came_first() -> No
     shard = Shard()
     shard.keep(shard.table.decide_succeed(NEW, [OLD], 10))
     for share in (10, ALL):
-        with pytest.raises(UsageError, match="on trial with 10 %"):
+        with pytest.raises(UsageError, match="a canary for 10 %"):
             shard.table.decide_succeed(NEWER, [NEW, OLD], share)
     shard.succeed(OLD, NEW)  # The same command with the older code goes back.
     assert shard.table.upgrades() == {}

@@ -52,7 +52,8 @@ def trace(address: RunAddress, send: bool, content: bool) -> None:
     is_otlp = chosen_output(click.get_current_context()) == OTLP
     if content and not (send or is_otlp):
         raise UsageError(
-            "--content is for spans", hint=f"add --export or -o {OTLP}; to read them: aip transcript list"
+            "--content only applies to spans",
+            hint=f"add --export or -o {OTLP}; to read them: aip transcript list",
         )
     with session.runs() as known:
         run_id = address.find(known)

@@ -112,14 +112,14 @@ class Vault:
                 sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], _bound_to(entry["kind"], personal["key"])
             )
         except (InvalidTag, ValueError):
-            raise Corrupt(f"entry {entry['index']}: its personal values are not what was sealed") from None
+            raise Corrupt(f"entry {entry['index']}: its personal values fail authentication") from None
         opened: dict[str, Any] = msgspec.json.decode(plain)
         return opened
 
     def key_id(self, person: str) -> str | None:
         """The id of the person's key, for the entry about an erasure. None if the person has no key."""
         if not is_person(person):
-            raise InvalidPayload(f"a person's name has 1 to {PERSON_CHARS_MAX} characters")
+            raise InvalidPayload(f"a person's name must have 1 to {PERSON_CHARS_MAX} characters")
         known = self._keys.of(person)
         return known[0] if known else None
 
