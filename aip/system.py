@@ -95,7 +95,8 @@ def usable_cpus() -> int:
     """The number of processors that this process may run on."""
     if sys.platform == "linux":
         return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+    else:
+        return os.cpu_count() or 1
 
 
 def ephemeral_port_min() -> int:
