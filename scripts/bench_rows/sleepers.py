@@ -85,8 +85,14 @@ async def _step(step: str, folder: Path, agents: int) -> dict[str, float]:
             assert answer.state == (b"%d." % number).ljust(STATE_BYTES)
         found["wake_s"] = quantile(times, 0.5)
     await journal.close(snapshot=True)
-    most = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return {**found, "mib": most / (MIB if sys.platform == "darwin" else 2**10)}
+    return {**found, "mib": _most_mib()}
+
+
+def _most_mib() -> float:
+    """The highest resident set. On Linux `getrusage` would count that of the parent process too."""
+    if sys.platform != "linux":
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / MIB
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 2**10
 
 
 if __name__ == "__main__":
