@@ -50,7 +50,8 @@ def trim(folder: Path, seen: set[str], is_alive: Callable[[int], bool] = psutil.
     )
     going = {worker: pid for _, worker, pid in ended[ENDED_KEPT_MAX:] if worker in seen}
     for pid in going.values():
-        (folder / "events" / f"event_CORE_WORKER_{pid}.log").unlink(missing_ok=True)
+        for events in (f"events/event_CORE_WORKER_{pid}.log", f"export_events/event_EXPORT_TASK_{pid}.log"):
+            (folder / events).unlink(missing_ok=True)
     for name in names:
         if (found := _WORKER.search(name)) and found[0] in going:
             (folder / name).unlink(missing_ok=True)

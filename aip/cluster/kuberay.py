@@ -243,7 +243,13 @@ def _groups(spec: ClusterSpec) -> list[Json]:
 
 def _container(spec: ClusterSpec, name: str, *, cpu: str, memory: str) -> Json:
     size = {"cpu": cpu, "memory": memory}
-    environment = {"AIP_HOME": HOME, "RAY_USAGE_STATS_ENABLED": "0", **node.SILENCE, **node.OPEN_METRICS}
+    environment = {
+        "AIP_HOME": HOME,
+        "RAY_USAGE_STATS_ENABLED": "0",
+        **node.SILENCE,
+        **node.OPEN_METRICS,
+        **node.ENDED_KEPT,
+    }
     return {
         "name": name,
         "image": spec.image,

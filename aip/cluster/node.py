@@ -30,6 +30,11 @@ SILENCE = {
 }
 # Otherwise Prometheus needs Ray's token, which is also the right to run code on every node, and sends it without TLS.
 OPEN_METRICS = {"RAY_AUTH_SKIP_METRICS": "1"}
+# Ray's control store keeps 100,000 actors and workers that have ended, and each run is one.
+ENDED_KEPT = {
+    "RAY_maximum_gcs_destroyed_actor_cached_count": "100",
+    "RAY_maximum_gcs_dead_worker_cached_count": "100",
+}
 SECRETS = "~/.aip/ray"  # On the nodes: token and certificates, brought by rsync over ssh.
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file among them, where Redis asks for one.
 
@@ -43,6 +48,7 @@ def environment(spec: ClusterSpec) -> dict[str, str]:
         "RAY_USAGE_STATS_ENABLED": "0",
         **SILENCE,
         **OPEN_METRICS,
+        **ENDED_KEPT,
     }
     if spec.environment:
         found["PATH"] = f"{spec.environment.replace('~', '$HOME')}/bin:$PATH"

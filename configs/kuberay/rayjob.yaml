@@ -71,6 +71,10 @@ spec:
                   value: '4'
                 - name: RAY_AUTH_SKIP_METRICS
                   value: '1'
+                - name: RAY_maximum_gcs_destroyed_actor_cached_count
+                  value: '100'
+                - name: RAY_maximum_gcs_dead_worker_cached_count
+                  value: '100'
               resources:
                 requests:
                   cpu: '2'
@@ -142,6 +146,10 @@ spec:
                     value: '4'
                   - name: RAY_AUTH_SKIP_METRICS
                     value: '1'
+                  - name: RAY_maximum_gcs_destroyed_actor_cached_count
+                    value: '100'
+                  - name: RAY_maximum_gcs_dead_worker_cached_count
+                    value: '100'
                   - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                     value: '45'
                 resources:
@@ -187,6 +195,10 @@ spec:
                     value: '4'
                   - name: RAY_AUTH_SKIP_METRICS
                     value: '1'
+                  - name: RAY_maximum_gcs_destroyed_actor_cached_count
+                    value: '100'
+                  - name: RAY_maximum_gcs_dead_worker_cached_count
+                    value: '100'
                   - name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S
                     value: '45'
                 resources:
