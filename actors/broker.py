@@ -26,7 +26,7 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, BudgetExceeded, InvalidPayload, to_record
+from aip.errors import AIPError, BudgetExceeded, InvalidPayload, NotFound, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, timers, views
@@ -50,6 +50,7 @@ from aip.telemetry.metrics import Measure
 
 from .broker_approvals import BrokerApprovals
 from .broker_chat import BrokerChat, LiveTurns
+from .broker_expiry import BrokerExpiry
 from .broker_guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .broker_requests import BrokerRequests
 from .client_cell import ClientCell, OnDemandCell
@@ -181,6 +182,7 @@ class Broker(Process):
         self.methods.update(BrokerRequests(self).methods, send=self._send, drain=rpc(self._drain))
         approvals = BrokerApprovals(self)
         self.methods.update(approvals.methods, **BrokerChat(self, approvals).methods)
+        self.methods.update(BrokerExpiry(self.projects).methods)
         self._kept_effects = KeptEffects(self, self.project, self.projects, self.keep)
 
     def measures(self) -> Iterable[Measure]:
@@ -446,7 +448,10 @@ def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequenc
 
 
 def has_ended(home: Home, run: str) -> bool:
-    return bool((last_view(home, run) or {}).get("finished_at_s"))
+    try:
+        return bool((last_view(home, run) or {}).get("finished_at_s"))
+    except NotFound:
+        return True  # It was removed.
 
 
 def check_payer(home: Home, message: Message) -> None:

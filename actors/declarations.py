@@ -1,4 +1,4 @@
-"""The orchestrator's declarations, as its journal keeps them: pools, runs, schedules, successor versions, and its own term."""
+"""The orchestrator's declarations, as its journal keeps them: pools, runs, schedules, successor versions, removals, its term."""
 
 from __future__ import annotations
 
@@ -25,6 +25,12 @@ class Kind(IntEnum):
     RUN_RESTS = 5
     SUCCESSOR = 6  # A type and the older versions whose agents continue as agents of this type.
     COLOCATED = 7  # The node on which a group of pools runs together.
+    KEYS_FILED = 8  # Idempotency keys of ended runs, which the catalog of runs has from now on.
+    REMOVAL = 9
+    REMOVED = 10  # The removal is complete.
+    TO_FORGET = 11  # Ended services, and marks of expired conversations, whose agents the shard still has.
+    FORGOTTEN = 12
+    CODE_REMOVED = 13  # Types, and pools.
     SCHEDULE = 21
     SCHEDULE_PROGRESS = 22
     SCHEDULE_REMOVED = 23
@@ -34,6 +40,15 @@ class RunRecord(msgspec.Struct, frozen=True):
     run: str
     key: str
     at: float
+
+
+class Removal(msgspec.Struct, frozen=True):
+    """Runs or conversations that are being removed (`retention/removal.py`)."""
+
+    by: str
+    before_s: float | None  # Their end or last use was before this; None: a person has named them.
+    runs: tuple[str, ...] = ()
+    conversations: tuple[str, ...] = ()  # The marks in the keys of their agents.
 
 
 @dataclass(slots=True)
@@ -54,6 +69,9 @@ class _Snapshot(msgspec.Struct, frozen=True):
     predecessors: dict[str, tuple[str, ...]]
     nodes: dict[str, str]
     schedules: list[tuple[Schedule, Progress]]
+    has_filed_keys: bool = False
+    removal: Removal | None = None
+    to_forget: list[str] = []
 
 
 _snapshots = msgspec.msgpack.Decoder(_Snapshot)
@@ -65,7 +83,10 @@ class Declarations:
         self.pools: dict[str, PoolSpec] = {}
         self.active: dict[str, RunRecord] = {}
         self.alarms: dict[str, float] = {}  # Resting run -> when it continues by itself.
-        self.keys: dict[str, str] = {}  # Idempotency key -> run.
+        self.keys: dict[str, str] = {}  # Idempotency key -> run, until the run is filed.
+        self.has_filed_keys = False
+        self.removal: Removal | None = None
+        self.to_forget: set[str] = set()
         self.predecessors: dict[str, tuple[str, ...]] = {}  # Type -> the older versions that it succeeds.
         self.nodes: dict[str, str] = {}  # Group of colocated pools -> their last node.
         self.schedules: dict[str, ScheduleEntry] = {}
@@ -105,15 +126,49 @@ class Declarations:
                 self.schedules[name].progress = progress
             case Kind.SCHEDULE_REMOVED:
                 self.schedules.pop(payload.decode(), None)
+            case _:
+                self._apply_retention(record.kind, payload)
+
+    def _apply_retention(self, kind: int, payload: bytes) -> None:
+        match kind:
+            case Kind.KEYS_FILED:
+                self.has_filed_keys = True
+                for key in msgspec.msgpack.decode(payload):
+                    self.keys.pop(key, None)
+            case Kind.REMOVAL:
+                self.removal = msgspec.msgpack.decode(payload, type=Removal)
+                runs = set(self.removal.runs)
+                for run in runs:
+                    self.alarms.pop(run, None)
+                self.to_forget -= runs
+                for key in [key for key, run in self.keys.items() if run in runs]:
+                    del self.keys[key]
+            case Kind.REMOVED:
+                self.removal = None
+            case Kind.TO_FORGET:
+                self.to_forget.update(msgspec.msgpack.decode(payload))
+            case Kind.FORGOTTEN:
+                self.to_forget.difference_update(msgspec.msgpack.decode(payload))
+            case Kind.CODE_REMOVED:
+                self._remove_code(*msgspec.msgpack.decode(payload, type=tuple[set[str], list[str]]))
+
+    def _remove_code(self, types: set[str], pools: list[str]) -> None:
+        """In place: the orchestrator's parts share these maps."""
+        for name in pools:
+            self.pools.pop(name, None)
+        self.pools.update({name: spec.without(types) for name, spec in self.pools.items()})
+        for successor, older in list(self.predecessors.items()):
+            self.predecessors[successor] = tuple(kind for kind in older if kind not in types)
+            if successor in types or not self.predecessors[successor]:
+                del self.predecessors[successor]
+        for group in self.nodes.keys() - {spec.together for spec in self.pools.values()}:
+            del self.nodes[group]
 
     def snapshot(self) -> bytes:
         schedules = [(entry.schedule, entry.progress) for entry in self.schedules.values()]
         pools, active = list(self.pools.values()), list(self.active.values())
-        return _encode(
-            _Snapshot(
-                self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
-            )
-        )
+        declared = self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
+        return _encode(_Snapshot(*declared, self.has_filed_keys, self.removal, sorted(self.to_forget)))
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshots.decode(snapshot)
@@ -124,6 +179,8 @@ class Declarations:
         self.keys.update(found.keys)
         self.predecessors.update(found.predecessors)
         self.nodes.update(found.nodes)
+        self.has_filed_keys, self.removal = found.has_filed_keys, found.removal
+        self.to_forget.update(found.to_forget)
         self.schedules.update({one.name: ScheduleEntry(one, progress) for one, progress in found.schedules})
 
 
@@ -137,4 +194,5 @@ def _schedules_above_20(kind: int, payload: bytes) -> tuple[int, bytes]:
 
 
 # Version 3 takes snapshots. An earlier AIP cannot read them, and must not take the records after one for the whole state.
-FORM = Form((Lift(record=_schedules_above_20), Lift()))
+# Version 4 lacks the idempotency keys of ended runs: an earlier AIP would run their submissions again.
+FORM = Form((Lift(record=_schedules_above_20), Lift(), Lift()))

@@ -27,6 +27,7 @@ import psutil
 from aip.actors import central_opa
 from aip.actors.launch import launcher, processes, ray_head, running
 from aip.actors.launch.record import PlatformRecord, read_record, version_difference, versions_here
+from aip.actors.retention import growth
 from aip.at_rest import NODES, seal_of, sealing_of
 from aip.at_rest.conversion import lying_open
 from aip.at_rest.settings import key_name
@@ -53,6 +54,7 @@ SLOW_IMPORTS = ("rfc3987_syntax",)
 MEMORY_BYTES_MIN = 2 * 2**30
 # For journals and artifacts. The raylet accepts no work when the disk is 95 % full.
 DISK_BYTES_MIN = 1 * 2**30
+FULL_WARN_DAYS = 30  # Time enough to get a larger disk.
 SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise. Containers often have 64 MiB.
 OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
 # Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
@@ -119,6 +121,7 @@ class Facts:
     # By node of the platform, how far its clock is ahead of this one, if it is wrong.
     clocks_off: Mapping[str, float]
     home_file_system: str = ""  # Its kind, such as `ext4`.
+    parts: tuple[growth.Part, ...] = ()  # Of the home.
     is_linux: bool = True
 
 
@@ -143,6 +146,7 @@ def examine(facts: Facts) -> list[Finding]:
         _open_files(facts),
         _memory(facts),
         _disk(facts),
+        _growth(facts),
         _at_rest(facts),
         _clock(facts),
         _sandbox(facts),
@@ -293,6 +297,31 @@ def _disk(facts: Facts) -> Finding:
     if free >= DISK_BYTES_MIN:
         return Finding("disk", Status.OK, text)
     return Finding("disk", Status.WARN, text, "free some: journals and artifacts are written there")
+
+
+def _growth(facts: Facts) -> Finding:
+    if not facts.parts:
+        return Finding("growth", Status.OK, "the home holds no data yet")
+    sizes = "; ".join(
+        f"{part.name} {size(part.size_bytes)}, +{size(part.bytes_a_day)} a day"
+        + (f", kept {part.kept_days:g} days" if part.kept_days else "")
+        for part in facts.parts
+    )
+    days = growth.days_until_full(facts.parts, facts.home_free_bytes)
+    full = (
+        "not full within ten years"
+        if days is None
+        else f"full in about {days} days"
+        if days > 1
+        else "full within two days"
+    )
+    is_unset = any(part.name == "runs" and part.kept_days is None for part in facts.parts)
+    unset = ". Runs are kept for good: aip.yaml has no `retention.runs_days`" if is_unset else ""
+    text = f"at this rate the disk is {full}: {sizes}{unset}"
+    if days is None or days > FULL_WARN_DAYS:
+        return Finding("growth", Status.OK, text)
+    hint = "set a shorter `retention` in aip.yaml and run `aip gc`, move audit/archive to other storage, or add room"
+    return Finding("growth", Status.WARN, text, hint)
 
 
 def _at_rest(facts: Facts) -> Finding:
@@ -456,6 +485,7 @@ def gather(home: Home) -> Facts:
         headquarters=headquarters_status(home.state / "kill", time.time()),
         clocks_off=NodeReports(home.state / "kill").clocks_off(),
         home_file_system=file_system_of(home.root),
+        parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
     )
 

@@ -32,7 +32,6 @@ from weakref import WeakValueDictionary
 import msgspec
 import ray
 
-from aip.at_rest.conversion import seal_rest
 from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError, UserError
 from aip.governance.kill import LEVEL_RULES, Treatment
 from aip.governance.kill.check import refusal
@@ -41,10 +40,9 @@ from aip.governance.kill.orders import PLAN
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import rollout
 from aip.ids import is_well_known, project_of
-from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import RunQueued
-from aip.runtime.disk import DiskStorage, convert_journals
+from aip.runtime.disk import DiskStorage
 from aip.runtime.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal_format import Record
 from aip.runtime.ports import CellLost, NotSent
@@ -78,6 +76,7 @@ from .pool import CELL_START_S, Pool, PoolSpec, make_room
 from .process import Process, rpc
 from .project_quotas import ProjectQuotas
 from .registry import Registry
+from .retention.wiring import Retention
 from .runs.queue import RunQueue
 from .runs.run import RunProcess
 from .runs.service import refuse_taken, service_pool
@@ -99,7 +98,6 @@ ADOPTED_WITHIN_S = 10.0
 OPEN_AGAIN_S = 1.0
 UPDATE_CELLS_S = 80.0  # For the cells of an update to start. Its client waits two minutes in all.
 POLICY_AGAIN_S = 10.0
-SWEEP_EVERY_S = 3_600.0  # Unused artifacts only cost disk space.
 ENDED_WITHIN_S = (
     60.0  # After a drain. Then the program that asked for it has died, and the platform ends itself.
 )
@@ -138,6 +136,17 @@ class Orchestrator(Process):
         storage = DiskStorage(folder, holder=f"{self.name} pid {os.getpid()}")
         self._journal = StateJournal(storage, self._declarations, form=FORM, start_task=self.task)
         self._active, self._alarms = self._declarations.active, self._declarations.alarms
+        self._pools: dict[str, Pool] = {}
+        self._pool_supervisors: dict[str, Branch] = {}
+        self.retention = Retention(
+            self,
+            self._declarations,
+            self._write,
+            self._journal.durable,
+            self._pools,
+            self._pool_supervisors,
+            has_process=lambda run: f"run-{run}" in self.runs.living,
+        )
         self.schedules = Schedules(
             self.site.home,
             self._declarations.schedules,
@@ -157,12 +166,10 @@ class Orchestrator(Process):
         self._used_at = time.monotonic()
         self._well_known: set[str] = set()  # Types at well-known addresses that this process has declared.
         self._waking: set[str] = set()  # Resting runs whose timer has fired, until they have started.
-        self._pools: dict[str, Pool] = {}
-        self._pool_supervisors: dict[str, Branch] = {}
         # The second of two submissions under one key waits for the outcome of the first.
         self._accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._naming = asyncio.Lock()  # Held while names of agents are compared and declared.
-        self.quotas = ProjectQuotas(self.site.home, self.generation, self._pools)
+        self.quotas = ProjectQuotas(self.site.home, self.generation, self._pools, self.retention.keeper.store)
         self.membership = MembershipPublisher(
             self.peers,
             self._pools,
@@ -211,6 +218,7 @@ class Orchestrator(Process):
             epoch=rpc(self._newest_epoch),
             **{name: rpc(method) for name, method in self.schedules.methods.items()},
             **{name: rpc(method) for name, method in self.quotas.methods.items()},
+            **{name: rpc(method) for name, method in self.retention.methods.items()},
         )
         for supervisor in (self.control, self.nodes, self.state, self.runs):
             supervisor.begin()
@@ -233,8 +241,7 @@ class Orchestrator(Process):
         )
         self.task(self._watch_over())
         self.task(self.schedules.keep())
-        self.task(self._sweep())
-        self.task(self._seal())
+        self.task(self.retention.keep())
         self.task(kill_fallback.keep())
 
     def _write(self, kind: int, payload: bytes) -> None:
@@ -344,6 +351,8 @@ class Orchestrator(Process):
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
         """Handle the start or end of a child. Cells change the membership."""
         self.peers.forget(name)
+        if living is None:
+            self.quotas.cell_left(name)
         if self.consensus is not None:
             self.consensus.child_changed(name, is_alive=living is not None)
         for pool in self._pools.values():
@@ -472,6 +481,7 @@ class Orchestrator(Process):
         self._used_at = time.monotonic()
         declared = msgspec.convert(spec, PoolSpec)
         self._refuse_in_lockdown(f"pool:{declared.pool}")
+        await self.retention.code.declaring(declared)
         if declared.pool not in self._pools:
             self._write(Kind.POOL, _encode(declared))
             self._pool(declared)
@@ -567,7 +577,7 @@ class Orchestrator(Process):
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
         self._refuse_in_lockdown(f"run/{run.run}", f"{PLAN}{run.plan}")
-        if run.idempotency_key and (known := self._declarations.keys.get(run.idempotency_key)):
+        if run.idempotency_key and (known := await self.retention.keeper.run_with_key(run.idempotency_key)):
             await self._journal.durable()
             return known
         await self._refuse_unplaceable(run)
@@ -785,6 +795,10 @@ class Orchestrator(Process):
         self, run: str, verb: str = "", is_bound: bool = False, usd_micro: int | None = None
     ) -> None:
         """Start the process of a run again, which continues from its journal. Only a timer and `cancel` skip the queue."""
+        with self.retention.remover.continuing(run):
+            await self._start_again(run, verb, is_bound, usd_micro)
+
+    async def _start_again(self, run: str, verb: str, is_bound: bool, usd_micro: int | None) -> None:
         self._used_at = time.monotonic()
         self._refuse_in_lockdown(f"run/{run}")
         if verb not in ("", "cancel"):
@@ -797,6 +811,7 @@ class Orchestrator(Process):
                 raise
         if run not in self._active:
             self._write(Kind.RUN, _encode(RunRecord(run, "", time.time())))
+            await self.retention.keeper.changed(run)
         self._waking.discard(run)
         await self._journal.durable()
         begin = self.slot_markets.begin if verb else self.run_queue.begin
@@ -853,6 +868,8 @@ class Orchestrator(Process):
         """Handle the report of a run that it has ended, or rests until `wake_at` or until a person acts."""
         self._used_at = time.monotonic()
         if run in self._active:
+            if state in ENDED and any(pool.spec.run == run for pool in self._pools.values()):
+                self.retention.service_ended(run)
             if wake_at:
                 self._write(Kind.RUN_RESTS, _encode((run, wake_at)))
             else:
@@ -866,6 +883,7 @@ class Orchestrator(Process):
         self.slot_markets.ended(run)
         self.task(self.run_queue.ended(run))
         self.task(self.quotas.ended(run))
+        self.task(self.retention.keeper.changed(run))
         self._release_agents(run)
         if (process := self.runs.living.get(f"run-{run}")) is not None:
             process.leaving = True
@@ -944,31 +962,6 @@ class Orchestrator(Process):
 
     def _draining(self) -> frozenset[str]:
         return frozenset(cell for pool in self._pools.values() for cell in pool.emptying)
-
-    async def _seal(self) -> None:
-        """Seal what lies open in a sealed home, from before its owner wanted that."""
-        try:
-            files = await asyncio.to_thread(seal_rest, self.site.home)
-            files += await asyncio.to_thread(convert_journals, self.site.home)
-        except (AIPError, OSError) as error:
-            self.feed.note("home.not_sealed", self.name, {"error": str(error)})
-            return
-        if files:
-            self.feed.note("home.sealed", self.name, {"files": files})
-
-    async def _sweep(self) -> None:
-        """Delete artifacts that no run holds any more."""
-        store = ArtifactStore(self.site.home.artifacts)
-        while True:
-            await asyncio.sleep(SWEEP_EVERY_S)
-            try:
-                gone = await asyncio.to_thread(store.collect, time.time())
-            except OSError as error:
-                self.feed.note("artifacts.not_swept", self.name, {"error": str(error)})
-                continue
-            if gone.objects:
-                detail = {"objects": gone.objects, "size_bytes": gone.size_bytes}
-                self.feed.note("artifacts.swept", self.name, detail)
 
     async def _drain(self, finish_s: float) -> Drained:
         """Prepare the end of the platform (`aip/runtime/drain.py`). A second request gets the answer of the first."""

@@ -23,7 +23,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Set
 from typing import Any
 
 import msgspec
@@ -108,6 +108,18 @@ class PoolSpec(msgspec.Struct, frozen=True):
             configs={**self.configs, **more.configs},
             names=names,
             outside=self.outside | more.outside,
+        )
+
+    def without(self, types: Set[str]) -> PoolSpec:
+        """This pool without some types."""
+        if types.isdisjoint(self.types):
+            return self
+        return msgspec.structs.replace(
+            self,
+            types={kind: entry for kind, entry in self.types.items() if kind not in types},
+            configs={kind: config for kind, config in self.configs.items() if kind not in types},
+            names={kind: names for kind, names in self.names.items() if kind not in types},
+            outside=self.outside.difference(types),
         )
 
 

@@ -9,7 +9,7 @@ cells and calls.
 Idle cells that are kept warm do not count: they end when their project needs the slots. Every check and its effect on the usage
 are one step, so that of two requests which fit only one at a time the second is refused.
 
-The usage of runs is read from their files when a project is first checked, and kept up to date from then on. A run counts from
+The usage of runs is read from the catalog when a project is first checked, and kept up to date from then on. A run counts from
 its submission to its end. Runs that a run starts are part of it: their agents are counted once, in the plan that names them,
 and the task that started them pays for them. Running agents are reported by their cells once a second, so that a restarted
 orchestrator learns of them and ends none.
@@ -23,7 +23,8 @@ import asyncio
 import json
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,7 @@ from aip.projects import (
     QuotaExceeded,
 )
 from aip.projects.quota import DAY_S, USD, exceeded
+from aip.run_catalog import reading
 from aip.runtime.batcher import Batcher
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
@@ -66,8 +68,16 @@ LOOK_AGAIN_S = 0.2
 
 
 class ProjectQuotas:
-    def __init__(self, home: Home, term: int, pools: Mapping[str, Pool]) -> None:
+    def __init__(
+        self,
+        home: Home,
+        term: int,
+        pools: Mapping[str, Pool],
+        store: Callable[[RunSpec], Awaitable[None]] | None = None,
+    ) -> None:
+        """`store` writes the specification of a run."""
         self._home = home
+        self._store = store or partial(asyncio.to_thread, write_spec, home)
         self._projects = ProjectStore(home)
         self._pools = pools
         self._call_ledgers = CallLedgers(home, term, self._is_there)
@@ -112,7 +122,7 @@ class ProjectQuotas:
         if is_bound:
             await self._admit(run.run, run.project, run.demand, is_bound)
         try:
-            await asyncio.to_thread(write_spec, self._home, run)
+            await self._store(run)
         finally:
             await self.count(run.run, run.project)
 
@@ -155,6 +165,9 @@ class ProjectQuotas:
         """Update the usage after a run has ended or rests."""
         known = await asyncio.to_thread(ownership, self._home, run)
         await self.count(run, known.project)
+
+    def cell_left(self, cell: str) -> None:
+        self._agents_by_run.pop(cell, None)
 
     async def count(self, run: str, tenant: str) -> None:
         """Update the usage of a run from its files, if its project has been checked before."""
@@ -329,8 +342,12 @@ def runs_of(home: Home, tenant: str) -> Iterator[str]:
 
 
 def tally_of(home: Home, tenant: str) -> ProjectUsage:
-    usage = ProjectUsage()
-    for run in runs_of(home, tenant):
+    usage, now = ProjectUsage(), time.time()
+    with reading(home) as catalog:
+        runs = runs_of(home, tenant) if catalog is None else catalog.open_runs(tenant)
+        for run, at, usd_micro in () if catalog is None else catalog.spent_since(tenant, now - now % DAY_S):
+            usage.ended(run, at, usd_micro)
+    for run in runs:
         count_run(home, run, usage)
     return usage
 

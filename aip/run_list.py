@@ -66,7 +66,8 @@ class RunList:
         states = (
             [] if wanted.waits else [str(one) for one in ENDED if not wanted.states or one in wanted.states]
         )
-        opened, ended, count = None, [], 0
+        opened: list[str] | None = None
+        ended, count = list[str](), 0
         with self._catalog() as catalog:
             if catalog is not None and not (is_search and states):
                 opened, ended = catalog.open_runs(project), catalog.ended_runs(project, states, before, limit)
@@ -105,7 +106,7 @@ class RunList:
 
 def run_list(reader: ListsRuns) -> RunList:
     """The list of a platform, or of the files of a home. One behind a gateway has `runs` alone."""
-    found = getattr(reader, "run_list", None)
+    found = getattr(reader, "_run_list", None)
     return found if isinstance(found, RunList) else RunList(reader.runs)
 
 

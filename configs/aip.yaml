@@ -71,6 +71,13 @@
 #audit:
 #  keep_messages_mib: 1024                # MiB of admitted messages, the latest; 0 keeps none. [0 to 1048576]
 
+# Days until old data is removed; without a number it is kept for good. A new home's aip.yaml has numbers.
+#retention:
+#  runs_days:                             # After a run's end. Its results, logs, agents' states and idempotency key go with it. [more than 0, at most 36600]
+#  conversations_days:                    # After the last turn of a chat conversation. [more than 0, at most 36600]
+#  code_days:                             # After code was last submitted, if nothing uses it. [more than 0, at most 36600]
+#  audit_days:                            # Until segments of the audit log move to audit/archive/. None is deleted. [more than 0, at most 36600]
+
 # The headquarters of a site: its kill orders hold here, too. A change holds within a second.
 #site:
 #  of: "https://hq.example.com"           # The gateway of headquarters.

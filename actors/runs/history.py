@@ -7,6 +7,7 @@ run waits for it. Unreadable journals are skipped and reported: a damaged old jo
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import measure, weights
+from aip.run_catalog import reading
 from aip.runtime import journal
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
@@ -34,7 +36,7 @@ def measured_weights(
     """Seconds by task, if earlier runs tell; and the runs that could not be read, with the reason."""
     found: list[Earlier] = []
     unreadable: dict[str, str] = {}
-    for folder in _ended(home, run):
+    for folder in _ended(home, run, plan.name):
         try:
             if _plan_name(folder) == plan.name:
                 found.append(_read(folder, plan))
@@ -45,10 +47,14 @@ def measured_weights(
     return weights(plan, measure(reversed(found)), inputs), unreadable
 
 
-def _ended(home: Home, run: str) -> Iterator[Path]:
-    """The folders of ended runs, newest first, since a run's name begins with its time."""
+def _ended(home: Home, run: str, plan: str) -> Iterator[Path]:
+    """The folders of ended runs, newest first, since a run's name begins with its time. The catalog knows those of the plan."""
+    with reading(home, exact=False) as catalog:
+        names = None if catalog is None else catalog.of_plan(plan, LOOKED_AT_MAX)
+    if names is None:
+        names = sorted(os.listdir(home.runs), reverse=True) if home.runs.is_dir() else []
     looked_at = 0
-    for folder in sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else ():
+    for folder in map(home.runs.joinpath, names):
         if folder.name != run and (folder / VIEW_FILE).is_file():
             yield folder
             looked_at += 1

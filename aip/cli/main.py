@@ -106,7 +106,9 @@ SECTIONS = {
             "console:console",
             "Open the console in your browser: what waits for you, why a run failed, and what it costs.",
         ),
-        "run": Listed("run:run", "Inspect runs: list, show, events, files, trace, diff, replay."),
+        "run": Listed(
+            "run:run", "Inspect and remove runs: list, show, events, files, trace, diff, replay, rm."
+        ),
         "logs": Listed("run.show:logs", "Print the logs of a run's agents."),
         "transcript": Listed(
             "transcript:transcript", "Read what agents asked of their models and tools: list, show, test."
@@ -129,6 +131,10 @@ SECTIONS = {
         "top": Listed("top:top", "Show the platform's runs, cells, agents and open circuit breakers."),
         "metrics": Listed("platform:metrics", "Print the platform's metrics in Prometheus' text format."),
         "doctor": Listed("platform:doctor", "Check whether this machine can run a platform."),
+        "gc": Listed(
+            "gc:gc",
+            "Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.",
+        ),
         "settings": Listed(
             "settings:settings",
             "Show and check the platform's settings in AIP_HOME/aip.yaml: show, check, sample.",

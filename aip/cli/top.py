@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..orchestration.run_lifecycle import ENDED
 from .framework import text
 from .framework.arguments import DURATION
 from .framework.command import Command
@@ -87,7 +86,9 @@ def _agent(agent: Mapping[str, Any]) -> dict[str, Any]:
 
 def _runs(platform: Platform) -> Iterator[dict[str, Any]]:
     """Active runs, newest first."""
-    active = [row["run"] for row in platform.runs() if row.get("state") not in ENDED]
+    from ..run_list import run_list
+
+    active = [row["run"] for row in run_list(platform).unfinished()]
     for run_id in active[:RUNS_SHOWN_MAX]:
         view = read(platform.run(run_id))
         yield {

@@ -21,7 +21,6 @@ import time
 from collections.abc import (
     AsyncGenerator,
     Callable,
-    Collection,
     Coroutine,
     Generator,
     Iterable,
@@ -67,6 +66,7 @@ if TYPE_CHECKING:
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..run_index import RunIndex
+    from ..run_list import RunList
     from ..runtime.credential import Claims
     from ..runtime.transcript_reader import TranscriptReader
     from ..telemetry.metrics import Measure
@@ -223,9 +223,6 @@ class Platform(PlatformAPI):
         from ..governance.kill.nodes import NodeReports, node_states
 
         status: dict[str, Any] = self.ask("orchestrator", "status")
-        counts: dict[str, int] = {}
-        for run in self._runs(status["active_runs"]):
-            counts[run["state"]] = counts.get(run["state"], 0) + 1
         processes = [
             {
                 "role": use.role,
@@ -246,7 +243,7 @@ class Platform(PlatformAPI):
             "is_guest": record.is_guest,
             "dashboard_url": record.dashboard_url,
             "processes": processes,
-            "runs": counts,
+            "runs": self._run_list.counts(),
         }
 
     def agents(self, run: str | None = None) -> list[dict[str, Any]]:
@@ -437,12 +434,18 @@ class Platform(PlatformAPI):
 
     def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[dict[str, Any]]:
         """A short view of each run, newest first. An active run's comes from its process."""
-        return self._runs(self.ask("orchestrator", "status")["active_runs"], only)
+        return self._run_index.rows(only, self._short_views())
 
-    def _runs(
-        self, active: Collection[str], only: Callable[[str], bool] = lambda run: True
-    ) -> list[dict[str, Any]]:
-        return self._run_index.rows(only, lambda run: self._ask_run(run, "short") if run in active else None)
+    @property
+    def _run_list(self) -> RunList:
+        """Pages and counts of runs, which do not read them all. Others get it by `aip.run_list.run_list`."""
+        from ..run_list import RunList
+
+        return RunList(self.runs, self.home, lambda runs: self._run_index.rows_of(runs, self._short_views()))
+
+    def _short_views(self) -> Callable[[str], dict[str, Any] | None]:
+        active = set(self.ask("orchestrator", "status")["active_runs"])
+        return lambda run: self._ask_run(run, "short") if run in active else None
 
     @cached_property
     def _run_index(self) -> RunIndex:
@@ -591,7 +594,7 @@ class Platform(PlatformAPI):
         """This person's open approvals and questions, in runs and messages; with `all` also those of others."""
         from . import approvals
 
-        found = approvals.waiting(self.home, self.runs(), self.waiting_messages(), whoami())
+        found = approvals.waiting(self.home, self._run_list.unfinished(), self.waiting_messages(), whoami())
         return [row for row in found if all or row["mine"]]
 
     def decide_approval(
@@ -1113,6 +1116,13 @@ class StoredRuns(TaskReader):
         from ..run_index import RunIndex
 
         return RunIndex(self._home).rows()
+
+    @property
+    def _run_list(self) -> RunList:
+        from ..run_index import RunIndex
+        from ..run_list import RunList
+
+        return RunList(self.runs, self._home, RunIndex(self._home).rows_of)
 
     def run(self, run_id: str) -> dict[str, Any]:
         return stored_run(self._home, run_id)

@@ -39,6 +39,7 @@ _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
 _OF_HOME = (
     "artifacts",
     "audit",
+    "cache",
     "code",
     "keys",
     "memory",
@@ -146,7 +147,7 @@ def pack(folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS) -> tuple[st
     files = files_to_copy(root, limits)
     digest = digest_of(root, files)
     place = store / digest
-    if not place.is_dir():
+    if not _renewed(place):
         store.mkdir(mode=0o700, parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=store))
         try:
@@ -164,6 +165,18 @@ def pack(folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS) -> tuple[st
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
     return digest, place
+
+
+def _renewed(place: Path) -> bool:
+    """Whether the bundle is there. Its age then counts from now, so that retention leaves it (`actors/retention/code.py`)."""
+    from ..at_rest import held
+
+    try:
+        with held(place.parent):
+            os.utime(place)
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def make_readable(place: Path) -> None:

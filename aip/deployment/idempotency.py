@@ -1,6 +1,6 @@
 """Idempotency keys: a key stands for one submission, with its plans, Python code and inputs.
 
-    the same submission again          returns the first run, without a time limit
+    the same submission again          returns the first run, as long as that is kept (docs/operate/retention.md)
     another submission                 raises `KeyReused`, which names what differs
 
 This follows draft-ietf-httpapi-idempotency-key-header-07, 2.4 and 2.7. The draft's 409 for a request that arrives while the

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from pathlib import Path
+import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -14,7 +14,10 @@ from ..memory.store import folders, size_of
 from ..messaging.messages import folder as messages
 from ..orchestration.artifact import ArtifactStore
 from ..projects import DEFAULT, Use
+from ..run_catalog import reading
 from ..settings import Home
+
+MEMORIES_PER_S = 200  # Measured at most, on average: a few percent of a core.
 
 
 def use_of(home: Home, tenant: str, now: float) -> Use:
@@ -23,29 +26,42 @@ def use_of(home: Home, tenant: str, now: float) -> Use:
     return msgspec.structs.replace(use, stored_bytes=stored_by(home, tenant))
 
 
+class StoredBytes:
+    """The stored bytes of projects, for a process that asks at each request.
+
+    Each memory has a folder, and each conversation may have a memory: the sum of many is used again for a while.
+    """
+
+    def __init__(self, home: Home, clock: Callable[[], float] = time.monotonic) -> None:
+        self._home = home
+        self._clock = clock
+        self._remembered: dict[str, tuple[float, int]] = {}  # By project: until when, and the bytes.
+
+    def of(self, tenant: str) -> int:
+        """The size of all files of the project's runs, memories and messages."""
+        return self._of_runs(tenant) + self._of_memories(tenant) + size_of(messages(self._home, tenant))
+
+    def _of_runs(self, tenant: str) -> int:
+        with reading(self._home, exact=False) as catalog:
+            runs = runs_of(self._home, tenant) if catalog is None else catalog.open_runs(tenant)
+            ended = {} if catalog is None else catalog.totals(tenant)
+        return sum(stored_bytes(self._home, run) for run in runs) + sum(size for _, size in ended.values())
+
+    def _of_memories(self, tenant: str) -> int:
+        until_s, size_bytes = self._remembered.get(tenant, (0.0, 0))
+        if (now := self._clock()) >= until_s:
+            memories = folders(self._home, tenant)
+            size_bytes = sum(map(size_of, memories))
+            self._remembered[tenant] = now + len(memories) // MEMORIES_PER_S, size_bytes
+        return size_bytes
+
+
 def stored_by(home: Home, tenant: str) -> int:
     """The size of all files of the project's runs, memories and messages."""
-    remembered = sum(map(size_of, folders(home, tenant)))
-    ran = sum(stored_bytes(home, run) for run in runs_of(home, tenant))
-    return ran + remembered + _files(messages(home, tenant))
+    return StoredBytes(home).of(tenant)
 
 
 def stored_bytes(home: Home, run: str) -> int:
     """The size of a run's files and of the results that it refers to, even if another run does so too."""
-    held = ArtifactStore(home.artifacts).held_by(run)
-    return _files(folder(home, run)) + sum(_size(home.artifacts, digest) for digest in held)
-
-
-def _files(place: Path) -> int:
-    total = 0
-    for path in place.rglob("*"):
-        with suppress(FileNotFoundError):  # A journal deletes old segments at any time.
-            total += path.stat().st_size if path.is_file() else 0
-    return total
-
-
-def _size(artifacts: Path, digest: str) -> int:
-    try:
-        return (artifacts / "objects" / digest[:2] / digest[2:]).stat().st_size
-    except FileNotFoundError:
-        return 0  # Deleted in the meantime.
+    store = ArtifactStore(home.artifacts)
+    return size_of(folder(home, run)) + sum(map(store.size_of, store.held_by(run)))

@@ -126,7 +126,7 @@ async def submit(request: Request) -> Response:
 
 async def runs(request: Request) -> Response:
     """The newest runs that fit; `AIP-Total` counts all that fit."""
-    found = await service_of(request).runs(caller_of(request, "runs", Role.VIEWER))
+    caller = caller_of(request, "runs", Role.VIEWER)
     given = request.query_params
     wanted = RunFilter(
         states=frozenset(filter(None, given.get("state", "").split(","))),
@@ -136,11 +136,10 @@ async def runs(request: Request) -> Response:
         until_s=float_parameter(request, "until_s"),
         waits=bool_parameter(request, "waits"),
     )
-    fitting = [row for row in found if wanted.fits(row)]
-    before = given.get("before", "")
-    page = [row for row in fitting if not before or row["run"] < before]
-    response = json_response(page[: int_parameter(request, "limit", LISTED_MAX)])
-    response.headers["AIP-Total"] = str(len(fitting))
+    limit, before = int_parameter(request, "limit", LISTED_MAX), given.get("before", "")
+    page, total = await service_of(request).page_of_runs(caller, wanted, limit, before)
+    response = json_response(page)
+    response.headers["AIP-Total"] = str(total)
     return response
 
 

@@ -32,7 +32,6 @@ from aip.actors.launch.running import sockets_of
 from aip.actors.name_resolution import resolve_type, unknown
 from aip.actors.platform_keys import credentials_of
 from aip.actors.principal import names_of
-from aip.actors.project_quotas import runs_of
 from aip.actors.resource_updates import Updates
 from aip.actors.runs.spec import RunSpec, ownership
 
@@ -42,7 +41,7 @@ from ..client.conversations import erase_conversations
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
 from ..deployment.idempotency import first_run
-from ..deployment.project_use import stored_by
+from ..deployment.project_use import StoredBytes
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
@@ -52,6 +51,8 @@ from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
 from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
+from ..run_index import RunFilter
+from ..run_list import run_list
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
 from ..runtime.conversations import conversation_key
@@ -96,6 +97,7 @@ class Service:
         self._followers = ThreadPoolExecutor(limits.streams, thread_name_prefix="follow")
         self._following = 0
         self._owners: dict[str, str] = {}
+        self._stored = StoredBytes(home)
         self._types: tuple[float, list[Json]] = (0.0, [])
         self._resolved: dict[tuple[str, str], str] = {}  # By project and name, as long as `_types` is fresh.
         self._ready = (0.0, False)
@@ -483,6 +485,16 @@ class Service:
         found = await self._in_thread(self.platform.runs)
         return [row for row in found if row["project"] == caller.project.tenant]
 
+    async def page_of_runs(
+        self, caller: Caller, wanted: RunFilter, limit: int, before: str
+    ) -> tuple[list[Json], int]:
+        return await self._in_thread(
+            run_list(self.platform).page, wanted, limit, before, caller.project.tenant
+        )
+
+    async def unfinished_runs(self, caller: Caller) -> list[Json]:
+        return await self._in_thread(run_list(self.platform).unfinished, caller.project.tenant)
+
     async def run(self, caller: Caller, run: str) -> Json:
         return await self._in_thread(self.platform.run, await self.owned(caller, run))
 
@@ -507,7 +519,7 @@ class Service:
         """The open approvals and questions in the caller's project that the caller may decide or read."""
         tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
         scopes = caller.scopes or ("runs", "agents")
-        runs = await self.runs(caller) if "runs" in scopes else []
+        runs = await self.unfinished_runs(caller) if "runs" in scopes else []
         held: list[Json] = []
         if "agents" in scopes:
             held = await self._in_thread(self.platform.waiting_messages, caller.person, role, tenant)
@@ -599,10 +611,8 @@ class Service:
 
     def _earlier(self, spec: RunSpec) -> str:
         """The run that was submitted before under the same idempotency key; "" where there is none."""
-        mine = runs_of(self.home, spec.project) if spec.idempotency_key else ()
-        return next(
-            (run for run in mine if ownership(self.home, run).idempotency_key == spec.idempotency_key), ""
-        )
+        key = spec.idempotency_key
+        return str(self.platform.ask("orchestrator", "run_with_key", key=key)) if key else ""
 
     async def check_stored(self, caller: Caller) -> None:
         """Raises `QuotaExceeded` where the project stores more than it may."""
@@ -611,7 +621,7 @@ class Service:
 
     def _check_stored(self, caller: Caller) -> None:
         if caller.project.quota.stored_bytes is not None:
-            stored = stored_by(self.home, caller.project.tenant)
+            stored = self._stored.of(caller.project.tenant)
             check_stored(caller.project.name, caller.project.quota, stored)
 
     def lines(self, caller: Caller, run: str, task: str | None, follow: bool) -> Iterator[Json]:
@@ -678,9 +688,7 @@ class Service:
         """The project's part. Only admins of the home's own project see all of it."""
         found = await self._in_thread(self.platform.status)
         tenant = caller.project.tenant
-        counts: dict[str, int] = {}
-        for run in await self.runs(caller):
-            counts[run["state"]] = counts.get(run["state"], 0) + 1
+        counts = await self._in_thread(run_list(self.platform).counts, tenant)
         shown = {
             "platform_id": found["platform_id"],
             "since_s": found["since_s"],
@@ -696,14 +704,14 @@ class Service:
         return shown
 
     async def project(self, caller: Caller, *, with_stored: bool = True) -> Json:
-        """The caller's project with what it has in use. To add up what is stored takes long where there are many runs."""
+        """The caller's project with what it has in use."""
         return await self._in_thread(self._shown, caller.project, with_stored)
 
     def _shown(self, project: Project, with_stored: bool) -> Json:
         plain: Json = msgspec.to_builtins(project)
         plain["members"] = {name: str(role) for name, role in project.members.items()}
         use = self.platform.ask("orchestrator", "project_use", tenant=project.tenant)
-        stored = {"stored_bytes": stored_by(self.home, project.tenant)} if with_stored else {}
+        stored = {"stored_bytes": self._stored.of(project.tenant)} if with_stored else {}
         return {**plain, "use": {**use, **stored}}
 
 

@@ -23,7 +23,7 @@ Json = dict[str, Any]
 
 async def services(request: Request) -> Response:
     service = service_of(request)
-    runs = await service.runs(caller_of(request, "runs", Role.VIEWER))
+    runs = await service.unfinished_runs(caller_of(request, "runs", Role.VIEWER))
     return json_response(await asyncio.to_thread(lambda: list(_services(service.home, runs))))
 
 

@@ -60,7 +60,7 @@ class StorageFull(AIPError):
     """The disk has no room for a result of a run."""
 
     code = "artifact.storage_full"
-    default_hint = "free disk space, or delete old runs: `aip run list` shows them"
+    default_hint = "free disk space, or remove old runs: `aip gc --older-than 30d --dry-run` shows them"
 
 
 @dataclass(frozen=True, slots=True)

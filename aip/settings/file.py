@@ -43,6 +43,7 @@ SECTIONS: Mapping[str, str] = {
     "kill": "aip.governance.kill.settings:KillSettings",
     "notify": "aip.governance.notify.settings:NotifySettings",
     "audit": "aip.governance.audit.settings:AuditSettings",
+    "retention": "aip.settings.retention:RetentionSettings",
     "site": "aip.governance.kill.site:SiteSettings",
     "opa": "aip.governance.policy.opa_client:OpaSettings",
     "memory": "aip.memory.settings:MemorySettings",
@@ -413,7 +414,7 @@ def sample() -> str:
 def _section(name: str) -> Iterator[str]:
     shape = Shape(model_of(name))
     whole = shape.at(())
-    yield f"# {whole['description']}"
+    yield "# " + " ".join(whole["description"].split())
     yield f"#{name}:"
     yield from _settings(shape, whole, {}, 1)
     if "additionalProperties" in whole and (examples := whole.get("examples")):

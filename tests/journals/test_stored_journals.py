@@ -156,6 +156,9 @@ def test_what_the_orchestrator_declared(folder: Path) -> None:
     else:
         assert (list(told.active), told.alarms) == (["r-3"], {"r-2": 2_000.0})
         assert told.predecessors == {"clerk@3f2a9c01d2e4": ("clerk@000000000000",)}
+    if told.has_filed_keys:
+        assert (told.removal, told.to_forget) == (declarations.Removal("user:ada", None, ("r-0",)), {"r-4"})
+    assert told.has_filed_keys == (folder.name >= "root-4")
 
 
 @pytest.mark.parametrize("folder", of("registry"))
@@ -280,7 +283,7 @@ def test_a_journal_goes_on_in_the_version_of_its_writer_and_is_read_as_one(tmp_p
     journal.append(5, b"another one")
     assert list(journal.replay())[:-2] == older
     assert [record.payload for record in journal.replay(len(older))] == [b"a run rests", b"another one"]
-    with pytest.raises(FromLater, match="version 3"):
+    with pytest.raises(FromLater, match=f"version {declarations.FORM.version}"):
         open_copy(folder)
 
 

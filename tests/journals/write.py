@@ -160,7 +160,14 @@ def root(journal: Journal) -> None:
         journal.append(21, encode(one))
     journal.append(22, encode(("daily", Progress(1_500.0, last_run="r-2", started=1))))
     journal.append(23, b"weekly")
+    journal.append(Kind.RUN, encode(RunRecord("r-0", "key of r-0", 900.0)))
+    journal.append(Kind.RUN_ENDED, b"r-0")
+    journal.append(Kind.KEYS_FILED, encode(["key of r-0"]))
+    journal.append(Kind.TO_FORGET, encode(["r-4", "r-5"]))
+    journal.append(Kind.REMOVAL, encode(declarations.Removal("user:ada", None, ("r-0",))))
     take_snapshot(journal, Declarations())
+    journal.append(Kind.FORGOTTEN, encode(["r-5"]))
+    journal.append(Kind.CODE_REMOVED, encode((["clerk@111111111111"], ["111111111111"])))
     journal.append(Kind.TERM, (2).to_bytes(8, "big"))
 
 

@@ -20,7 +20,7 @@ def test_commands_import_only_what_they_use(platform: Platform, tmp_path: Path) 
     for command, words, needs in (
         ("aip submit", ["submit", str(folder / "plan.yaml")], ["yaml"]),
         ("aip agents call", ["agents", "call", "guestbook/lobby.sign", "-i", 'lines=["Ada"]'], []),
-        ("aip run list", ["run", "list"], []),
-        ("aip status", ["status"], ["psutil"]),
+        ("aip run list", ["run", "list"], ["sqlite3"]),
+        ("aip status", ["status"], ["psutil", "sqlite3"]),
     ):
         check_imports(command, imported_by(words, platform.home.root, tmp_path), needs)

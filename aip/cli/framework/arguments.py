@@ -26,7 +26,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
-from ...ids import LAST, run_named
+from ...ids import LAST
 from ...settings import DEFAULT_LIMITS
 from ...text_file import NotText, decoded, stray_in
 from . import text
@@ -70,7 +70,9 @@ class RunAddress:
 
 def find_run(typed: str, runs: RunReader) -> str:
     """The id of the run that an id, an abbreviation or `last` stands for."""
-    return run_named(typed, [str(run["run"]) for run in runs.runs()])
+    from ...run_list import run_list
+
+    return run_list(runs).named(typed)
 
 
 def newest_first(runs: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:

@@ -69,7 +69,7 @@ SUGGESTIONS = {
     "exec": "`aip agents call TARGET.CAPABILITY` calls an agent",
     "nodes": "`aip status` shows the nodes",
     "restart": "`aip retry RUN/TASK` runs a task again; `aip down`, then `aip up` restarts the platform",
-    "rm": "`aip cancel RUN` ends a run; see also `aip schedule rm`, `aip secret rm` and `aip context rm`",
+    "rm": "`aip cancel RUN` ends a run; see also `aip run rm`, `aip schedule rm`, `aip secret rm` and `aip context rm`",
     "start": "`aip up` starts the platform, `aip submit PLAN` a run",
     "stop": "`aip down` ends the platform, `aip cancel RUN` a run, `aip kill TARGET` stops an agent",
 }

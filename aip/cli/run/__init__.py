@@ -4,6 +4,7 @@ show       aip run list, show, events, files; aip logs
 control    aip cancel, pause, resume, retry
 approve    aip approve
 diff       aip run diff
+remove     aip run rm
 trace      aip run trace
 replay     aip run replay
 follow     follows a run until it ends, for `aip submit`
@@ -22,6 +23,7 @@ COMMANDS = {
     "trace": "trace:trace",
     "diff": "diff:diff",
     "replay": "replay.command:replay",
+    "rm": "remove:rm",
 }
 
 
@@ -35,7 +37,7 @@ COMMANDS = {
     """,
 )
 def run() -> None:
-    """Inspect runs: list, show, events, files, trace, diff, replay.
+    """Inspect and remove runs: list, show, events, files, trace, diff, replay, rm.
 
     RUN is an id, the beginning of one, or `last`.
     """

@@ -10,7 +10,7 @@ import click
 
 from ...errors import InvalidPayload, UsageError
 from ..framework import text
-from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress, newest_first
+from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Format, Session, current_session
@@ -75,14 +75,15 @@ RUN_COLUMNS = (
 def list_runs(states: tuple[str, ...], search: str, by: str, limit: int) -> None:
     """List runs, newest first."""
     from ...run_index import RunFilter
+    from ...run_list import run_list
 
     session = current_session()
     wanted = RunFilter(frozenset(states), search, by)
     with session.runs() as known:
-        runs = [row for row in newest_first(known.runs()) if wanted.fits(row)]
-    show_rows(session, runs[:limit], RUN_COLUMNS, nothing="no runs; start one: aip submit plan.yaml")
-    if len(runs) > limit:
-        session.say(f"{len(runs) - limit} older runs are not listed; -n {len(runs)} lists all")
+        runs, total = run_list(known).page(wanted, limit)
+    show_rows(session, runs, RUN_COLUMNS, nothing="no runs; start one: aip submit plan.yaml")
+    if total > limit:
+        session.say(f"{total - limit} older runs are not listed; -n {total} lists all")
 
 
 @click.command(

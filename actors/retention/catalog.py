@@ -1,0 +1,238 @@
+"""Keeps the catalog of runs (`aip/run_catalog.py`) in step with their files.
+
+    a run is accepted or continues    it is entered as open, before its process starts
+    it ends                           it is filed; then its idempotency key leaves the orchestrator's journal
+    after a crash                     the open runs are looked at again
+    without a catalog                 all runs are read once, in the background. Submissions with a key wait for that
+
+A key is always in the journal or in the specification of a run that has begun, so a lost catalog loses none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from aip.errors import AIPError, NotFound, PlatformUnavailable
+from aip.ids import KEY
+from aip.orchestration.artifact import ArtifactStore
+from aip.orchestration.run_lifecycle import ENDED
+from aip.run_catalog import CatalogWriter, Entry, Progress
+from aip.runtime.journal import DiskFull
+from aip.settings import Home
+from aip.stored_runs import USD, has_begun, stored_run
+
+from ..declarations import Declarations, Kind
+from ..pool import PoolSpec
+from ..runs.spec import RunSpec, folder, read_spec, write_spec
+
+T = TypeVar("T")
+
+BATCH_RUNS = 200  # In one transaction, and one record of the journal.
+BUILT_WITHIN_S = 60.0  # Less than a client waits for a submission.
+DAY_S = 86_400.0
+# Errors of damaged files. Others, such as too many open files, say nothing about a run.
+UNREADABLE = (
+    AIPError,
+    FileNotFoundError,
+    NotADirectoryError,
+    IsADirectoryError,
+    PermissionError,
+    ValueError,
+    KeyError,
+    TypeError,
+)
+
+_DIGEST = re.compile(rb"[0-9a-f]{64}")
+
+
+class CatalogKeeper:
+    def __init__(self, home: Home, declarations: Declarations, write: Callable[[int, bytes], None]) -> None:
+        """Made before the journal has the new orchestrator's term. `write` journals a record and applies it."""
+        self._home = home
+        self._declarations = declarations
+        self._write = write
+        self._term = declarations.term + 1
+        self.catalog = CatalogWriter(home, declarations.term)
+        self.entering = (
+            asyncio.Lock()
+        )  # Held from the reading of a run's files to its entry, and to delete them.
+        self._catching_up = asyncio.Lock()
+        self._built = asyncio.Event()
+        self._is_first_look = True
+        self._missed = set(declarations.active)  # The last orchestrator may not have entered them as open.
+        if self.catalog.noted("progress") != Progress.BUILDING:
+            self._built.set()
+
+    async def call(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Work on the catalog in a thread. Raises `DiskFull` and `PlatformUnavailable`; a damaged catalog is emptied."""
+        try:
+            return await asyncio.to_thread(work, *arguments)
+        except sqlite3.DatabaseError as error:
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            if code == sqlite3.SQLITE_FULL:
+                raise DiskFull("the disk has no room for the catalog of runs") from None
+            if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                self._built.clear()
+                await asyncio.to_thread(self.catalog.reset, self._term)
+            raise PlatformUnavailable(f"the catalog of runs failed: {error}", hint="try again") from None
+
+    async def store(self, spec: RunSpec) -> None:
+        """Write the specification of a run that is accepted, updated or given new code."""
+
+        def work() -> None:
+            place = folder(self._home, spec.run)
+            is_new = not place.exists()
+            try:
+                if is_new:
+                    with self.catalog.changing_folder():
+                        place.mkdir(mode=0o700, parents=True)
+                        self.catalog.enter([_open_entry(spec.run, spec)])
+                write_spec(self._home, spec)
+            except BaseException:
+                if is_new:
+                    with contextlib.suppress(OSError):
+                        place.rmdir()
+                raise
+
+        await self.call(work)
+
+    async def changed(self, run: str) -> None:
+        """Enter a run that has continued, ended or begun to rest. After a failure `catch_up` does."""
+        try:
+            await self.file([run])
+        except (AIPError, OSError):
+            self._missed.add(run)
+
+    async def file(self, runs: Sequence[str]) -> None:
+        """Enter runs as their files are now. Active ones are open."""
+        for start in range(0, len(runs), BATCH_RUNS):
+            async with self.entering:
+                some = runs[start : start + BATCH_RUNS]
+                active = {run for run in some if run in self._declarations.active}
+                entries = await self.call(self._file, some, active)
+                keys = self._declarations.keys
+                if filed := [one.key for one in entries if one.state and keys.get(one.key) == one.run]:
+                    self._write(Kind.KEYS_FILED, msgspec.msgpack.encode(filed))
+
+    def _file(self, runs: Sequence[str], active: set[str]) -> list[Entry]:
+        there = [run for run in runs if os.path.lexists(folder(self._home, run))]
+        entries = [entry_of(self._home, run, is_active=run in active) for run in there]
+        self.catalog.enter(entries)
+        return entries
+
+    async def catch_up(self) -> bool:
+        """File the runs that are missing. Returns whether the folder had to be listed."""
+        async with self._catching_up:
+            is_listed = not await self.call(self.catalog.is_current)
+            if is_listed:
+                missing, gone = await self.call(self.catalog.differences)
+                await self.call(self.catalog.forget, gone, today_s(time.time()))
+                await self.file(missing)
+                await self.call(lambda: self.catalog.note(progress=Progress.WHOLE))
+                self._built.set()
+            missed = set(self._missed)
+            await self.file([*missed, *(await self.call(self._ended_unseen) if self._is_first_look else ())])
+            self._missed -= missed
+            self._is_first_look = False
+            return is_listed
+
+    def _ended_unseen(self) -> list[str]:
+        """The runs whose end the last orchestrator has not filed."""
+        idle = (run for run in self.catalog.open_runs() if run not in self._declarations.active)
+        return [run for run in idle if end_of(self._home, run) is not None]
+
+    async def run_with_key(self, key: str) -> str:
+        """The run that has an idempotency key; "" for none. Raises `PlatformUnavailable`."""
+        if (run := self._declarations.keys.get(key)) or not self._declarations.has_filed_keys:
+            return run or ""
+        try:
+            await asyncio.wait_for(self._built.wait(), BUILT_WITHIN_S)
+        except TimeoutError:
+            raise PlatformUnavailable(
+                "the idempotency keys of ended runs are still being read",
+                hint="submit again with the same key",
+            ) from None
+        return await self.call(self.catalog.with_key, key)
+
+
+def today_s(now: float) -> float:
+    """The beginning of the day of quotas."""
+    return now - now % DAY_S
+
+
+def end_of(home: Home, run: str) -> dict[str, Any] | None:
+    """The view of a run that has ended; None for any other, and for one that cannot be read."""
+    try:
+        view = stored_run(home, run)
+        return view if view["state"] in ENDED and view["finished_at_s"] else None
+    except UNREADABLE:
+        return None
+
+
+def entry_of(home: Home, run: str, *, is_active: bool) -> Entry:
+    """A run as its files describe it. One that cannot be read is open, so that nothing removes it by itself."""
+    try:
+        spec = read_spec(home, run)
+    except UNREADABLE:
+        return Entry(run)
+    # A crash may leave the specification of a run that was never accepted. Its key is free.
+    entry = _open_entry(run, spec)._replace(key=spec.idempotency_key if has_begun(home, run) else "")
+    if is_active or not KEY.match(run) or (view := end_of(home, run)) is None:
+        return entry
+    store = ArtifactStore(home.artifacts)
+    held = store.held_by(run)
+    return entry._replace(
+        plan=entry.plan or view.get("plan", ""),
+        state=view["state"],
+        ended_s=view["finished_at_s"],
+        size_bytes=size_of(folder(home, run)) + sum(map(store.size_of, held)),
+        usd_micro=int(view.get("spend", {}).get("spent", {}).get(USD, 0)),
+        uses={*held, *code_of(spec)},
+        released=store.dropped_by(run),
+    )
+
+
+def _open_entry(run: str, spec: RunSpec) -> Entry:
+    parent = spec.submitted_by.removeprefix("run/") if spec.submitted_by.startswith("run/") else ""
+    return Entry(run, spec.project, spec.plan, parent)
+
+
+def code_of(spec: RunSpec) -> Iterator[str]:
+    """The types and the digests of bundles that a run uses, with those of the plans that it runs."""
+    for use in spec.pools:
+        yield from use.spec.types
+        yield from bundles_of(use.spec)
+    for inner in spec.plans.values():
+        yield from code_of(inner)
+
+
+def code_of_run(home: Home, run: str) -> Iterator[str]:
+    """The same of a stored specification; nothing if there is none. Raises `Corrupt`."""
+    with contextlib.suppress(NotFound, NotADirectoryError):
+        yield from code_of(read_spec(home, run))
+
+
+def bundles_of(pool: PoolSpec) -> set[str]:
+    """Whatever looks like the digest of a bundle. Sandboxed agents and tool servers have theirs in their configuration."""
+    texts = msgspec.json.encode((pool.code_root, pool.configs))
+    return {found.decode() for found in _DIGEST.findall(texts)}
+
+
+def size_of(place: Path) -> int:
+    """The bytes of all files below a folder. Files that go meanwhile do not count."""
+    total = 0
+    for inside, _, names in os.walk(place):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                total += os.lstat(f"{inside}/{name}").st_size
+    return total

@@ -1,0 +1,219 @@
+"""Removes old code: the types that nothing uses, the pools without types, and the bundles in `code/` that nothing names.
+
+Each edit under `aip dev`, each update of a service and each upgrade leaves all three. A type stays while
+
+    a run that is kept, a schedule or a published plan has it
+    it has agents outside of runs, whose states an upgrade may still take over; or agents in memory
+    an upgrade from it or to it can be taken back
+    a message that may be delivered, or a subscription, names it
+    an open run, or an agent outside of runs, has spawned an agent of it: the parent may keep that address
+    it is the newest version of a class that was deployed by itself, or a name of a service
+
+The older versions of a service need no code: the newest takes over their states.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from aip.at_rest import held
+from aip.governance.kill.fence import Lineage
+from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
+from aip.private_file import sync_folder
+from aip.runtime.succession import Upgrade
+from aip.settings import Home
+
+from ..declarations import Kind
+from ..deployed_types import TypeRecord
+from ..pool import PoolSpec, run_of
+from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
+from .removal import SHARD, Root, used_by_messages
+
+REGISTRY = "registry"
+GRACE_S = 600.0  # From the packing of a bundle to the run, the schedule or the pool that names it.
+TEMPLATES = ("schedules", "published")  # Folders of `state` with specifications of runs.
+ASIDE = ".gone-"
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedCode:
+    types: tuple[str, ...] = ()
+    pools: tuple[str, ...] = ()
+    bundles: tuple[str, ...] = ()
+    size_bytes: int = 0
+
+
+class CodeRemover:
+    """`has_cells` tells whether a pool runs or wants a cell. `changed` makes the pools follow their declarations."""
+
+    def __init__(
+        self, root: Root, keeper: CatalogKeeper, has_cells: Callable[[str], bool], changed: Callable[[], None]
+    ) -> None:
+        self._root = root
+        self._keeper = keeper
+        self._has_cells = has_cells
+        self._changed = changed
+        self._removing = asyncio.Lock()
+        self._declared: set[str] | None = None  # Since a sweep began.
+
+    async def declaring(self, pool: PoolSpec) -> None:
+        """Keep the types of a pool that is about to be declared, or wait until they are gone and can be declared anew."""
+        if self._declared is not None:
+            self._declared.update(pool.types)
+        async with self._removing:
+            return
+
+    async def sweep(self, before_s: float, by: str, going: Collection[str] | None = None) -> UnusedCode:
+        """Remove the code that is unused and older than `before_s`.
+
+        With `going`, only find what would be removed once those runs are.
+        """
+        root, catalog = self._root, self._keeper.catalog
+        before_s = min(before_s, root.clock() - GRACE_S)
+        self._declared = declared = set[str]()
+        try:
+            named = await self._keeper.call(self._named_by_runs)
+            needed = named | await self._needed_types(before_s)
+            pools = dict(root.declarations.pools)
+
+            def is_unused(name: str) -> bool:
+                return name not in needed and not catalog.is_used(name, going or ())
+
+            def unused_types() -> list[str]:
+                old = (one for one in pools.values() if not one.run and _is_old(root.home, one, before_s))
+                return [
+                    kind for one in old for kind in one.types if not is_well_known(kind) and is_unused(kind)
+                ]
+
+            unused = await self._keeper.call(unused_types)
+            async with self._removing:
+                types = {kind for kind in unused if kind not in declared}
+                left = {name: one.without(types) for name, one in root.declarations.pools.items()}
+                emptied = [name for name, one in left.items() if not one.types and not self._has_cells(name)]
+                for name in left.keys() - emptied:
+                    needed |= {*left[name].types, *bundles_of(left[name])}
+                files = await self._keeper.call(_old_files, root.home, before_s, is_unused)
+                bundles = sorted(
+                    path.name for path in files if path.is_dir() and not path.name.startswith(".")
+                )
+                size_bytes = await asyncio.to_thread(lambda: sum(map(size_of, files)))
+                found = UnusedCode(tuple(sorted(types)), tuple(emptied), tuple(bundles), size_bytes)
+                if going is None and found != UnusedCode():
+                    await self._undeclare(found, by)
+        finally:
+            self._declared = None
+        if going is None:
+            await asyncio.to_thread(_delete, root.home, files, before_s, set(root.declarations.pools))
+        return found
+
+    def _named_by_runs(self) -> set[str]:
+        """The types and bundles of templates and open runs. Raises `Corrupt`: such a run may need any code."""
+        home = self._root.home
+        found: set[str] = set()
+        for templates in (Home(home.state / name) for name in TEMPLATES):
+            for template in os.listdir(templates.runs) if templates.runs.is_dir() else ():
+                found.update(code_of_run(templates, template))
+        opened = set(self._keeper.catalog.open_runs())
+        for run in opened:
+            found.update(code_of_run(home, run))
+        spawned = (one for some in Lineage(_lineage(home)).children().values() for one in some if "@" in one)
+        return found | {type_of(one) for one in spawned if is_standing(one) or run_of(one) in opened}
+
+    async def _needed_types(self, before_s: float) -> set[str]:
+        ask = self._root.ask
+        records = msgspec.convert(await ask(REGISTRY, "manifests"), list[TypeRecord])
+        upgrades = msgspec.convert(await ask(SHARD, "upgrades"), dict[str, Upgrade])
+        alone = sorted((one for one in records if not one.in_plans_only), key=lambda one: one.at)
+        standing = list(await ask(SHARD, "standing"))
+        successors = [await ask(SHARD, "successor", agent=f"{kind}/any") for kind in standing]
+        return {
+            *(one.name for one in records if one.at >= before_s),
+            *{(project_of(one.name), base_type(one.name)): one.name for one in alone}.values(),
+            *(one["type"] for one in await ask(REGISTRY, "types") if one["live"]),
+            *standing,
+            *map(type_of, filter(None, successors)),
+            *map(type_of, upgrades),
+            *(type_of(one.before) for one in upgrades.values()),
+            *(await used_by_messages(self._root)).types,
+        }
+
+    async def _undeclare(self, found: UnusedCode, by: str) -> None:
+        """The registry first: a crash in between leaves types that the next sweep finds again."""
+        root = self._root
+        counts = {"types": len(found.types), "pools": len(found.pools), "size_bytes": found.size_bytes}
+        root.note("code.removed", "retention", {"by": by, "bundles": len(found.bundles), **counts})
+        await root.flush_notes()
+        for kind in found.types:
+            await root.ask(REGISTRY, "retract", name=kind)
+        pools = [name for name in found.pools if not self._has_cells(name)]
+        root.write(Kind.CODE_REMOVED, _encode((found.types, pools)))
+        self._changed()
+        await root.durable()
+
+
+def _lineage(home: Home) -> Path:
+    return home.state / "kill" / "lineage"
+
+
+def _is_older(path: Path, before_s: float) -> bool:
+    try:
+        return path.stat().st_mtime < before_s
+    except FileNotFoundError:
+        return True
+
+
+def _is_old(home: Home, pool: PoolSpec, before_s: float) -> bool:
+    return not pool.code_root or _is_older(home.code / Path(pool.code_root).name, before_s)
+
+
+def _old_files(home: Home, before_s: float, is_unused: Callable[[str], bool]) -> list[Path]:
+    """Bundles, the manifests and claims of names beside them, and the drafts of killed processes."""
+
+    def is_due(path: Path) -> bool:
+        if path.name.startswith((ASIDE, ".new-")):
+            return True
+        if path.suffix == ".use":
+            return is_unused(path.stem)
+        digest = path.name.partition(".")[0]
+        return len(digest) == 64 and _is_older(home.code / digest, before_s) and is_unused(digest)
+
+    there = home.code.iterdir() if home.code.is_dir() else ()
+    return [path for path in there if not path.is_symlink() and _is_older(path, before_s) and is_due(path)]
+
+
+def _delete(home: Home, files: Iterable[Path], before_s: float, pools: Collection[str]) -> None:
+    """A bundle leaves its name in one step, unless `pack` has just found it."""
+    for path in files:
+        if not path.is_dir():
+            path.unlink(missing_ok=True)
+            continue
+        aside = path if path.name.startswith(".") else path.with_name(f"{ASIDE}{os.urandom(8).hex()}")
+        with held(home.code):
+            if not _is_older(path, before_s):
+                continue
+            path.rename(aside)
+        sync_folder(home.code)
+        shutil.rmtree(aside)
+    for path in _lineage_of_other_pools(home, pools):
+        if _is_older(path, before_s):
+            path.unlink(missing_ok=True)
+
+
+def _lineage_of_other_pools(home: Home, pools: Collection[str]) -> Iterator[Path]:
+    """The records of spawns by cells of removed pools, if all their children belonged to runs that are removed."""
+    for path in _lineage(home).glob("cell-*"):
+        if pool_of(path.name.removesuffix(".old")) not in pools:
+            with contextlib.suppress(FileNotFoundError):
+                children = [line.partition(" ")[2] for line in path.read_text(errors="replace").splitlines()]
+                if not any(is_standing(one) or (home.runs / run_of(one)).exists() for one in children):
+                    yield path

@@ -1,0 +1,83 @@
+"""Estimates what a home holds, how fast it grows, and when its disk will be full. It reads files only, and of many a sample.
+
+The rate of runs, artifacts, code and the audit log is that of the files of the last week. States and memories are rewritten, so
+theirs is their average over the home's life. A part with a retention time stops growing when it holds that many days.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from aip.errors import AIPError
+from aip.settings import Home
+from aip.settings.retention import RetentionSettings, load
+
+DAY_S = 86_400.0
+RECENT_DAYS = 7.0
+SAMPLE_MAX = 2_000  # Entries of one part that are looked at, about.
+BLOCK_BYTES = 512  # Of `st_blocks`, stat(2).
+REWRITTEN = ("state", "memory")
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    name: str  # Its folder in the home.
+    size_bytes: int
+    bytes_a_day: int
+    kept_days: float | None = None
+
+    def grown_bytes(self, days: float) -> float:
+        """By how much it will have grown after so many days."""
+        if self.kept_days is None:
+            return self.bytes_a_day * days
+        return min(self.bytes_a_day * days, max(0.0, self.bytes_a_day * self.kept_days - self.size_bytes))
+
+
+def measure(home: Home, now_s: float) -> tuple[Part, ...]:
+    """The parts that hold anything, the fastest growing first."""
+    wanted = RetentionSettings()
+    with suppress(AIPError):  # An invalid file removes nothing.
+        wanted = load(home)
+    kept = {
+        "runs": wanted.runs_days,
+        "artifacts": wanted.runs_days,
+        "code": wanted.code_days and wanted.runs_days,
+    }
+    found = {name: list(_files(str(home.root / name), SAMPLE_MAX)) for name in (*kept, "audit", *REWRITTEN)}
+    oldest_s = min((at_s for files in found.values() for at_s, _ in files), default=now_s)
+    age_days = max(1.0, (now_s - oldest_s) / DAY_S)
+    parts = []
+    for name, files in found.items():
+        days = age_days if name in REWRITTEN else min(age_days, RECENT_DAYS)
+        recent_bytes = sum(size for at_s, size in files if at_s >= now_s - days * DAY_S - 1)
+        if size_bytes := round(sum(size for _, size in files)):
+            parts.append(Part(name, size_bytes, round(recent_bytes / days), kept.get(name)))
+    return tuple(sorted(parts, key=lambda part: -part.bytes_a_day))
+
+
+def _files(folder: str, most: int, weight: float = 1.0) -> Iterator[tuple[float, float]]:
+    """The time of the last change and the bytes on disk of files and folders. Each of a sample counts for those left out."""
+    try:
+        names = sorted(os.listdir(folder))
+    except OSError:
+        return
+    step = -(-len(names) // max(most, 50)) or 1
+    sample = names[step // 2 :: step]
+    for name in sample:
+        with suppress(FileNotFoundError):
+            path, share = f"{folder}/{name}", weight * len(names) / len(sample)
+            found = os.lstat(path)
+            yield found.st_mtime, found.st_blocks * BLOCK_BYTES * share
+            if os.path.isdir(path) and not os.path.islink(path):
+                yield from _files(path, most // len(sample), share)
+
+
+def days_until_full(parts: Sequence[Part], free_bytes: int, days_max: int = 3_660) -> int | None:
+    """Whole days at these rates; None if it is later than `days_max`."""
+    return next(
+        (days for days in range(days_max) if sum(part.grown_bytes(days + 1) for part in parts) >= free_bytes),
+        None,
+    )

@@ -1,0 +1,323 @@
+"""Removes ended runs and idle conversations, and forgets the agents of services that have ended.
+
+    1  check       each run against its own files, the journal, its relatives and the broker's messages
+    2  journal     the `Removal`, durably. From here on its runs cannot be continued, and a new orchestrator completes it
+    3  audit log   one entry for each run
+    4  delete      conversations in the broker; states and transcripts in the shard; files; entries of the catalog
+    5  journal     that it is done
+
+Steps 3 and 4 can be repeated, so a crash may leave an audit entry twice. One removal is under way at a time.
+
+A conversation is deleted only if it is still idle in step 4, and its agents are forgotten only after it. So one that gets a new
+turn meanwhile loses nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import msgspec
+
+from aip.errors import UsageError
+from aip.ids import KEY
+from aip.orchestration.artifact import ArtifactStore
+from aip.private_file import sync_folder
+from aip.run_index import INDEX_FILE
+from aip.settings import Home
+from aip.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
+
+from ..declarations import Declarations, Kind, Removal
+from ..runs.spec import folder
+from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
+
+SHARD, BROKER = "checkpoint-0", "broker"
+LEAVES_WITHIN_S = 10.0  # The process of a run and its agents stay for a moment after its end.
+LOOK_AGAIN_S = 0.2
+CONVERSATIONS_MAX = 1_000  # Of one removal.
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Ask(Protocol):
+    """Sends an idempotent request to another process. Raises `AIPError`."""
+
+    async def __call__(self, name: str, method: str, /, **arguments: Any) -> Any: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Root:
+    """What retention needs of the orchestrator."""
+
+    home: Home
+    declarations: Declarations
+    write: Callable[[int, bytes], None]  # Journals a record, and applies it to `declarations`.
+    durable: Callable[[], Awaitable[None]]
+    ask: Ask
+    note: Callable[[str, str, Mapping[str, Any]], None]
+    flush_notes: Callable[[], Awaitable[None]]
+    has_process: Callable[[str], bool]  # Of a run.
+    has_agents: Callable[
+        [str], Awaitable[bool]
+    ]  # Of a run, in memory. Their `on_stop` may still save a state.
+    clock: Callable[[], float]
+
+    @property
+    def has_broker(self) -> bool:
+        return (self.home.state / BROKER).exists()
+
+
+class InUse(msgspec.Struct, frozen=True):
+    """The runs and types that the broker's messages and subscriptions name."""
+
+    runs: frozenset[str] = frozenset()  # By messages that are pending.
+    # Their agents are recipients of failed messages, which a person may send again: effects must then be known as done.
+    recipients: frozenset[str] = frozenset()
+    types: frozenset[str] = frozenset()
+
+
+async def used_by_messages(root: Root) -> InUse:
+    return msgspec.convert(await root.ask(BROKER, "in_use"), InUse) if root.has_broker else InUse()
+
+
+class Remover:
+    def __init__(self, root: Root, keeper: CatalogKeeper) -> None:
+        self._root = root
+        self._keeper = keeper
+        self._lock = asyncio.Lock()
+        self._continuing: Counter[str] = Counter()
+        self._continued: set[str] | None = None  # Since the check of a removal began.
+
+    def is_removing(self, run: str) -> bool:
+        removal = self._root.declarations.removal
+        return removal is not None and run in removal.runs
+
+    @contextlib.contextmanager
+    def continuing(self, run: str) -> Iterator[None]:
+        """Keep a run while its process is started again. Raises `NotFound` if it is removed."""
+        if self.is_removing(run) or not folder(self._root.home, run).is_dir():
+            raise unknown_run(run)
+        if self._continued is not None:
+            self._continued.add(run)
+        self._continuing[run] += 1
+        try:
+            yield
+        finally:
+            self._continuing -= Counter([run])
+
+    # Runs
+
+    async def needed(self, runs: Sequence[str], before_s: float | None) -> dict[str, str]:
+        """The runs that must stay, each with the reason. `before_s`: so must those that have not ended by then."""
+        messages, declarations = await used_by_messages(self._root), self._root.declarations
+        scheduled = {run for one in declarations.schedules.values() for run in one.progress.running}
+        found = await self._keeper.call(lambda: {run: self._why_by_files(run, before_s) for run in runs})
+        for run in runs:
+            if not found[run] and self._is_at_work(run):
+                found[run] = "its process is at work"
+            elif not found[run] and run in messages.runs:
+                found[run] = "a message of its agents, or to them, is pending"
+            elif not found[run] and run in messages.recipients and before_s is not None:
+                found[run] = "a failed message to one of its agents can still be retried"
+            elif not found[run] and run in scheduled and before_s is not None:
+                found[run] = "its schedule has not seen its end"
+        return {run: why for run, why in found.items() if why}
+
+    def _is_at_work(self, run: str) -> bool:
+        return run in self._root.declarations.active or run in self._continuing or self._root.has_process(run)
+
+    def _why_by_files(self, run: str, before_s: float | None) -> str:
+        home = self._root.home
+        place = folder(home, run)
+        if not KEY.match(run) or place.is_symlink() or not place.is_dir():
+            return "it is no folder of a run"
+        if (view := end_of(home, run)) is None:
+            is_leftover = not (place / SPEC_FILE).exists() and not has_begun(home, run)
+            return "" if is_leftover and before_s is None else _why_not_ended(home, run)
+        if before_s is not None and view["finished_at_s"] >= before_s:
+            return "it has ended again since"
+        if relative := self._keeper.catalog.open_relative(run):
+            return f"it belongs with {relative}, which has not ended"
+        return ""
+
+    async def remove_family(self, run: str, by: str) -> list[str]:
+        """Remove a run with the runs that it has started, and return them. Raises `NotFound` and `UsageError`."""
+        if self.is_removing(run):  # The request is repeated.
+            await self.complete()
+            return [run]
+        if not KEY.match(run) or not folder(self._root.home, run).is_dir():
+            raise unknown_run(run)
+        family = await self._keeper.call(self._family, run)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVES_WITHIN_S):
+                for one in family:
+                    if await asyncio.to_thread(end_of, self._root.home, one) is not None:
+                        await self._has_left(one)
+        await self._keeper.file(family)
+        if needed := await self.remove(family, None, by):
+            one, why = min(needed.items(), key=lambda found: (found[0] != run, found))
+            whose = f"run {run} cannot be removed" + ("" if one == run else f" with its run {one}")
+            raise UsageError(f"{whose}: {why}", hint=_cure(one, why))
+        return family
+
+    def _family(self, run: str) -> list[str]:
+        found = [run]
+        for one in found:
+            found += [child for child in self._keeper.catalog.children(one) if child not in found]
+        return found
+
+    async def _has_left(self, run: str) -> None:
+        while self._is_at_work(run) or await self._root.has_agents(run):  # noqa: ASYNC110 - other processes end them
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def remove(self, runs: Sequence[str], before_s: float | None, by: str) -> dict[str, str]:
+        """Remove the runs that are not `needed`, and return the others. Without `before_s` all are removed or none."""
+        async with self._lock:
+            await self._complete()
+            self._continued = continued = set[str]()
+            try:
+                needed = await self.needed(runs, before_s)
+            finally:
+                self._continued = None
+            needed |= dict.fromkeys(continued.intersection(runs), "its process is at work")
+            going = [run for run in runs if run not in needed]
+            if going and not (needed and before_s is None):
+                self._root.write(Kind.REMOVAL, _encode(Removal(by, before_s, runs=tuple(going))))
+                await self._complete()
+            return needed
+
+    # Conversations
+
+    async def remove_conversations(self, before_s: float, by: str) -> int:
+        """Remove the conversations that have been idle since then. Returns their number."""
+        count = 0
+        while self._root.has_broker:
+            async with self._lock:
+                await self._complete()
+                idle = await self._root.ask(BROKER, "idle_chats", before_s=before_s)
+                if not idle:
+                    break
+                removal = Removal(by, before_s, conversations=tuple(idle[:CONVERSATIONS_MAX]))
+                self._root.write(Kind.REMOVAL, _encode(removal))
+                count += await self._complete()
+        return count
+
+    # The steps from 2 on
+
+    async def complete(self) -> None:
+        """Complete the removal that a crash or an error has interrupted, if there is one."""
+        async with self._lock:
+            await self._complete()
+
+    async def _complete(self) -> int:
+        """Returns the number of conversations that are gone."""
+        root, removal = self._root, self._root.declarations.removal
+        if removal is None:
+            return 0
+        await root.durable()
+        detail = {"by": removal.by, "ended_before_s": removal.before_s}
+        for run in removal.runs:
+            root.note("run.removed", run, detail)
+        if removal.conversations:
+            idle = {"by": removal.by, "idle_since_s": removal.before_s}
+            root.note("conversations.expired", "retention", {"count": len(removal.conversations), **idle})
+        await root.flush_notes()
+        gone = await self._delete_conversations(removal) if removal.conversations else 0
+        for start in range(0, len(removal.runs), BATCH_RUNS):
+            runs = removal.runs[start : start + BATCH_RUNS]
+            await root.ask(SHARD, "forget", runs=runs)
+            await root.ask(
+                SHARD, "forget_transcripts", runs=runs, whatever_plans_say=removal.before_s is None
+            )
+            async with self._keeper.entering:
+                await self._keeper.call(self._delete_files, runs)
+        root.write(Kind.REMOVED, b"")
+        await root.durable()
+        return gone
+
+    async def _delete_conversations(self, removal: Removal) -> int:
+        asked = {"marks": removal.conversations, "before_s": removal.before_s}
+        gone = await self._root.ask(BROKER, "expire_chats", **asked)
+        if held := (await self._root.ask(SHARD, "forget", conversations=gone))["held"]:
+            self._root.write(Kind.TO_FORGET, _encode(held))
+        return len(gone)
+
+    def _delete_files(self, runs: Sequence[str]) -> None:
+        home, catalog = self._root.home, self._keeper.catalog
+        store = ArtifactStore(home.artifacts)
+        for run in runs:
+            _empty(home, run)  # First: the catalog needs room.
+            for lineage in (f"run-{run}", f"run-{run}.old"):
+                (home.state / "kill" / "lineage" / lineage).unlink(missing_ok=True)
+        (home.state / INDEX_FILE).unlink(missing_ok=True)  # It has their errors and people.
+        with catalog.changing_folder():
+            for run in runs:
+                catalog.release(store.held_by(run) | store.dropped_by(run))
+                with contextlib.suppress(FileNotFoundError):
+                    shutil.rmtree(folder(home, run))
+            sync_folder(home.runs)
+            catalog.forget(runs, today_s(self._root.clock()))
+        for run in runs:
+            store.release(run)
+
+    # Agents that outlast their service or conversation
+
+    async def forget_agents(self) -> None:
+        """Forget the agents of ended services, unless they are in memory or a message to them is pending; and those of
+        expired conversations that were in memory."""
+        root = self._root
+        waiting = list(root.declarations.to_forget)
+        if not waiting:
+            return
+        marks = [one for one in waiting if not one.startswith("r-")]
+        services = [one for one in waiting if one not in marks and not self._is_at_work(one)]
+        stopped = [run for run in services if not await root.has_agents(run)]
+        messages = await used_by_messages(root) if stopped else InUse()
+        pending = messages.runs | messages.recipients
+        free = [run for run in stopped if run not in pending and not self._is_at_work(run)]
+        runs = [run for run in free if await asyncio.to_thread(_is_over, root.home, run)]
+        held = (
+            (await root.ask(SHARD, "forget", runs=runs, conversations=marks))["held"] if runs or marks else []
+        )
+        for run in runs:
+            root.note("run.agents_forgotten", run, {})
+        if done := [one for one in (*free, *marks) if one not in held]:
+            root.write(Kind.FORGOTTEN, _encode(done))
+
+
+def _is_over(home: Home, run: str) -> bool:
+    """Whether a service has left no task of `finally` that a person may want to retry, with the states of its agents."""
+    view = end_of(home, run)
+    return view is not None and all(
+        one["state"] in ("succeeded", "skipped") for one in view["tasks"].values()
+    )
+
+
+def _empty(home: Home, run: str) -> None:
+    """Delete all files of a run but its view, by which lists show it as ended until its folder goes."""
+    with contextlib.suppress(FileNotFoundError):
+        for path in sorted(folder(home, run).iterdir(), key=lambda path: path.name != SPEC_FILE):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            elif path.name != VIEW_FILE:
+                path.unlink()
+
+
+def _why_not_ended(home: Home, run: str) -> str:
+    try:
+        return f"it is {stored_run(home, run)['state']}"
+    except UNREADABLE as error:
+        return f"its files cannot be read ({str(error)[:200]})"
+
+
+def _cure(run: str, why: str) -> str:
+    if "cannot be read" in why:
+        return f"restore runs/{run} from a backup, or move it out of the home"
+    if "message" in why:
+        return "wait for it, or cancel it: `aip messages list` shows it"
+    return f"end it first: aip cancel {run}" if why.startswith("it is ") else "repeat this when it has ended"

@@ -1,0 +1,195 @@
+"""Retention in the orchestrator's process: its parts, its requests, and its loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError, PlatformUnavailable
+from aip.runtime.ports import CellLost, NotSent
+from aip.settings import Home
+from aip.settings.retention import write_defaults
+
+from ..background_sealing import seal_earlier_files
+from ..broker_approvals import only_clients
+from ..declarations import Declarations, Kind
+from ..pool import Pool
+from ..process import Process
+from ..supervisor import Branch
+from .catalog import CatalogKeeper
+from .code import CodeRemover
+from .removal import Remover, Root
+from .sweep import Report, Sweeper
+
+LOOK_EVERY_S = 5.0
+FORGET_AFTER_S = 1.0  # The agents of a service have mostly stopped by then.
+FIRST_SWEEP_S = 60.0  # After a start, which has more urgent work. A laptop's platform may not last an hour.
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Retention:
+    def __init__(
+        self,
+        process: Process,
+        declarations: Declarations,
+        write: Callable[[int, bytes], None],
+        durable: Callable[[], Awaitable[None]],
+        pools: dict[str, Pool],
+        supervisors: dict[str, Branch],
+        *,
+        has_process: Callable[[str], bool],
+    ) -> None:
+        """Made before the journal has the new orchestrator's term. It removes from `pools` and their `supervisors`."""
+        home = process.site.home
+        give_defaults_if_new(home, declarations)
+        self._process = process
+        self._pools = pools
+        self._supervisors = supervisors
+        self._root = root = Root(
+            home,
+            declarations,
+            write,
+            durable,
+            self._ask,
+            process.feed.note,
+            self._flush_notes,
+            has_process,
+            self._has_agents,
+            time.time,
+        )
+        self.keeper = CatalogKeeper(home, declarations, write)
+        self.remover = Remover(root, self.keeper)
+        self.code = CodeRemover(root, self.keeper, self._has_cells, self._follow_declarations)
+        self._sweeper = Sweeper(root, self.keeper, self.remover, self.code)
+        self._may_remove = asyncio.Event()
+        self._has_work = asyncio.Event()
+        self._swept_s: float | None = None
+        self._problems: dict[str, str] = {}  # The last of each kind, which the audit log has.
+        self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
+            "gc": self._gc,
+            "remove_run": self._remove_run,
+            "run_with_key": self.keeper.run_with_key,
+        }
+
+    def service_ended(self, run: str) -> None:
+        """Have the shard forget the agents of a service, once they have stopped."""
+        self._root.write(Kind.TO_FORGET, _encode([run]))
+        self._has_work.set()
+
+    async def keep(self) -> None:
+        await self._try("catalog", self.keeper.catch_up())
+        await self._seal()  # Before any removal: it would write the files of a removed run again.
+        self._may_remove.set()
+        started_s = time.monotonic()
+        while True:
+            await self._try("catalog", self.keeper.catch_up())
+            await self._try("removal", self.remover.complete())
+            await self._try("agents", self.remover.forget_agents())
+            every_s, now, swept_s = await self._sweeper.every_s(), time.monotonic(), self._swept_s
+            if now >= (started_s + min(FIRST_SWEEP_S, every_s) if swept_s is None else swept_s + every_s):
+                await self._try("sweep", self._sweep())
+                self._swept_s = time.monotonic()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._has_work.wait(), LOOK_EVERY_S)
+                self._has_work.clear()
+                await asyncio.sleep(FORGET_AFTER_S)
+
+    async def _sweep(self) -> None:
+        problems = (await self._sweeper.sweep()).problems
+        for kind in ("runs", "conversations", "code", "artifacts", "audit"):
+            self._report(kind, problems.get(kind, ""))
+
+    async def _try(self, kind: str, work: Awaitable[object]) -> None:
+        try:
+            await work
+        except (AIPError, OSError) as error:
+            self._report(kind, str(error)[:1_000])
+        else:
+            self._report(kind, "")
+
+    def _report(self, kind: str, problem: str) -> None:
+        """Enter a problem in the audit log, once for as long as it lasts."""
+        if problem and problem != self._problems.get(kind):
+            if kind == "artifacts":
+                self._root.note("artifacts.not_swept", self._process.name, {"error": problem})
+            else:
+                self._root.note("retention.failed", kind, {"error": problem})
+        self._problems[kind] = problem
+
+    async def _seal(self) -> None:
+        """Seal what lies open in a sealed home, from before its owner wanted that."""
+        name = self._process.name
+        try:
+            if files := await asyncio.to_thread(seal_earlier_files, self._root.home):
+                self._root.note("home.sealed", name, {"files": files})
+        except (AIPError, OSError) as error:
+            self._root.note("home.not_sealed", name, {"error": str(error)})
+
+    # Requests
+
+    async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> Report:
+        only_clients("remove data")
+        # A platform that was started for a dry run must not do a minute later what that has only shown.
+        self._swept_s = self._swept_s or time.monotonic()
+        await self._may_remove.wait()
+        return await self._sweeper.sweep(by, dry_run, older_than_s)
+
+    async def _remove_run(self, run: str, by: str) -> list[str]:
+        only_clients("remove runs")
+        await self._may_remove.wait()
+        return await self._sweeper.remove_run(run, by)
+
+    # Other processes, and pools
+
+    async def _ask(self, name: str, method: str, /, **arguments: Any) -> Any:
+        answer = await self._process.peers.request_with_retry(name, method, _encode(arguments))
+        return msgspec.msgpack.decode(answer) if answer else None
+
+    async def _flush_notes(self) -> None:
+        if not await self._process.feed.flush(durable=True):
+            raise PlatformUnavailable(
+                "the audit log does not answer, so nothing is deleted", hint="see `aip status`"
+            )
+
+    async def _has_agents(self, run: str) -> bool:
+        for cell in [
+            cell for pool in self._pools.values() for cell in pool.members if cell.startswith("cell-")
+        ]:
+            try:
+                answer = await self._process.peers.request(cell, "agents", _encode({"run": run}))
+            except (NotSent, CellLost):
+                continue  # A cell that has ended has no agents.
+            if any(f"/{run}." in one["address"] for one in msgspec.msgpack.decode(answer)):
+                return True
+        return False
+
+    def _has_cells(self, name: str) -> bool:
+        pool = self._pools[name]
+        return bool(pool.wanted or pool.members or pool.runs or self._supervisors[name].names)
+
+    def _follow_declarations(self) -> None:
+        declared = self._root.declarations.pools
+        for name in list(self._pools):
+            if name in declared:
+                self._pools[name].spec = declared[name]
+            else:
+                del self._pools[name]
+                self._supervisors.pop(name).drop()
+
+
+def give_defaults_if_new(home: Home, declarations: Declarations) -> None:
+    """A home is new if no orchestrator has run in it, or in the one that it was restored from, and it has no runs or messages."""
+    if (
+        declarations.term
+        or (home.state / "broker").exists()
+        or (home.runs.is_dir() and os.listdir(home.runs))
+    ):
+        return
+    write_defaults(home)

@@ -1,0 +1,40 @@
+"""`aip run rm`: removes a run that has ended."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import click
+
+from ..framework import text
+from ..framework.arguments import RUN, RunAddress
+from ..framework.command import Command
+from ..framework.output import show_value
+from ..framework.session import current_session, person
+
+if TYPE_CHECKING:
+    from ...client import Platform
+
+
+@click.command(
+    "rm",
+    cls=Command,
+    examples="""
+    aip run rm last
+    aip run rm r-01jd
+    """,
+)
+@click.argument("address", metavar="RUN", type=RUN)
+def rm(address: RunAddress) -> None:
+    """Remove a run that has ended, with the runs that it has started.
+
+    Its journal, logs, results, transcripts and agents' states are deleted, and its idempotency key is free again. Its entries
+    in the audit log stay. Starts the platform if none is running.
+    """
+    session = current_session()
+    with session.runs() as known:  # Before a start, after which a schedule's run may be the last.
+        run = address.find(known)
+    with session.started_platform() as platform:
+        removed = cast("Platform", platform).ask("orchestrator", "remove_run", run=run, by=person())
+    also = f", with {text.count(len(removed) - 1, 'run')} that it had started" if len(removed) > 1 else ""
+    show_value(session, {"run": run, "removed": removed}, lambda: session.say(f"{run} is removed{also}"))

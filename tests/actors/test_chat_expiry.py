@@ -1,0 +1,49 @@
+"""Conversations expire with the states of their agents, unless they are in use."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from retention_kit import Aging
+from test_chat import ADA, Model, Scene, scene  # noqa: F401
+
+# ruff: noqa: F811
+
+
+async def test_idle_conversations_expire_and_those_in_use_stay(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = Aging(scene.sender)
+    idle, resumed = await scene.talk("Elm Street", "ok"), await scene.talk("two", "ok")
+    Model.script.append([("close", {})])
+    waiting = await scene.send("close it")
+    await scene.read(waiting, wait=False)
+    before_s = time.time()
+    recent = await scene.talk("four", "ok")
+    chats = scene.sender.brokers[-1].project("").messages.chats
+    spawned = {chat.id: old.give_state(f"{chat.address}.1-1") for chat in chats.all()}
+    request = old.root.peers.request_with_retry
+
+    async def meanwhile(name: str, method: str, *more: Any, **options: Any) -> bytes:
+        if method == "expire_chats":
+            await scene.talk("back again", "ok", resumed)
+        return await request(name, method, *more, **options)
+
+    monkeypatch.setattr(old.root.peers, "request_with_retry", meanwhile)
+    assert await old.remover.remove_conversations(before_s, "user:ada") == 1
+
+    kept = {one["conversation"] for one in (resumed, waiting, recent)}
+    assert {chat.id for chat in chats.all()} == kept
+    assert not any(b"Elm Street" in path.read_bytes() for path in (old.home.state / "broker").rglob("s*-*"))
+    for cell in scene.sender.made.cell_processes():  # An agent in memory is forgotten after it has left.
+        for activation in [
+            one for one in cell.cell.host.agents.values() if one.address in spawned[idle["conversation"]]
+        ]:
+            await cell.cell.host.stop(activation)
+    old.restart()
+    await old.remover.forget_agents()
+    assert {id for id, agent in spawned.items() if old.has_state(agent)} == kept
+    assert (old.declarations.to_forget, old.log.kinds["conversations.expired"]) == (set(), 1)
+    old.kill()

@@ -1,0 +1,392 @@
+"""Retention removes what is old, whole and audited, and never what is still needed."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from processes_kit import POOL
+from retention_kit import DAY_S, Aging, a_run, aging, files_of, set_view
+
+from aip.actors.broker import has_ended
+from aip.actors.declarations import Declarations, Kind
+from aip.actors.project_quotas import tally_of
+from aip.actors.retention import removal, wiring
+from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.errors import NotFound, PlatformUnavailable, UsageError
+from aip.governance.kill import Fence
+from aip.governance.session_labels import SessionLabels
+from aip.messaging import Message, State
+from aip.orchestration.artifact import ArtifactRef, ArtifactStore
+from aip.run_catalog import FILE
+from aip.settings import Home
+from aip.settings.file import SettingsInvalid
+from aip.settings.retention import RetentionSettings, load
+
+DATA = ("runs", "artifacts", "code")
+
+
+@pytest.fixture
+async def old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Aging]:
+    monkeypatch.setattr(removal, "LEAVES_WITHIN_S", 0.01)
+    async with aging(tmp_path, monkeypatch) as made:
+        yield made
+
+
+def a_message(old: Aging, state: State = State.ACCEPTED, **fields: Any) -> str:
+    """A message that the broker has, and does not deliver."""
+    project = old.sender.brokers[-1].project("")
+    project.delivery.hold()
+    id = f"m-{len(list(project.messages.listed()))}"
+    given = {"sender": "client/user:ada", "recipient": f"echo@{POOL}/any", **fields}
+    message = Message(id=id, capability="echo", payload=b"", accepted_at=time.time(), **given)
+    project.delivery.write(*project.messages.accept(message))
+    if state is not State.ACCEPTED:
+        project.delivery.write(project.messages.move(id, state, time.time()))
+    return id
+
+
+# What stays
+
+
+async def test_a_home_without_the_setting_loses_nothing_and_gets_no_file(old: Aging) -> None:
+    run = a_run(old.home, 4_000, results=[b"report"], pools=[await old.deploy(1, 4_000)])
+    await old.deploy(2, 4_000)
+    agent, before = old.give_state(f"clerk@{POOL}/{run}.clerk.0"), files_of(old.home, *DATA)
+    await old.gc()
+    await old.retention._sweep()
+    assert files_of(old.home, *DATA) == before
+    assert old.has_state(agent)
+    assert not (old.home.root / "aip.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    "text", ["retention: {runs_days: 0}", "retention: {runs_days: 1, run_days: 400}", "retention: [1"]
+)
+async def test_an_invalid_setting_removes_nothing_even_after_a_valid_one(old: Aging, text: str) -> None:
+    old.keep_for(runs_days=1)
+    await old.gc()
+    run = a_run(old.home)
+    (old.home.root / "aip.yaml").write_text(text)
+    with pytest.raises(SettingsInvalid):
+        await old.gc()
+    assert old.runs() == {run}
+
+
+async def test_runs_that_have_not_ended_or_are_still_needed_stay_with_their_data(old: Aging) -> None:
+    home = old.home
+    kept = {
+        state: a_run(home, state=state, results=[state.encode()]) for state in ("paused", "held", "serving")
+    }
+    kept["young"] = a_run(home, 29, results=[b"shared"])
+    kept["child of a waiting run"] = a_run(home, submitted_by=f"run/{kept['held']}")
+    kept["parent of a waiting run"] = a_run(home)
+    kept["its child"] = a_run(home, state="held", submitted_by=f"run/{kept['parent of a waiting run']}")
+    for name in ("retried", "leaving", "sender", "recipient", "failed recipient", "damaged", "resting again"):
+        kept[name] = a_run(home)
+    due = a_run(home, results=[b"shared", b"held", b"its own"])
+    (home.runs / kept["damaged"] / "view.json").write_text("{")
+    (home.runs / ".DS_Store").touch()
+    await old.keeper.catch_up()
+    old.activate(kept["retried"])
+    old.processes.add(kept["leaving"])
+    set_view(home, kept["resting again"], "held", 0.0)  # The catalog has it as ended.
+    a_message(old, run=kept["sender"])
+    a_message(old, recipient=f"echo@{POOL}/{kept['recipient']}.echo.0")
+    a_message(old, State.CANCELLED, recipient=f"echo@{POOL}/{kept['failed recipient']}.echo.0")
+    agents = [old.give_state(f"clerk@{POOL}/{run}.clerk.0") for run in kept.values()]
+    agents.append(old.give_state(f"clerk@{POOL}/ada"))
+    before = files_of(home, "runs")
+    old.keep_for(runs_days=30)
+
+    report = await old.gc()
+
+    assert report.run_ids == [due]
+    assert files_of(home, "runs") == {path for path in before if due not in path}
+    assert all(map(old.has_state, agents))
+    store = ArtifactStore(home.artifacts)
+    there = {data: store.has(ArtifactRef.of(data)) for data in (b"shared", b"held", b"paused", b"its own")}
+    assert there == {b"shared": True, b"held": True, b"paused": True, b"its own": False}
+    assert "pending" in report.kept[kept["sender"]]
+    for name in kept.keys() - {"young", "failed recipient"}:
+        with pytest.raises(UsageError, match="cannot be removed"):
+            await old.rm(kept[name])
+    assert files_of(home, "runs") == {path for path in before if due not in path}
+
+
+@pytest.mark.parametrize("name", ["", "..", "../state", "r-unknown", "/"])
+async def test_only_a_run_can_be_named_for_removal(old: Aging, name: str) -> None:
+    with pytest.raises(NotFound):
+        await old.rm(name)
+
+
+async def test_a_run_that_continues_during_the_check_stays_and_one_being_removed_cannot_continue(
+    old: Aging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    retried, due = a_run(old.home), a_run(old.home)
+    old.keep_for(runs_days=30)
+    request, refused = old.root.peers.request_with_retry, []
+
+    async def meanwhile(name: str, method: str, *more: Any, **options: Any) -> bytes:
+        if method == "in_use":
+            with old.remover.continuing(retried):
+                pass
+        if method == "forget":
+            with pytest.raises(NotFound), old.remover.continuing(due):
+                pass
+            refused.append(due)
+        return await request(name, method, *more, **options)
+
+    monkeypatch.setattr(old.root.peers, "request_with_retry", meanwhile)
+    await old.gc()
+    assert (old.runs(), refused) == ({retried}, [due])
+
+
+async def test_nothing_is_deleted_while_the_audit_log_is_away(
+    old: Aging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = a_run(old.home)
+    before = files_of(old.home, "runs")
+
+    async def away(batch: object) -> None:
+        raise PlatformUnavailable("audit did not answer")
+
+    monkeypatch.setattr(old.root.feed, "_send", away)
+    with pytest.raises(PlatformUnavailable, match="audit log"):
+        await old.rm(run)
+    assert files_of(old.home, "runs") == before
+
+
+# What goes
+
+
+async def test_a_dry_run_changes_nothing_and_says_what_then_goes(old: Aging) -> None:
+    run = a_run(old.home, results=[b"report"], pools=[await old.deploy(1)])
+    agent, before = old.give_state(f"clerk@{POOL}/{run}.clerk.0"), files_of(old.home, *DATA)
+    labels = SessionLabels(old.home.state / "sessions")
+    for session in (run, "a conversation"):
+        labels.add(session, ("secret",), 0.0)
+
+    told = await old.gc(dry_run=True, older_than_s=30 * DAY_S)
+    assert (files_of(old.home, *DATA), old.has_state(agent), old.log.kinds["run.removed"]) == (
+        before,
+        True,
+        0,
+    )
+    done = await old.gc(older_than_s=30 * DAY_S)
+
+    assert msgspec.structs.replace(told, dry_run=False) == done
+    assert (done.run_ids, done.code.count, done.artifacts.count) == ([run], 1, 1)
+    assert [path for path in files_of(old.home, *DATA) if (old.home.root / path).is_file()] == []
+    assert (old.runs(), old.has_state(agent), old.declarations.pools, old.pools) == (set(), False, {}, {})
+    assert (old.log.kinds["run.removed"], old.log.kinds["code.removed"]) == (1, 1)
+    assert [one.session for one in labels.since(0)] == ["a conversation"]
+    assert has_ended(old.home, run)
+
+
+async def test_a_run_goes_with_the_runs_that_it_has_started(old: Aging) -> None:
+    parent, other = a_run(old.home, 0), a_run(old.home, 0)
+    child = a_run(old.home, 0, submitted_by=f"run/{parent}")
+    grandchild = a_run(old.home, 0, submitted_by=f"run/{child}")
+    assert await old.rm(parent) == [parent, child, grandchild]
+    assert old.runs() == {other}
+
+
+class Crash(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("step", ["_empty", "sync_folder", "today_s", "release"])
+async def test_a_removal_that_is_cut_off_is_completed_by_the_next_orchestrator(
+    old: Aging, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    parent, other = a_run(old.home, 1, results=[b"report"], idempotency_key="k"), a_run(old.home, 1)
+    a_run(old.home, 1, submitted_by=f"run/{parent}")
+    place = ArtifactStore if step == "release" else removal
+    work = getattr(place, step)
+
+    def cut_off(*arguments: Any) -> None:
+        work(*arguments)
+        raise Crash
+
+    with monkeypatch.context() as patch, pytest.raises(Crash):
+        patch.setattr(place, step, cut_off)
+        await old.rm(parent)
+    old.restart()
+    await old.retention._sweep()
+
+    assert (old.runs(), old.declarations.removal) == ({other}, None)
+    assert [path for path in (old.home.artifacts).rglob("*") if path.is_file()] == []
+    assert (old.keeper.catalog.open_runs(), old.keeper.catalog.totals()["succeeded"][0]) == ([], 1)
+
+
+async def test_the_money_of_a_removed_run_counts_for_the_rest_of_its_day(
+    old: Aging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now)
+    run = a_run(old.home, 0, usd_micro=70, project="acme")
+    a_run(old.home, 0, usd_micro=5, project="acme")
+    a_run(old.home, 2, usd_micro=900, project="acme")
+    await old.rm(run)
+    assert tally_of(old.home, "acme").usd_micro(now) == 75
+
+
+# Idempotency keys
+
+
+@pytest.mark.parametrize("loss", ["", "missing", "damaged", "older", "missing during a retry"])
+async def test_a_key_holds_as_long_as_its_run_whatever_happens_to_the_catalog(old: Aging, loss: str) -> None:
+    path = old.home.root / FILE
+    await old.keeper.catch_up()
+    old.kill()
+    earlier = path.read_bytes()
+    old.start()
+    run = a_run(old.home, idempotency_key="order 7")
+    old.activate(run, "order 7")
+    old.write(Kind.RUN_ENDED, run.encode())
+    await old.keeper.catch_up()
+    assert old.declarations.keys == {}
+    if "retry" in loss:
+        old.activate(run)
+    old.kill()
+    if "missing" in loss:
+        shutil.rmtree(path.parent)
+    elif loss:
+        path.write_bytes(earlier if loss == "older" else b"damaged" * 1_000)
+    old.start()
+
+    found, _ = await asyncio.gather(old.keeper.run_with_key("order 7"), old.keeper.catch_up())
+    assert (found, await old.keeper.run_with_key("order 8")) == (run, "")
+    old.write(Kind.RUN_ENDED, run.encode())
+    await old.rm(run)
+    assert await old.keeper.run_with_key("order 7") == ""
+
+
+async def test_the_key_of_a_run_that_was_never_accepted_is_free(old: Aging) -> None:
+    old.write(Kind.KEYS_FILED, msgspec.msgpack.encode([]))
+    await old.keeper.catch_up()
+    await old.keeper.store(RunSpec("r-1", b"", "plan.yaml", b"", {}, [], "user:ada", 0.0, "order 7"))
+    await old.keeper.changed("r-1")
+    assert await old.keeper.run_with_key("order 7") == ""
+
+
+# Services
+
+
+async def test_the_agents_of_an_ended_service_are_forgotten_once_no_message_can_reach_them(
+    old: Aging,
+) -> None:
+    ended, awaited, other = (a_run(old.home, 0, "cancelled") for _ in range(3))
+    agents = [old.give_state(f"clerk@{POOL}/{run}.clerk:ada") for run in (ended, awaited, other)]
+    id = a_message(old, recipient=agents[1])
+    for run in (ended, awaited):
+        old.retention.service_ended(run)
+    old.restart()
+    await old.remover.forget_agents()
+    assert list(map(old.has_state, agents)) == [False, True, True]
+    await old.sender.brokers[-1].project("").delivery.erase([id])
+    await old.remover.forget_agents()
+    assert (list(map(old.has_state, agents)), old.declarations.to_forget) == ([False, False, True], set())
+
+
+# Code
+
+
+async def test_code_stays_while_anything_can_still_need_it(old: Aging) -> None:
+    uses = (
+        "ended run",
+        "waiting run",
+        "inner plan",
+        "schedule",
+        "published",
+        "state",
+        "rollback",
+        "upgrade",
+        "message",
+    )
+    pools = {use: await old.deploy(number) for number, use in enumerate((*uses, "spawned", "cell"), 1)}
+    kinds = {use: next(iter(pool.types)) for use, pool in pools.items()}
+    await old.deploy(20, 6)
+    unused = [await old.deploy(21), await old.deploy(22, 50, in_plans_only=False)]
+    await old.deploy(23, in_plans_only=False)
+
+    def spec_of(use: str) -> RunSpec:
+        return RunSpec("r-1", b"", "", b"", {}, [PoolUse(pools[use], {})], "", 0.0)
+
+    a_run(old.home, pools=[pools["ended run"]], plans={"inner.yaml": spec_of("inner plan")})
+    service = a_run(old.home, state="serving", pools=[pools["waiting run"]])
+    write_spec(Home(old.home.state / "schedules"), spec_of("schedule"))
+    write_spec(Home(old.home.state / "published"), spec_of("published"))
+    old.give_state(f"{kinds['state']}/ada")
+    await old.shard._succeed(kinds["upgrade"], [kinds["rollback"]])
+    a_message(old, State.CANCELLED, recipient=f"{kinds['message']}/ada")
+    Fence(old.home.state / "kill", "cell-1-0").record_spawn(
+        "a@1/b", f"{kinds['spawned']}/{service}.clerk:ada.1-1"
+    )
+    old.pools[pools["cell"].pool].wanted.add("a cell")
+    before = files_of(old.home, "code")
+    old.keep_for(code_days=7)
+
+    await old.gc()
+
+    names = [name for pool in unused for name in (Path(pool.code_root).name, *pool.types)] + [kinds["cell"]]
+    assert files_of(old.home, "code") == {path for path in before if not any(name in path for name in names)}
+    old.restart()
+    declared = {kind for pool in old.declarations.pools.values() for kind in pool.types}
+    assert declared == {*kinds.values(), f"clerk@{20:012}", f"clerk@{23:012}"} - {kinds["cell"]}
+    assert {kind for kind in old.sender.made.registry._types if kind.startswith("clerk")} == declared
+
+
+async def test_code_that_is_submitted_again_during_a_sweep_stays(
+    old: Aging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from aip.actors.retention import code
+    from aip.compute.bundle import pack
+
+    pool, delete = await old.deploy(1), code._delete
+
+    def packed_first(*arguments: Any) -> None:
+        pack(old.home.root / "source-1", old.home.code)
+        delete(*arguments)
+
+    monkeypatch.setattr(code, "_delete", packed_first)
+    old.keep_for(code_days=7)
+    await old.gc()
+    assert (Path(pool.code_root) / "agents.py").is_file()
+
+
+async def test_no_code_goes_while_an_open_run_cannot_be_read(old: Aging) -> None:
+    pool = await old.deploy(1)
+    run = a_run(old.home, state="held", pools=[pool])
+    (old.home.runs / run / "spec.msgpack").write_bytes(b"\xc1")
+    old.keep_for(code_days=7)
+    report = await old.retention.methods["gc"]("user:ada")
+    assert run in report.problems["code"]
+    assert Path(pool.code_root).is_dir()
+
+
+# New homes
+
+
+@pytest.mark.parametrize("has", ["nothing", "a term", "runs", "messages", "settings"])
+def test_only_a_new_home_gets_the_defaults(tmp_path: Path, has: str) -> None:
+    home, declarations = Home(tmp_path), Declarations()
+    declarations.term = int(has == "a term")
+    if has == "runs":
+        a_run(home)
+    elif has == "messages":
+        (home.state / "broker").mkdir(parents=True)
+    elif has == "settings":
+        (tmp_path / "aip.yaml").write_text("limits: {density: 5}")
+    wiring.give_defaults_if_new(home, declarations)
+    assert (
+        load(home).model_dump(exclude_none=True).keys()
+        == (RetentionSettings.model_fields if has == "nothing" else {}).keys()
+    )
