@@ -415,7 +415,7 @@ class Broker(Process):
 
     @asynccontextmanager
     async def _joined(self) -> AsyncIterator[ClientCell]:
-        """The client cell, by whose placement messages are checked."""
+        """Yield the client cell and give its placement to the guard."""
         async with self._cell as cell:
             self.guard.placement = cell.placement
             yield cell

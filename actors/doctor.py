@@ -329,12 +329,18 @@ def _at_rest(facts: Facts) -> Finding:
     others = "kill orders, code, policies, projects and the audit log"
     if facts.at_rest_problem:
         hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/operate/security.md"
-        text = f"{facts.at_rest_problem}; open on disk are {others}"
+        text = f"{facts.at_rest_problem}; unencrypted on disk are {others}"
         return Finding("data at rest", Status.WARN, text, hint)
     if facts.sealed_under:
-        text = f"secrets, keys, runs, artifacts and journals are sealed under {facts.sealed_under}; open on disk are {others}"
+        text = (
+            f"secrets, keys, runs, artifacts and journals are encrypted with {facts.sealed_under}; unencrypted on disk "
+            f"are {others}"
+        )
         return Finding("data at rest", Status.OK, text)
-    text = f"open on disk are secrets, keys, runs, artifacts, journals (so memories too), {others}: use an encrypted disk"
+    text = (
+        f"unencrypted on disk are secrets, keys, runs, artifacts, journals (so memories too), {others}: use an "
+        "encrypted disk"
+    )
     return Finding("data at rest", Status.OK, text)
 
 
@@ -407,14 +413,17 @@ def _headquarters(facts: Facts) -> Finding:
     """Whether a site hears from its headquarters. Without that its effects end some day."""
     site = facts.headquarters
     if site is None:
-        return Finding("headquarters", Status.OK, "this platform is no site")
+        return Finding("headquarters", Status.OK, "this platform is not an edge site")
     if not site["problem"]:
         return Finding("headquarters", Status.OK, f"{site['of']} answers")
     days = site["silent_s"] / 86_400
     text = f"{site['of']} was not heard for {days:.1f} days: {site['problem']}"
     left = f"end in {site['left_s'] / 86_400:.1f} days" if site["left_s"] else "have ended, until it answers"
     return Finding(
-        "headquarters", Status.WARN, text, f"mend the line, or `site:` of aip.yaml: effects {left}"
+        "headquarters",
+        Status.WARN,
+        text,
+        f"restore the connection, or correct `site:` of aip.yaml: effects {left}",
     )
 
 
@@ -496,7 +505,12 @@ def _sealing(home: Home) -> tuple[str, str]:
         sealing = sealing_of(home)
         if sealing is None:
             wanted = key_name(home)
-            return "", f"aip.yaml has a key, {wanted}, but this home is not sealed yet" if wanted else ""
+            return (
+                "",
+                f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
+                if wanted
+                else "",
+            )
         if sealing.key != NODES or launcher.find(home) is not None:  # Else it is absent on purpose.
             seal_of(home, sealing)
         bare = lying_open(home) + open_journals(home)
@@ -506,7 +520,7 @@ def _sealing(home: Home) -> tuple[str, str]:
         return "", str(error)
     if bare:
         more = f" and {len(bare) - 1} more" if len(bare) > 1 else ""
-        return sealing.key, f"this home is sealed, but {bare[0]}{more} is open on disk"
+        return sealing.key, f"this data directory is encrypted, but {bare[0]}{more} is unencrypted on disk"
     return sealing.key, ""
 
 

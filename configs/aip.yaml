@@ -20,54 +20,54 @@
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
 
-# Signers who may lower a kill order, and conditions that raise one automatically. A change holds within a second.
+# Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second.
 #kill:
 #  reset_signers:                         # Operators who must sign before an order is lowered. Without it 2 on a cluster, else 1. [1 to 16]
-#  triggers:                              # Conditions that raise an order automatically.
+#  triggers:                              # Conditions that issue a kill order automatically.
 #    breaker_storm:                       # Many circuits open at once: something that they share is broken, and more work makes it worse.
-#      enabled: false                     # Whether it watches.
-#      circuits: 20                       # Different ones that opened within `window_s`. [at least 2]
+#      enabled: false                     # Whether this trigger is on.
+#      circuits: 20                       # The number of distinct circuits that must open within `window_s`. [at least 2]
 #      window_s: 10                       # How far back it looks. [more than 0, at most 86400]
-#      level: pause                       # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
-#      rate: 1                            # Of a throttle, in turns a second. [more than 0]
+#      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
+#      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 #    spend_rate:                          # A run spends faster than anybody meant: it is stopped before its budget is gone.
-#      enabled: false                     # Whether it watches; only runs whose plan has a budget.
+#      enabled: false                     # Whether this trigger is on; it covers only runs whose plan has a budget.
 #      per_minute: {}                     # The most of each unit that one run may spend: {tokens: 100000}.
-#      level: pause                       # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
-#      rate: 1                            # Of a throttle, in turns a second. [more than 0]
+#      level: pause                       # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
+#      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 #    audit_failure:                       # The audit log does not answer. Effects wait for it anyway; this says so, and keeps them from piling up.
-#      enabled: true                      # Whether it watches.
-#      after_s: 30                        # How long it may be silent. [more than 0, at most 86400]
-#      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
-#      rate: 1                            # Of a throttle, in turns a second. [more than 0]
+#      enabled: true                      # Whether this trigger is on.
+#      after_s: 30                        # How long the audit log may not answer. [more than 0, at most 86400]
+#      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
+#      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 #    lost_quorum:                         # The replicas have no majority. Durable work waits anyway; this holds the rest too, until the majority is back.
-#      enabled: false                     # Whether it watches; nothing to see with one replica.
-#      after_s: 10                        # How long it may be lost. [more than 0, at most 86400]
-#      level: quarantine                  # Of the order that it raises. [one of throttle, pause, quarantine, drain, terminate]
-#      rate: 1                            # Of a throttle, in turns a second. [more than 0]
+#      enabled: false                     # Whether this trigger is on; it needs several replicas.
+#      after_s: 10                        # How long the majority may be lost. [more than 0, at most 86400]
+#      level: quarantine                  # The level of the kill order that it issues. [one of throttle, pause, quarantine, drain, terminate]
+#      rate: 1                            # The rate of a throttle, in turns a second. [more than 0]
 
-# Receivers of notifications of kill orders. A change holds within a second, for the orders that follow.
+# Receivers of notifications of kill orders. Changes apply within a second, for the orders that follow.
 #notify:
-#  receivers:                             # By names of your own.
+#  receivers:                             # The receivers, by names that you choose.
 #    night-shift:                         # Exactly one of `webhook` and `smtp`.
 #      smtp:                              # A mail.
 #        host: mail.example               # The mail server.
 #        port: 587                        # Its port. [1 to 65535]
 #        tls: starttls                    # How the connection is encrypted. [one of starttls, implicit, none]
-#        user: aip                        # Who logs in; nobody where it is empty.
-#        password: "secret:MAIL_PASSWORD"  # Of that user.
-#        sender: "aip@example.com"        # Whom it comes from.
-#        to: ["night@example.com"]        # Who gets it.
-#        timeout_s: 20                    # Of one attempt. [more than 0, at most 60]
-#      from_level: throttle               # The mildest order that it is told of; of each that is lowered it is told too. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
+#        user: aip                        # The user name; empty: no login.
+#        password: "secret:MAIL_PASSWORD"  # That user's password.
+#        sender: "aip@example.com"        # The sender's address.
+#        to: ["night@example.com"]        # The recipients' addresses.
+#        timeout_s: 20                    # The time limit of one attempt. [more than 0, at most 60]
+#      from_level: throttle               # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 #    pager:                               # Exactly one of `webhook` and `smtp`.
 #      webhook:                           # A POST with a CloudEvent, signed as standardwebhooks.com has it.
-#        url: "https://pager.example/hooks/aip"  # Where it goes.
+#        url: "https://pager.example/hooks/aip"  # The webhook's URL.
 #        secret: "secret:PAGER_HOOK"      # What it is signed with: whsec_… in base64, or any text of 24 bytes and more.
-#        timeout_s: 10                    # Of one attempt. [more than 0, at most 60]
-#      from_level: pause                  # The mildest order that it is told of; of each that is lowered it is told too. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
+#        timeout_s: 10                    # The time limit of one attempt. [more than 0, at most 60]
+#      from_level: pause                  # The lowest level that is reported; lowered orders are always reported. [one of throttle, pause, quarantine, drain, terminate, revoke, lockdown]
 
-# Settings of the records that are kept beside the audit log. A change holds within a second.
+# Settings of the records that are kept beside the audit log. Changes apply within a second.
 #audit:
 #  keep_messages_mib: 1024                # MiB of admitted messages, the latest; 0 keeps none. [0 to 1048576]
 
@@ -78,30 +78,30 @@
 #  code_days:                             # After code was last submitted, if nothing uses it. [more than 0, at most 36600]
 #  audit_days:                            # Until segments of the audit log move to audit/archive/. None is deleted. [more than 0, at most 36600]
 
-# The headquarters of a site: its kill orders hold here, too. A change holds within a second.
+# The headquarters of a site: its kill orders hold here, too. Changes apply within a second.
 #site:
 #  of: "https://hq.example.com"           # The gateway of headquarters.
-#  key: "secret:HQ"                       # A key of theirs, with the scope kill.
-#  alone: 7d                              # How long effects go on without word from there.
+#  key: "secret:HQ"                       # A key for that gateway, with the scope kill.
+#  alone: 7d                              # How long effects continue without contact with headquarters.
 #  ca_file: ""                            # Trusted instead of the system's authorities.
 
-# An OPA server of the organisation's: effects need its word, too.
+# Your organisation's OPA server, which must also allow each effect.
 #opa:
-#  url: "https://opa.example.com:8181"    # Where it answers.
+#  url: "https://opa.example.com:8181"    # The server's URL.
 #  path: "aip/decision"                   # The rule that is asked: a decision, or true and false.
-#  token: "secret:OPA_TOKEN"              # Of its bearer authentication.
+#  token: "secret:OPA_TOKEN"              # The bearer token.
 #  ca_file: ""                            # Trusted instead of the system's authorities.
-#  deadline_s: 0.5                        # Of one answer. [more than 0, at most 30]
+#  deadline_s: 0.5                        # The time limit of one decision. [more than 0, at most 30]
 
-# Settings of memories. A change holds for each from its next start.
+# Settings of memories. Changes apply to each memory from its next start.
 #memory:
 #  embedding: static                      # Model that compares meanings: static, none, or one in ONNX form (a folder, or one on huggingface.co).
 
-# Sealing of secrets, keys, runs and journals on disk. It begins with the next `aip up`, or with `aip keys seal`.
+# Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:
-#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty seals nothing.
+#  key: ""                                # secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption.
 
-# Nodes that get the platform's keys only with evidence. A change holds for each node that joins.
+# Nodes that get the platform's keys only with evidence. Changes apply to each node that joins.
 #nodes:
 #  confidential:                          # A kind of node, by the name of its slots: `confidential` for `confidential_slots`, `agent` for ordinary nodes.
 #    attest: rules.yaml                   # Rules for its evidence, a file in AIP_HOME (docs/operate/security.md).
@@ -110,7 +110,7 @@
 #proxy:
 #  url: ""                                # http://HOST:PORT; empty: connections are direct.
 #  user: ""                               # For a proxy that needs a login (Basic).
-#  password: ""                           # Of that user: secret:NAME.
+#  password: ""                           # That user's password: secret:NAME.
 #  by_name: []                            # Hosts of https URLs that the proxy resolves; for all others it gets a checked address.
 #  direct: []                             # Ranges of public addresses that are reached without it, as private ones are.
 
@@ -121,8 +121,8 @@
 #  coinbase_key_id: ""                    # For Coinbase's facilitator: the id of a secret API key.
 #  coinbase_key: ""                       # That key, which signs a token for each request: secret:NAME.
 
-# Replicas of the home on other nodes. A change holds from the next `aip up` on.
+# Replicas of the data directory on other nodes. Changes apply from the next `aip up`.
 #consensus:
 #  replicas: 1                            # 1, 3 or 5 nodes have the journals and files.
-#  folder: ""                             # Of each node's replica and shares of keys; empty: beside the home, AIP_HOME.nodes.
+#  folder: ""                             # The folder for each node's replica and key shares; empty: AIP_HOME.nodes.
 #  replace_after_s: 45                    # A member or key holder that is lost this long is replaced. [1 to 2592000]

@@ -23,13 +23,13 @@ def _reference(text: str) -> str:
 
 
 class AtRestSettings(Section):
-    """Sealing of secrets, keys, runs and journals on disk. It begins with the next `aip up`, or with `aip keys seal`."""
+    """Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`."""
 
     key: Annotated[
         str,
         AfterValidator(_reference),
         Field(
-            description="secret:NAME of a random key in the environment or the keyring, or nodes; empty seals nothing."
+            description="secret:NAME of a random key in the environment or the keyring, or nodes; empty: no encryption."
         ),
     ] = ""
 

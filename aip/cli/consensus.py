@@ -49,7 +49,7 @@ MEMBERS = (
     """,
 )
 def consensus() -> None:
-    """Inspect and change the group that replicates this home: status, members, transfer.
+    """Inspect and change the replicas of the data directory: status, members, transfer.
 
     `aip up --replicas 3` starts one. Lost members are replaced automatically.
     """

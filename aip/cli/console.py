@@ -46,7 +46,7 @@ SHUTDOWN_S = 1
 )
 @click.option("--no-browser", is_flag=True, help="Print the link with its code instead of opening it.")
 def console(address: RunAddress | None, port: int | None, chat: str, no_browser: bool) -> None:
-    """Open the console in your browser: what waits for you, why a run failed, and what it costs.
+    """Open the console in your browser: pending approvals, runs, errors and costs.
 
     Where no gateway is open, this command serves the page on this machine until Ctrl-C. The link signs your browser in once,
     within a minute, for 12 hours or until `aip down`.

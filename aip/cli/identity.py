@@ -34,7 +34,7 @@ LIFE_S = 30 * 86_400.0  # Long enough to be of use, short enough to end if it is
     """,
 )
 def identity() -> None:
-    """Prove to strangers what agents are: card, issue, verify, revoke, status.
+    """Issue and verify agent cards and credentials: card, issue, verify, revoke, status.
 
     Cards and credentials are W3C documents, which standard tools can check.
     """

@@ -52,7 +52,7 @@ class KeysGroup(CommandGroup):
     """,
 )
 def keys() -> None:
-    """List the keys of the home, spread them over nodes, recover them, and seal files."""
+    """List, secret-share and recover the platform's keys, and encrypt files at rest."""
 
 
 @keys.command("list", examples="aip keys list")

@@ -79,7 +79,7 @@ def completion(shell: str) -> None:
 SECTIONS = {
     "Start here": {
         "init": Listed("init:init", "Write a small plan, its agent and a test."),
-        "dev": Listed("dev:dev", "Serve the plan of a folder, and take each edit that you save."),
+        "dev": Listed("dev:dev", "Serve the plan of a folder, and reload it whenever you save a file."),
         "submit": Listed("submit:submit", "Run a plan and follow it."),
         "chat": Listed("chat:chat", "Chat with an agent, or list those that can chat."),
         "conversations": Listed(
@@ -91,7 +91,7 @@ SECTIONS = {
         ),
         "messages": Listed(
             "messages:messages",
-            "Send messages that AIP delivers, to agents, queues and topics, and follow them.",
+            "Send durable messages to agents, queues and topics, and follow them.",
         ),
         "memory": Listed(
             "memory:memory",
@@ -104,7 +104,7 @@ SECTIONS = {
     "Runs": {
         "console": Listed(
             "console:console",
-            "Open the console in your browser: what waits for you, why a run failed, and what it costs.",
+            "Open the console in your browser: pending approvals, runs, errors and costs.",
         ),
         "run": Listed(
             "run:run", "Inspect and remove runs: list, show, events, files, trace, diff, replay, rm."
@@ -113,7 +113,7 @@ SECTIONS = {
         "transcript": Listed(
             "transcript:transcript", "Read what agents asked of their models and tools: list, show, test."
         ),
-        "approve": Listed("run.approve:approve", "List what waits for you, or approve or deny it."),
+        "approve": Listed("run.approve:approve", "List your pending approvals, or approve or deny one."),
         "cancel": Listed("run.control:cancel", "Cancel a run and stop its agents."),
         "pause": Listed("run.control:pause", "Pause a run: running attempts finish, and no new ones start."),
         "resume": Listed(
@@ -145,7 +145,7 @@ SECTIONS = {
         ),
         "consensus": Listed(
             "consensus:consensus",
-            "Inspect and change the group that replicates this home: status, members, transfer.",
+            "Inspect and change the replicas of the data directory: status, members, transfer.",
         ),
         "reputation": Listed(
             "reputation:reputation", "Show how well agents have worked: list, show, rebuild."
@@ -153,7 +153,7 @@ SECTIONS = {
         "upgrade": Listed("agents:upgrade", "Move agents to new code, with their state."),
         "release": Listed(
             "release:release",
-            "Sign releases of code that platforms take with `aip upgrade --from`: key, make, publish, root.",
+            "Sign releases of code for `aip upgrade --from`: key, make, publish, root.",
         ),
     },
     "Over the network": {
@@ -188,7 +188,8 @@ SECTIONS = {
             "audit:audit", "Read the audit log, verify it and export it: tail, query, verify, export, report."
         ),
         "identity": Listed(
-            "identity:identity", "Prove to strangers what agents are: card, issue, verify, revoke, status."
+            "identity:identity",
+            "Issue and verify agent cards and credentials: card, issue, verify, revoke, status.",
         ),
         "attest": Listed(
             "attest:attest", "Check which image a confidential virtual machine runs: show, verify."
@@ -198,7 +199,7 @@ SECTIONS = {
             "Manage keys for models and tools, which plans refer to as secret:NAME: set, list, rm.",
         ),
         "keys": Listed(
-            "keys:keys", "List the keys of the home, spread them over nodes, recover them, and seal files."
+            "keys:keys", "List, secret-share and recover the platform's keys, and encrypt files at rest."
         ),
     },
     "This command": {
@@ -293,7 +294,7 @@ def _usage_error(error: click.ClickException) -> UsageError:
 def aip() -> None:
     """The Agent Infrastructure Platform: run fleets of supervised agents.
 
-    Exit codes: 0 success, 1 the run failed, 2 wrong usage, 3 invalid plan, 4 denied or held, 5 cancelled or killed,
+    Exit codes: 0 success, 1 the run failed, 2 wrong usage, 3 invalid plan, 4 denied or awaiting approval, 5 cancelled or killed,
     6 out of time or budget, 7 no platform, 8 verification failed.
     """
 

@@ -72,7 +72,7 @@ SUBSCRIPTIONS = (
     """,
 )
 def messages() -> None:
-    """Send messages that AIP delivers, to agents, queues and topics, and follow them."""
+    """Send durable messages to agents, queues and topics, and follow them."""
 
 
 @messages.command(

@@ -66,7 +66,7 @@ COLUMNS = (
     """,
 )
 def release() -> None:
-    """Sign releases of code that platforms take with `aip upgrade --from`: key, make, publish, root."""
+    """Sign releases of code for `aip upgrade --from`: key, make, publish, root."""
 
 
 @release.command(

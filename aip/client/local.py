@@ -321,7 +321,7 @@ class Platform(PlatformAPI):
         return types
 
     def reputations(self, project: str = "", person: str = "") -> list[dict[str, Any]]:
-        """Reputations are those with a person: the platform's owner, if none is named."""
+        """The reputations of agents as seen by one person, by default the platform's owner."""
         found: list[dict[str, Any]] = self.ask("registry", "reputations", project=project, person=person)
         return found
 
@@ -392,7 +392,7 @@ class Platform(PlatformAPI):
         return first_run(self.home, spec, self.submit_spec(spec))
 
     def submit_spec(self, spec: RunSpec, *, update: bool = False, of_others: bool = True) -> str:
-        """Without `of_others` only a service of the same person is updated."""
+        """Submit a prepared run. Without `of_others`, an update is limited to services of the same person."""
         if spec.plans or any(not use.spec.code_root for use in spec.pools):
             from ..deployment.own_agents import continue_own_agents
 
@@ -491,9 +491,9 @@ class Platform(PlatformAPI):
             time.sleep(min(VIEWS_PAUSE_S, (now - began) / 10))
 
     def views(self, run_id: str) -> Iterator[dict[str, Any] | None]:
-        """As `watch`, for as long as it is read: the run may wait for a person, or end and be retried.
+        """Like `watch`, but never ends by itself: the run may wait for a person, or end and be retried.
 
-        None where nothing has changed for a while, so that a reader can leave.
+        Yields None after a while without changes, so that the reader can stop.
         """
         version, written = -1, -1  # Of the process's view, and of the last view that it left.
         while True:
@@ -610,7 +610,7 @@ class Platform(PlatformAPI):
     ) -> None:
         """Run a task again, and all tasks that depend on it; `current_code` as in `resume`.
 
-        Of a `for_each` only unfinished items run again. With `all`, or if all have finished, every item does.
+        In a `for_each` task, only unfinished items run again. With `all`, or if all have finished, every item does.
         """
         self._act(run_id, "retry", by, current_code=current_code, task=task, all=all)
 
@@ -705,7 +705,7 @@ class Platform(PlatformAPI):
         return publish(self, Path(plan_path), by or whoami(), self.record.in_force.density)
 
     def unpublish_plan(self, name: str) -> dict[str, Any]:
-        """Withdraw a published plan. Its runs go on."""
+        """Withdraw a published plan. Its runs continue."""
         from ..deployment.publish import unpublish
 
         return unpublish(self, name)
@@ -733,7 +733,7 @@ class Platform(PlatformAPI):
         `on_question` answers what the agent asks (`ctx.question`); None declines. Without it the call raises `InputNeeded`, and
         can be repeated with the `answers` by the questions' ids, and with the same `idempotency_key`.
 
-        Work that needs an approval, or sleeps, raises `ApprovalNeeded` or `Sleeping`, and goes on as the message
+        Work that needs an approval, or sleeps, raises `ApprovalNeeded` or `Sleeping`, and continues as the message
         `details["message_id"]`. The same call under `details["idempotency_key"]` gets its outcome.
         """
         if ":" in target.partition("/")[0]:
@@ -845,7 +845,7 @@ class Platform(PlatformAPI):
         *,
         idempotency_key: str = "",
     ) -> str:
-        """Have a message delivered to an agent, however long that takes: it is on disk when this returns its id."""
+        """Send a durable message to an agent, and return its id once it is on disk."""
         (id,) = self._send([Sent(target, message, capability, idempotency_key)])
         if isinstance(id, AIPError):
             raise id
@@ -1028,9 +1028,9 @@ class Platform(PlatformAPI):
         """Move agents outside of runs to the code that is in a folder now: those of `module:Class`, or of every class there.
         Instead of a folder, the URL of a repository gives its current signed release.
 
-        `share` moves only so many percent of them. With `watch_s` that is 10 by default, and for so many seconds their turns are
-        compared with those of the others: then the version gets all agents, or is taken back (`trial`). `back` takes the last
-        upgrade back by hand. On either way back the agents keep their `state` of now, or get the one from before the upgrade.
+        `share` makes a canary of that percentage of them. With `watch_s` that is 10 by default, and for so many seconds their
+        turns are compared with those of the others: then the version gets all agents, or is rolled back (`trial`). `back` rolls
+        back the last upgrade. After a rollback the agents keep their current `state`, or get the one from before the upgrade.
 
         `project` has its agents upgraded instead of the platform owner's.
 
@@ -1055,9 +1055,9 @@ class Platform(PlatformAPI):
             )
 
     def trial(self, version: str) -> dict[str, Any]:
-        """How the trial of a version (`to` of an upgrade) stands.
+        """The status of a canary (`to` of an upgrade).
 
-        `state`: `watched` (`until_s`), `all` if it got all agents, `back` if it was taken back, `stays` if a person decides.
+        `state`: `watched` (`until_s`), `all` if it got all agents, `back` if it was rolled back, `stays` if a person decides.
         `new` and `before` have the `turns` and `failures` of both versions, `verdict` the reason for the end.
         """
         found: dict[str, Any] = self.ask("checkpoint-0", "trial", successor=version)
@@ -1083,7 +1083,7 @@ class Platform(PlatformAPI):
     def kill(
         self, target: str, reason: str = "", by: str = "", level: Level = Level.TERMINATE, rate: float = 0.0
     ) -> dict[str, Any]:
-        """Raise a kill order, which is durable and in force on return, even if no actor is alive.
+        """Issue a kill order, which is durable and in force on return, even if no actor is alive.
 
         `target` is written as for `aip kill`.
         """
@@ -1094,7 +1094,7 @@ class Platform(PlatformAPI):
         return plain_order(order)
 
     def lift(self, target: str, by: str = "") -> dict[str, Any]:
-        """Lower an order for which one signature is enough. Raises `ResetRefused` where it takes several."""
+        """Revoke a kill order, if one signature is enough. Raises `ResetRefused` if several are needed."""
         from ..governance.kill import operations
 
         operator = (by or whoami()).removeprefix("user:")

@@ -299,7 +299,7 @@ class Service:
         return cast(Json, sold)
 
     async def sent(self, sale: str) -> None:
-        """Tell the bank that a stranger has the answer that he has paid for."""
+        """Tell the bank that an anonymous client has received the answer that it paid for."""
         with suppress(AIPError):  # Otherwise he can fetch it once more.
             await self._cell.ask("bank", "sent", sale=sale)
 

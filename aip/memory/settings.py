@@ -13,7 +13,7 @@ STATIC, NONE = "static", "none"
 
 
 class MemorySettings(Section):
-    """Settings of memories. A change holds for each from its next start."""
+    """Settings of memories. Changes apply to each memory from its next start."""
 
     embedding: Annotated[
         str,

@@ -78,4 +78,4 @@ def test_help_is_a_command_too(typed: Type) -> None:
 
 
 def test_the_format_yaml_gets_a_hint_to_json(typed: Type) -> None:
-    assert "JSON is valid YAML: -o json" in typed("run list -o yaml").stderr
+    assert "use -o json: JSON is valid YAML" in typed("run list -o yaml").stderr

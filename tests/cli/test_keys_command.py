@@ -29,13 +29,19 @@ def test_a_home_is_sealed_and_opened(typed: Type, home: Home, monkeypatch: pytes
 
     (home.root / "aip.yaml").write_text("at_rest: {key: secret:HOME_KEY}")
     assert "export HOME_KEY" in typed("keys seal").stderr
-    assert doctor._sealing(home) == ("", "aip.yaml has a key, HOME_KEY, but this home is not sealed yet")
+    assert doctor._sealing(home) == (
+        "",
+        "aip.yaml has a key, HOME_KEY, but this data directory is not encrypted yet",
+    )
     monkeypatch.setenv("HOME_KEY", "5e" * 32)
     assert '"sealed": 1' in typed("keys seal -o json").stdout
     assert b"known" not in (home.root / "secrets" / "A").read_bytes()
     assert doctor._sealing(home) == ("HOME_KEY", "")
     (home.root / "secrets" / "B").write_text("by hand")
-    assert doctor._sealing(home) == ("HOME_KEY", "this home is sealed, but secrets/B is open on disk")
+    assert doctor._sealing(home) == (
+        "HOME_KEY",
+        "this data directory is encrypted, but secrets/B is unencrypted on disk",
+    )
 
     assert "remove `at_rest`" in typed("keys open").stderr
     (home.root / "aip.yaml").unlink()

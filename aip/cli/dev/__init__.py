@@ -61,7 +61,7 @@ _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
 )
 @click.option("--no-open", is_flag=True, help="Do not open the console in a browser.")
 def dev(path: Path, inputs: tuple[tuple[str, str], ...], port: int | None, no_open: bool) -> None:
-    """Serve the plan of a folder, and take each edit that you save.
+    """Serve the plan of a folder, and reload it whenever you save a file.
 
     Starts the platform and a gateway, prints their addresses with a key, and then the agents' log lines and errors. An edit of
     code, prompt or plan updates a service, which keeps its state; a plan with tasks runs again. After a broken edit the last good

@@ -138,7 +138,7 @@ class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
         given = str(value)
         if given not in self._named and not (self._endings and given.endswith(self._endings)):
             if given == "yaml":
-                self.fail("YAML is not a format of its own; JSON is valid YAML: -o json", param, ctx)
+                self.fail("use -o json: JSON is valid YAML", param, ctx)
             self.fail(f"{given!r} is not one of {self._shown}", param, ctx)
         return given
 
@@ -159,7 +159,7 @@ def shared_options(output: click.ParamType | None = None, output_help: str = "")
             ["--home"],
             type=click.Path(path_type=Path, file_okay=False),
             callback=_set_home,
-            help="The platform's folder (default: AIP_HOME, or ~/.aip).",
+            help="The data directory (default: AIP_HOME, or ~/.aip).",
             **common,
         ),
         click.Option(

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 )
 @click.option("--all", "of_all", is_flag=True, help="Also list other people's pending approvals.")
 def approve(address: RunAddress | None, deny: bool, answer: str | None, comment: str, of_all: bool) -> None:
-    """List what waits for you, or approve or deny it.
+    """List your pending approvals, or approve or deny one.
 
     ID is from the list. The id of a run, a service or a message is enough if it awaits only one approval. The question of
     an agent takes an answer.

@@ -66,7 +66,7 @@ RUN_COLUMNS = (
     "--state", "states", type=click.Choice(STATES), multiple=True, help="Only runs in this state; repeatable."
 )
 @click.option(
-    "--search", default="", metavar="TEXT", help="Only runs with this in id, plan, person or error."
+    "--search", default="", metavar="TEXT", help="Only runs whose id, plan, person or error contains this."
 )
 @click.option("--by", default="", metavar="PERSON", help="Only runs of this person.")
 @click.option(
@@ -99,7 +99,7 @@ def list_runs(states: tuple[str, ...], search: str, by: str, limit: int) -> None
 def show(address: RunAddress) -> None:
     """Show a run: its tasks, its spending, and the errors of failed tasks; or one task with its input and output.
 
-    Of a for_each the item that failed first is shown.
+    For a for_each task, the first failed item is shown.
     """
     session = current_session()
     with session.runs() as known:

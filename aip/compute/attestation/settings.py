@@ -26,7 +26,7 @@ class NodeKind(Section):
 
 
 class NodeSettings(Section):
-    """Nodes that get the platform's keys only with evidence. A change holds for each node that joins."""
+    """Nodes that get the platform's keys only with evidence. Changes apply to each node that joins."""
 
     model_config = ConfigDict(
         extra="allow", json_schema_extra={"examples": [{"confidential": {"attest": "rules.yaml"}}]}

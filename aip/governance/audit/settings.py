@@ -14,7 +14,7 @@ MIB = 2**20
 
 
 class AuditSettings(Section):
-    """Settings of the records that are kept beside the audit log. A change holds within a second."""
+    """Settings of the records that are kept beside the audit log. Changes apply within a second."""
 
     # Some 300 bytes a message: 1 GiB are the last three and a half million.
     keep_messages_mib: Annotated[

@@ -85,7 +85,7 @@ class ProxySettings(Section):
     password: Annotated[
         str,
         AfterValidator(lambda text: text and check_reference(text)),
-        Field(description="Of that user: secret:NAME."),
+        Field(description="That user's password: secret:NAME."),
     ] = ""
     by_name: list[Annotated[str, AfterValidator(_name)]] = Field(
         default=[],

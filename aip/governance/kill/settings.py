@@ -23,16 +23,18 @@ SIGNERS_ON_LAPTOP, SIGNERS_ON_CLUSTER = 1, 2
 CLUSTER_MARK = "cluster"
 Raised = Literal["throttle", "pause", "quarantine", "drain", "terminate"]  # Only a person may raise more.
 
-Level = Annotated[Raised, Field(description="Of the order that it raises.")]
-Rate = Annotated[float, Field(gt=0, description="Of a throttle, in turns a second.")]
+Level = Annotated[Raised, Field(description="The level of the kill order that it issues.")]
+Rate = Annotated[float, Field(gt=0, description="The rate of a throttle, in turns a second.")]
 
 
 class BreakerStorm(Section):
     """Many circuits open at once: something that they share is broken, and more work makes it worse."""
 
     # What is a storm depends on how many circuits there are.
-    enabled: Annotated[bool, Field(description="Whether it watches.")] = False
-    circuits: Annotated[int, Field(ge=2, description="Different ones that opened within `window_s`.")] = 20
+    enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = False
+    circuits: Annotated[
+        int, Field(ge=2, description="The number of distinct circuits that must open within `window_s`.")
+    ] = 20
     window_s: Annotated[float, Field(gt=0, le=86_400, description="How far back it looks.")] = 10.0
     level: Level = "pause"
     rate: Rate = 1.0
@@ -42,9 +44,9 @@ class SpendRate(Section):
     """A run spends faster than anybody meant: it is stopped before its budget is gone."""
 
     # What is fast depends on the unit and its price.
-    enabled: Annotated[bool, Field(description="Whether it watches; only runs whose plan has a budget.")] = (
-        False
-    )
+    enabled: Annotated[
+        bool, Field(description="Whether this trigger is on; it covers only runs whose plan has a budget.")
+    ] = False
     per_minute: dict[str, int] = Field(
         default_factory=dict, description="The most of each unit that one run may spend: {tokens: 100000}."
     )
@@ -55,8 +57,10 @@ class SpendRate(Section):
 class AuditFailure(Section):
     """The audit log does not answer. Effects wait for it anyway; this says so, and keeps them from piling up."""
 
-    enabled: Annotated[bool, Field(description="Whether it watches.")] = True
-    after_s: Annotated[float, Field(gt=0, le=86_400, description="How long it may be silent.")] = 30.0
+    enabled: Annotated[bool, Field(description="Whether this trigger is on.")] = True
+    after_s: Annotated[
+        float, Field(gt=0, le=86_400, description="How long the audit log may not answer.")
+    ] = 30.0
     level: Level = "quarantine"
     rate: Rate = 1.0
 
@@ -66,15 +70,15 @@ class LostQuorum(Section):
 
     # Off as long as aip.yaml does not name this trigger (`Triggers`).
     enabled: Annotated[
-        bool, Field(description="Whether it watches; nothing to see with one replica.", examples=[False])
+        bool, Field(description="Whether this trigger is on; it needs several replicas.", examples=[False])
     ] = True
-    after_s: Annotated[float, Field(gt=0, le=86_400, description="How long it may be lost.")] = 10.0
+    after_s: Annotated[float, Field(gt=0, le=86_400, description="How long the majority may be lost.")] = 10.0
     level: Level = "quarantine"
     rate: Rate = 1.0
 
 
 class Triggers(Section):
-    """Conditions that raise an order automatically."""
+    """Conditions that issue a kill order automatically."""
 
     breaker_storm: BreakerStorm = BreakerStorm()
     spend_rate: SpendRate = SpendRate()
@@ -83,7 +87,7 @@ class Triggers(Section):
 
 
 class KillSettings(Section):
-    """Signers who may lower a kill order, and conditions that raise one automatically. A change holds within a second."""
+    """Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second."""
 
     reset_signers: Annotated[
         int | None,

@@ -51,7 +51,7 @@ def _secret(text: str) -> str:
 
 
 class SiteSettings(Section):
-    """The headquarters of a site: its kill orders hold here, too. A change holds within a second."""
+    """The headquarters of a site: its kill orders hold here, too. Changes apply within a second."""
 
     of: Annotated[
         str,
@@ -61,10 +61,12 @@ class SiteSettings(Section):
     key: Annotated[
         str,
         AfterValidator(_secret),
-        Field(description="A key of theirs, with the scope kill.", examples=["secret:HQ"]),
+        Field(description="A key for that gateway, with the scope kill.", examples=["secret:HQ"]),
     ] = ""
     alone: Annotated[
-        str, AfterValidator(_duration), Field(description="How long effects go on without word from there.")
+        str,
+        AfterValidator(_duration),
+        Field(description="How long effects continue without contact with headquarters."),
     ] = ALONE
     ca_file: Annotated[str, Field(description="Trusted instead of the system's authorities.")] = ""
 

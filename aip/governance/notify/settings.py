@@ -73,12 +73,12 @@ EXAMPLE: dict[str, Any] = {
 class Webhook(Section):
     """A POST with a CloudEvent, signed as standardwebhooks.com has it."""
 
-    url: Annotated[str, AfterValidator(_url), Field(description="Where it goes.")]
+    url: Annotated[str, AfterValidator(_url), Field(description="The webhook's URL.")]
     secret: Annotated[
         Reference,
         Field(description="What it is signed with: whsec_… in base64, or any text of 24 bytes and more."),
     ]
-    timeout_s: Annotated[float, Field(gt=0, le=60, description="Of one attempt.")] = 10.0
+    timeout_s: Annotated[float, Field(gt=0, le=60, description="The time limit of one attempt.")] = 10.0
 
 
 class Smtp(Section):
@@ -89,11 +89,13 @@ class Smtp(Section):
     tls: Annotated[
         Literal["starttls", "implicit", "none"], Field(description="How the connection is encrypted.")
     ] = "starttls"
-    user: Annotated[str, Field(description="Who logs in; nobody where it is empty.")] = ""
-    password: Annotated[Reference | None, Field(description="Of that user.")] = None
-    sender: Annotated[Mailbox, Field(description="Whom it comes from.")]
-    to: Annotated[list[Mailbox], Field(min_length=1, max_length=100, description="Who gets it.")]
-    timeout_s: Annotated[float, Field(gt=0, le=60, description="Of one attempt.")] = 20.0
+    user: Annotated[str, Field(description="The user name; empty: no login.")] = ""
+    password: Annotated[Reference | None, Field(description="That user's password.")] = None
+    sender: Annotated[Mailbox, Field(description="The sender's address.")]
+    to: Annotated[
+        list[Mailbox], Field(min_length=1, max_length=100, description="The recipients' addresses.")
+    ]
+    timeout_s: Annotated[float, Field(gt=0, le=60, description="The time limit of one attempt.")] = 20.0
 
     @model_validator(mode="after")
     def _no_password_in_the_clear(self) -> Smtp:
@@ -109,7 +111,7 @@ class Receiver(Section):
     smtp: Smtp | None = None
     from_level: Annotated[
         Literal[tuple(level.value for level in Level)],  # type: ignore[valid-type]
-        Field(description="The mildest order that it is told of; of each that is lowered it is told too."),
+        Field(description="The lowest level that is reported; lowered orders are always reported."),
     ] = "throttle"
 
     @model_validator(mode="after")
@@ -123,12 +125,12 @@ class Receiver(Section):
 
 
 class NotifySettings(Section):
-    """Receivers of notifications of kill orders. A change holds within a second, for the orders that follow."""
+    """Receivers of notifications of kill orders. Changes apply within a second, for the orders that follow."""
 
     receivers: dict[str, Receiver] = Field(
         default_factory=dict,
         max_length=RECEIVERS_MAX,
-        description="By names of your own.",
+        description="The receivers, by names that you choose.",
         examples=[EXAMPLE],
     )
 

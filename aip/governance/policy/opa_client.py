@@ -75,12 +75,12 @@ def _token(text: str) -> str:
 
 
 class OpaSettings(Section):
-    """An OPA server of the organisation's: effects need its word, too."""
+    """Your organisation's OPA server, which must also allow each effect."""
 
     url: Annotated[
         str,
         AfterValidator(_url),
-        Field(description="Where it answers.", examples=["https://opa.example.com:8181"]),
+        Field(description="The server's URL.", examples=["https://opa.example.com:8181"]),
     ] = ""
     path: Annotated[
         str,
@@ -89,10 +89,12 @@ class OpaSettings(Section):
     ] = DECISION_PATH
     token: Annotated[
         Annotated[str, AfterValidator(_token)] | None,
-        Field(description="Of its bearer authentication.", examples=["secret:OPA_TOKEN"]),
+        Field(description="The bearer token.", examples=["secret:OPA_TOKEN"]),
     ] = None
     ca_file: Annotated[str, Field(description="Trusted instead of the system's authorities.")] = ""
-    deadline_s: Annotated[float, Field(gt=0, le=30, description="Of one answer.")] = DEADLINE_S
+    deadline_s: Annotated[float, Field(gt=0, le=30, description="The time limit of one decision.")] = (
+        DEADLINE_S
+    )
 
     @model_validator(mode="after")
     def _is_whole(self) -> OpaSettings:
