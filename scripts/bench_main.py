@@ -45,6 +45,7 @@ from bench_rows import (
     registry,
     run_machine,
     sealing,
+    sleepers,
     start,
     wake,
 )
@@ -212,6 +213,9 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "loop": looping,
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
+    "shard": lambda options: plain(
+        sleepers.rows(sleepers.AGENTS_LARGE if options.large else sleepers.AGENTS)
+    ),
     "policy": lambda _: plain(policy.rows()),
     "audit": lambda options: plain(
         audit.rows(audit.SIZE_LARGE, audit.KILLS_LARGE) if options.large else audit.rows()
