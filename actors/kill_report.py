@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import math
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,7 @@ def _reach(home: Home) -> Json:
     }
 
 
-def behind(home: Home, target: str, ended: Collection[str]) -> Json:
+def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Json:
     """The report on a new order: what cannot be reached, except for `ended` processes, and open effects of its target.
 
     `near` is null if the target exists, else it has similar known names. Unreadable files are named in the report, since the
@@ -83,7 +84,7 @@ def behind(home: Home, target: str, ended: Collection[str]) -> Json:
     except (Corrupt, ValueError) as error:
         found["unread"] = str(error)
     try:
-        found["near"] = similar_names(home, target)
+        found["near"] = similar_names(home, target, issued_at)
     except (AIPError, OSError, ValueError) as error:
         found["names_unread"] = str(error)
     return found
@@ -112,17 +113,17 @@ class _View(msgspec.Struct):
 _view = msgspec.json.Decoder(_View)
 
 
-def similar_names(home: Home, target: str) -> list[str] | None:
+def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[str] | None:
     """Known names that are similar to an unknown target; None if the target exists, or if that cannot be decided.
 
-    Raises the errors of unreadable files.
+    A run that ended after `issued_at` counts, since the order may have ended it. Raises the errors of unreadable files.
     """
     if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
         return None  # Only the control node has these files.
     # Any key may be an agent's, since agents start when they are called.
     wanted = target if target.startswith("run/") else type_of(target)
     known: set[str] = set()
-    for found in _names(home):
+    for found in _names(home, issued_at):
         if found is None or wanted in found:
             return None
         known.update(found)
@@ -144,7 +145,7 @@ def most_similar(target: str, known: Iterable[str]) -> list[str]:
     return [name for one in dict.fromkeys((*parts, *alike)) for name in bare[one]][:SIMILAR_MAX]
 
 
-def _names(home: Home) -> Iterator[Collection[str] | None]:
+def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
     """All names that an order can have, in groups; None if there are too many runs to read."""
     for known in deployed_types(home.state / "registry").values():
         yield {
@@ -156,16 +157,17 @@ def _names(home: Home) -> Iterator[Collection[str] | None]:
     yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
     runs = sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else []
     for folder in runs[:RUNS_MAX]:
-        if not _has_ended(folder):
+        if not _had_ended(folder, at):
             with contextlib.suppress(NotFound):  # It is being made.
                 yield _of_run(read_spec(home, folder.name))
     if len(runs) > RUNS_MAX:
         yield None
 
 
-def _has_ended(folder: Path) -> bool:
+def _had_ended(folder: Path, at: float) -> bool:
+    view = folder / VIEW_FILE
     try:
-        return _view.decode(read_file(folder / VIEW_FILE)).state in ENDED
+        return _view.decode(read_file(view)).state in ENDED and view.stat().st_mtime <= at
     except FileNotFoundError:
         return False  # Written at its end.
 

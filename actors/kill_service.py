@@ -41,7 +41,7 @@ class KillService:
 
         if local:
             report |= asdict(kill_enforcement.kill_processes(home, meant))
-        return report | kill_report.behind(home, meant, report.get("killed", ()))
+        return report | kill_report.behind(home, meant, report.get("killed", ()), now)
 
     def lift(self, target: str, reason: str, operator: str) -> Json:
         """Lift an order where one signature is enough: the operator's, whose key is made on first use."""

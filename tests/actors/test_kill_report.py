@@ -82,6 +82,12 @@ def test_what_has_ended_is_not_there(target: str, home: Home) -> None:
     assert similar_names(home, target) == []
 
 
+def test_a_run_that_ended_after_the_order_is_found(home: Home) -> None:
+    ended_at = (home.runs / OLD / "view.json").stat().st_mtime
+    assert similar_names(home, "plan:survey", ended_at - 1) is None
+    assert similar_names(home, "plan:survey", ended_at + 1) == []
+
+
 def test_nothing_is_said_that_may_be_wrong(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kill_report, "RUNS_MAX", 1)
     assert similar_names(home, "nobody") is None, "there are more runs than were looked at"
