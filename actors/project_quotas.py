@@ -24,7 +24,6 @@ import json
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +76,7 @@ class ProjectQuotas:
     ) -> None:
         """`store` writes the specification of a run."""
         self._home = home
-        self._store = store or partial(asyncio.to_thread, write_spec, home)
+        self._store = store or (lambda run: asyncio.to_thread(write_spec, home, run))
         self._projects = ProjectStore(home)
         self._pools = pools
         self._call_ledgers = CallLedgers(home, term, self._is_there)

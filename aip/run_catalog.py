@@ -119,7 +119,9 @@ class RunCatalog:
     def is_current(self) -> bool:
         """Whether it has exactly the runs of the folder."""
         with self._lock:
-            return self.noted("progress") == Progress.WHOLE and self.noted("stamp") == _stamp(self._home)
+            return bool(
+                self.noted("progress") == Progress.WHOLE and self.noted("stamp") == _stamp(self._home)
+            )
 
     def open_runs(self, project: str | None = None) -> list[str]:
         """Newest first."""
@@ -261,8 +263,7 @@ class CatalogWriter(RunCatalog):
                 yield
                 self.connection.execute("COMMIT")
             finally:
-                if self.connection.in_transaction:
-                    self.connection.execute("ROLLBACK")
+                self.connection.rollback()  # After a commit it does nothing.
 
     def note(self, **values: str | float) -> None:
         with self._transaction():

@@ -109,7 +109,7 @@ def _notes_of_a_run(run: str, at: float, rng: random.Random) -> list[Note]:
         if call % 2:
             told.append(("messages", run, {"run": run, "rows": [row]}))
         if call % 4 == 0:
-            effect = {
+            effect: dict[str, object] = {
                 "effect": "refund",
                 "key": f"refund:{run}/help/0:{rng.randbytes(12).hex()}-1",
                 "run": run,
