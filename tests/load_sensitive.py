@@ -22,6 +22,7 @@ ELECTIONS = "members that are slow for some seconds lose the lead, or their majo
 LISTED = {
     "ray/test_ray_nodes.py": NODES,
     "ray/test_ray_keys.py": NODES,
+    "ray/test_ray_macos.py": "without a fork server, each process has to start while its caller waits",
     "ray/test_ray_replicas.py": ELECTIONS,
     "ray/test_ray_stored_home.py::test_a_home_of_3b230011_is_restored_from_its_replicas": ELECTIONS,
     "ray/test_launch.py::test_ctrl_c_during_a_start_leaves_nothing": "the signal has to meet a start halfway",
