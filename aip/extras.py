@@ -1,33 +1,18 @@
-"""The extras of AIP's package, and the error that names the one to install."""
+"""The extras of AIP's package, and the hint that names the one to install."""
 
 from __future__ import annotations
-
-from importlib.util import find_spec
-
-from .errors import Unavailable
 
 # Modules that only an extra brings, and that the code of an agent or of AIP may import.
 BY_MODULE = {
     "langchain_core": "langgraph",
     "langgraph": "langgraph",
-    "opa_client": "opa",
     "openai": "openai",
-    "py_ecc": "threshold",
     "pydantic_ai": "pydantic-ai",
 }
 
 
 def install_command(extra: str) -> str:
     return f"pip install 'agent-infrastructure-platform[{extra}]'"
-
-
-def require(module: str, purpose: str) -> None:
-    """Raise `Unavailable` unless the module is installed. `purpose` is the subject of the message."""
-    if find_spec(module) is None:
-        extra = BY_MODULE[module]
-        raise Unavailable(
-            f"{purpose} needs the extra `{extra}`, which is not installed", hint=install_command(extra)
-        )
 
 
 def hint_for(error: BaseException) -> str:

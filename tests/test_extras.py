@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import sys
 from pathlib import Path
 
 import pytest
 
-from aip.actors.central_opa import connect_opa
 from aip.errors import Unavailable, UserError
 from aip.governance.policy.engine import RegoCppEngine
-from aip.governance.policy.opa_client import OpaSettings
 from aip.runtime.activation import AgentType
 from aip.runtime.agent_error import agent_error
-from aip.threshold.groups import group_named
 
 
 def names(extra: str) -> str:
@@ -42,21 +38,6 @@ def test_another_missing_module_names_no_extra() -> None:
     with pytest.raises(ImportError) as raised:
         importlib.import_module("no_such_module")
     assert "pip install" not in agent_error(raised.value, "").hint
-
-
-def test_an_opa_server_needs_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "opa_client", None)
-    with pytest.raises(Unavailable, match="the extra `opa`") as raised:
-        asyncio.run(connect_opa(OpaSettings(url="https://opa.invalid"), str))
-    assert raised.value.hint == names("opa")
-
-
-def test_a_key_that_nodes_hold_needs_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "py_ecc", None)
-    monkeypatch.delitem(sys.modules, "aip.threshold.bls", raising=False)
-    with pytest.raises(Unavailable, match="the extra `threshold`") as raised:
-        group_named("bls12-381")
-    assert raised.value.hint == names("threshold")
 
 
 def test_a_missing_system_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,11 +12,8 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache, reduce
 from typing import Any
 
-from ..extras import require
 from .groups import SCALAR_BYTES, Entropy
 from .sharing import lagrange
-
-require("py_ecc", "`at_rest: {key: nodes}`")
 
 # The import of py-ecc raises the process's recursion limit to 100,000. Deeply nested JSON would then overflow the stack and end
 # the process instead of raising RecursionError. Its deepest call needs 636 frames, one for each bit of G2's cofactor.

@@ -32,14 +32,12 @@ USERS = {
     "bedrock": ("aip/models/cloud.py",),
     "embed": ("aip/memory/embedding.py",),
     "langgraph": ("aip/adapters/langgraph",),
-    "opa": ("aip/governance/policy/opa_client.py",),
     "openai": ("aip/adapters/chat_completions.py",),
     "openai-agents": ("aip/adapters/openai_agents.py",),
     "otel": ("aip/telemetry/otel.py",),
     "pydantic-ai": ("aip/adapters/pydantic_ai.py",),
     "releases": ("aip/deployment/releases/", "aip/cli/release.py"),
     "tee": ("aip/compute/attestation/tdx.py",),
-    "threshold": ("aip/threshold/bls.py",),
     "vertex": ("aip/models/cloud.py",),
 }
 BY_NAME = re.compile(r"""(?:import_module|find_spec)\("([\w.]+)"\)""")

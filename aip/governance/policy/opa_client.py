@@ -38,13 +38,13 @@ import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
 from ...errors import Refused, Unavailable
-from ...extras import require
 from ...secret import is_reference
 from ...settings import Home
 from ...settings.file import Section, section
 from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, read_decision
 
 NAME = "opa"
+PACKAGE = "opa-python-client"
 ENGINE = "opa server"
 # Hundreds of times what a healthy server nearby takes; an agent waits no longer for a yes or no.
 DEADLINE_S = 0.5
@@ -214,9 +214,11 @@ async def connect(
     settings: OpaSettings, *, breaker: Breaker, clock: Callable[[], float], secret: Callable[[str], str]
 ) -> OpaClient:
     """A client that is ready; no connection is made yet. `secret` resolves `secret:NAME`."""
-    require("opa_client", "the client of OPA")
-    package: Any = importlib.import_module("opa_client")
-    web: Any = importlib.import_module("aiohttp")  # The client's own.
+    try:
+        package: Any = importlib.import_module("opa_client")
+        web: Any = importlib.import_module("aiohttp")  # The client's own.
+    except ImportError as error:
+        raise Unavailable("the client of OPA is not installed", hint=f"pip install {PACKAGE}") from error
     try:
         context = await asyncio.to_thread(ssl.create_default_context, cafile=settings.ca_file or None)
     except OSError as error:  # An `SSLError` is one, too.
