@@ -16,9 +16,9 @@ from aip.errors import UsageError
 def test_options_that_only_a_start_obeys_are_refused_unless_they_hold(tmp_path: Path) -> None:
     plain = PlatformRecord("p", "127.0.0.1:1", "", 1, 0.0, str(tmp_path))
     refuse_unmet(plain, LaunchOptions(), False)
-    with pytest.raises(UsageError, match="obeys --dashboard, --nodes, --idle-stop"):
+    with pytest.raises(UsageError, match="when it starts: --dashboard, --nodes, --idle-stop"):
         refuse_unmet(plain, LaunchOptions(dashboard=True, nodes=1), True)
-    with pytest.raises(UsageError, match="obeys --address, --nodes"):
+    with pytest.raises(UsageError, match="when it starts: --address, --nodes"):
         refuse_unmet(plain, LaunchOptions("auto", nodes_max=3), False)
     (tmp_path / "1").mkdir()
     (tmp_path / "1" / "pid").write_text("2")

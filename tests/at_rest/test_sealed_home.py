@@ -163,7 +163,7 @@ def test_without_its_key_a_home_says_so_and_loses_nothing(
     seal_home(home)
     before = files(home)
     vault = Vault(PersonKeyFolder(home), os.urandom)
-    for value, match in ((None, "neither in the environment"), ("00" * 32, "under another key")):
+    for value, match in ((None, "neither in the environment"), ("00" * 32, "with another key")):
         monkeypatch.delenv("HOME_KEY") if value is None else monkeypatch.setenv("HOME_KEY", value)
         for act in (
             lambda: secret.resolve("secret:A", home),

@@ -197,7 +197,7 @@ def test_every_tool_has_a_name_of_its_own_that_endpoints_take(pairs: list[tuple[
 
 
 def test_too_many_tools_are_refused() -> None:
-    with pytest.raises(UsageError, match="a model takes 128"):
+    with pytest.raises(UsageError, match="a model takes at most 128"):
         offered([("a", f"c{index}", {}) for index in range(129)])
 
 

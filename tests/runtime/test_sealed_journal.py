@@ -120,7 +120,7 @@ def test_a_journal_opens_in_its_place_and_under_its_key_only(
     before = content(home.state / "one")
     monkeypatch.setenv("HOME_KEY", "00" * 32)
     for folder in (home.state / "one", home.state / "new"):
-        with pytest.raises(HomeKeyNeeded, match="under another key"):
+        with pytest.raises(HomeKeyNeeded, match="with another key"):
             opened(folder)
     assert content(home.state / "one") == before
     assert not (home.state / "new").exists()
