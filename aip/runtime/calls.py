@@ -99,7 +99,17 @@ class Call:
 class OpenCalls:
     """The open calls of one cell. `send` takes a destination cell and an item for it."""
 
-    __slots__ = ("_calls", "_cell", "_clock", "_depth_max", "_locator", "_send", "_timer", "next_deadline")
+    __slots__ = (
+        "_by_sender",
+        "_calls",
+        "_cell",
+        "_clock",
+        "_depth_max",
+        "_locator",
+        "_send",
+        "_timer",
+        "next_deadline",
+    )
 
     def __init__(
         self, cell: str, locator: Locator, clock: Clock, depth_max: int, send: Callable[[str, Item], None]
@@ -110,6 +120,8 @@ class OpenCalls:
         self._depth_max = depth_max
         self._send = send
         self._calls: dict[str, Call] = {}
+        # For probes, which come by the thousand. Made by the first of them, and dropped when a call opens.
+        self._by_sender: dict[str, list[str]] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.next_deadline = NEVER  # When the timer goes off.
 
@@ -124,6 +136,7 @@ class OpenCalls:
 
     def open(self, envelope: Envelope, now: float) -> Call:
         call = self._calls[envelope.id] = Call(envelope, now, asyncio.get_running_loop().create_future())
+        self._by_sender = None
         if envelope.deadline < self.next_deadline:
             self._set_timer(envelope.deadline)
         return call
@@ -245,14 +258,20 @@ class OpenCalls:
 
     def follow(self, probe: Probe) -> None:
         """Pass a probe on along the calls that `probe.recipient` waits for. A call back into the path closes the circle."""
-        waiting = [call for call in self._calls.values() if call.envelope.sender == probe.recipient]
-        for call in waiting:
+        for call in self._made_by(probe.recipient):
             target = call.envelope.recipient
             if target in probe.path:
                 self.cancel(call, "deadlock")
                 self.fail(call.envelope.id, deadlock([*probe.path[probe.path.index(target) :], target]))
             elif len(probe.path) <= self._depth_max:
                 self._send_probe(call, Probe(probe.call_id, probe.origin, (*probe.path, target), target))
+
+    def _made_by(self, sender: str) -> list[Call]:
+        if self._by_sender is None:
+            self._by_sender = {}
+            for call_id, call in self._calls.items():
+                self._by_sender.setdefault(call.envelope.sender, []).append(call_id)
+        return [self._calls[one] for one in self._by_sender.get(sender, ()) if one in self._calls]
 
     def _send_probe(self, call: Call, probe: Probe) -> None:
         """Send a message about a call to the cell that has it, or will get it once there is room."""
