@@ -90,6 +90,7 @@ time.sleep(float(sys.argv[2]))
 
 @pytest.mark.apart
 @pytest.mark.nightly
+@pytest.mark.timeout(900)
 @contained
 def test_a_call_over_http_wakes_a_sandbox_that_takes_three_minutes_to_start(tmp_path: Path) -> None:
     home, port = Home(tmp_path / "home"), free_port()
