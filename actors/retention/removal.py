@@ -52,7 +52,7 @@ class Ask(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Root:
-    """What retention needs of the orchestrator."""
+    """The parts of the orchestrator that retention uses."""
 
     home: Home
     declarations: Declarations

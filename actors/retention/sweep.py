@@ -33,7 +33,7 @@ class Amount(msgspec.Struct):
 
 
 class Report(msgspec.Struct):
-    """What a sweep has removed, or would remove. The bytes of runs include their artifacts."""
+    """The data that a sweep has removed, or would remove. The bytes of runs include their artifacts."""
 
     dry_run: bool
     retention: dict[str, float | None]

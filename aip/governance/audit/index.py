@@ -478,7 +478,7 @@ def _part_of_each(query: Query) -> bytes:
 
 
 def _matches(row: _Row, query: Query) -> bool:
-    """What `_conditions` asks of the rows of the active segment."""
+    """The test of `_conditions`, for the rows of the active segment."""
     return (
         (query.since is None or row.at >= query.since)
         and (query.until is None or row.at < query.until)
