@@ -62,8 +62,10 @@ from aip.runtime.disk import DiskStorage
 from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard import Check, Guard
+from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
+from aip.runtime.router import Overtaken
 from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE
 from aip.telemetry.metrics import Measure
@@ -261,10 +263,9 @@ class RunProcess(Process):
     async def _start_replica(self, address: str) -> None:
         """Start one replica. Temporary errors are retried, since its cell may still be starting."""
         while self.machine.run.state in (RunState.RUNNING, RunState.HELD):
-            self._sequence += 1
             start = self.cell.request(
                 f"run/{self.run}",
-                self._sequence,
+                PASSED_ON,  # In no order: with a number it could overtake a task or a call.
                 address,
                 "aip.start",
                 {},
@@ -536,6 +537,10 @@ class RunProcess(Process):
         )
         try:
             return await self.cell.follow(envelope, self._listener(dispatch)) or b"\xc0"
+        except Overtaken as late:
+            if late.details.get("message_id") != envelope.id:
+                raise  # A call that the agent made.
+            again = dispatch  # It has not started, so this is still the same attempt.
         except InputNeeded as needed:
             # A run has people, but neither a model of its caller's nor open folders.
             declined = {one.id: None for one in questions_in(needed) if one.kind != "question"}

@@ -254,7 +254,8 @@ class Router:
         self.send(envelope.origin, Reply(envelope.id, payload, record))
 
     def refuse_late(self, envelope: Envelope) -> None:
-        self.answer(envelope, error=Overtaken(f"a later message of {envelope.sender} was received first"))
+        late = Overtaken(f"a later message of {envelope.sender} was received first", message_id=envelope.id)
+        self.answer(envelope, error=late)
 
     def lost(self, cell: str, items: list[Item], *, again: bool = True) -> None:
         """Handle a frame that may or may not have been received. Messages are not repeated; other items are (`again`)."""
