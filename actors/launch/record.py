@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from aip.errors import Corrupt, PlatformUnavailable
+from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.settings import DEFAULT_LIMITS, VERSION, Home, Limits
 
 MARKER = "AIP_PLATFORM_ID"
@@ -31,6 +31,7 @@ LOOPBACK = "127.0.0.1"
 TLS_SETTINGS = ("RAY_USE_TLS", "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 LOCK_WAIT_S = 120.0  # Longer than any working start or stop.
 POLL_S = 0.02
+RESTORING = ".restoring"  # A home has this folder until `aip restore` has ended.
 PORT_FILE = "dashboard_agent_listen_port"  # In the session of a Ray node. Its name ends with `_<node id>`.
 
 
@@ -191,6 +192,15 @@ def locked(home: Home) -> Iterator[None]:
                     raise PlatformUnavailable("the platform is being started or stopped", hint=hint) from None
                 time.sleep(POLL_S)
         yield
+
+
+def refuse_half_restored(home: Home) -> None:
+    """Raise `UsageError` if the home may have only a part of a backup."""
+    if (home.root / RESTORING).exists():
+        raise UsageError(
+            f"the restore of a backup into {home.root} has not ended",
+            hint="wait for `aip restore`, or repeat it",
+        )
 
 
 VERSIONS_SCRIPT = """
