@@ -25,7 +25,7 @@ from typing import Any
 import psutil
 
 from aip.actors import central_opa
-from aip.actors.launch import launcher, processes, ray_head, running
+from aip.actors.launch import launcher, processes, ray_head, running, volume
 from aip.actors.launch.record import PlatformRecord, read_record, version_difference, versions_here
 from aip.actors.retention import growth
 from aip.at_rest import NODES, seal_of, sealing_of
@@ -642,7 +642,9 @@ def _home_problem(root: Path) -> str:
         return f"{nearest} is not a folder"
     if not os.access(nearest, os.W_OK | os.X_OK):
         return f"{nearest} cannot be written to"
-    if nearest == root and root.stat().st_uid != os.getuid():
+    # The root of a pod's volume belongs to root, and is the pod's by its group.
+    owners = (os.getuid(), 0) if volume.IN_POD in os.environ else (os.getuid(),)
+    if nearest == root and root.stat().st_uid not in owners:
         return f"{root} belongs to another user"
     return ""
 

@@ -63,7 +63,7 @@ def _private(path: Path) -> bytes:
     if path.stat().st_mode & 0o077:
         raise Denied(
             f"others can read {path}, so its signatures cannot be trusted",
-            hint=f"remove it and restart: rm {path}",
+            hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids its signatures",
         )
     # The stamp key is random bytes, which may begin like a sealed file.
     return path.read_bytes() if path.stat().st_size == KEY_BYTES else read_file(path)

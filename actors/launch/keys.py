@@ -16,6 +16,7 @@ from ..nodes.paths import SHARES, last_node_with
 from . import step
 from .ray_head import LaunchOptions, Progress
 from .record import PlatformRecord
+from .volume import undo_fs_group
 
 
 def needs_nodes(home: Home) -> bool:
@@ -26,7 +27,7 @@ def needs_nodes(home: Home) -> bool:
 
 def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> LaunchOptions:
     """The options of an embedded platform, with the nodes that hold keys, unless the caller `asked` for a number."""
-    if asked.address or asked.nodes or asked.nodes_max:
+    if asked.has_other_machines or asked.nodes or asked.nodes_max:
         return options
     nodes = options.nodes
     if home.shared_keys or asked.restore or asked.restore_if_lost:
@@ -40,6 +41,7 @@ def with_holders(home: Home, asked: LaunchOptions, options: LaunchOptions) -> La
 
 def before_ray(home: Home, *, may_restore: bool) -> None:
     """Seal the home under its owner's key, or check what the nodes' key requires. Raises `HomeKeyNeeded` and `UsageError`."""
+    undo_fs_group(home)
     sealing, name = sealing_of(home), key_name(home)
     if sealing is not None and name and (name == NODES) != (sealing.key == NODES):
         raise another_key(sealing, name)

@@ -174,7 +174,8 @@ def _head(spec: ClusterSpec, gateway: bool) -> Json:
         container["readinessProbe"] = {"httpGet": ask, "periodSeconds": 5, "timeoutSeconds": 2}
     pod = {
         "terminationGracePeriodSeconds": GRACE_S,
-        "securityContext": {"fsGroup": 1000},
+        # Otherwise the kubelet opens every file to the group again for each new pod, the keys too.
+        "securityContext": {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"},
         "containers": [container],
         "volumes": [{"name": "home", "persistentVolumeClaim": {"claimName": f"{spec.name}-home"}}],
     }
@@ -253,6 +254,7 @@ def _container(spec: ClusterSpec, name: str, *, cpu: str, memory: str) -> Json:
     return {
         "name": name,
         "image": spec.image,
+        "imagePullPolicy": "IfNotPresent",  # The tag `latest` implies `Always`, which ignores imported images.
         "env": [{"name": variable, "value": value} for variable, value in environment.items()],
         "resources": {"requests": size, "limits": {"memory": memory}},
         "securityContext": {

@@ -49,9 +49,11 @@ spec:
         terminationGracePeriodSeconds: 60
         securityContext:
           fsGroup: 1000
+          fsGroupChangePolicy: OnRootMismatch
         containers:
           - name: ray-head
             image: registry.example.com/aip:0.1.0
+            imagePullPolicy: IfNotPresent
             env:
               - name: AIP_HOME
                 value: /var/lib/aip
@@ -126,6 +128,7 @@ spec:
           containers:
             - name: ray-worker
               image: registry.example.com/aip:0.1.0
+              imagePullPolicy: IfNotPresent
               env:
                 - name: AIP_HOME
                   value: /var/lib/aip
@@ -175,6 +178,7 @@ spec:
           containers:
             - name: ray-worker
               image: registry.example.com/aip:0.1.0
+              imagePullPolicy: IfNotPresent
               env:
                 - name: AIP_HOME
                   value: /var/lib/aip

@@ -55,9 +55,11 @@ spec:
           terminationGracePeriodSeconds: 60
           securityContext:
             fsGroup: 1000
+            fsGroupChangePolicy: OnRootMismatch
           containers:
             - name: ray-head
               image: registry.example.com/aip:0.1.0
+              imagePullPolicy: IfNotPresent
               env:
                 - name: AIP_HOME
                   value: /var/lib/aip
@@ -133,6 +135,7 @@ spec:
             containers:
               - name: ray-worker
                 image: registry.example.com/aip:0.1.0
+                imagePullPolicy: IfNotPresent
                 env:
                   - name: AIP_HOME
                     value: /var/lib/aip
@@ -182,6 +185,7 @@ spec:
             containers:
               - name: ray-worker
                 image: registry.example.com/aip:0.1.0
+                imagePullPolicy: IfNotPresent
                 env:
                   - name: AIP_HOME
                     value: /var/lib/aip
