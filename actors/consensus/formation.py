@@ -4,6 +4,9 @@ It runs between the start of Ray and that of the platform (`launch/step.py`).
 
 A group begins with one member on the control node, and the orchestrator adds the others (`group.py`). For a restore, the members
 that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
+
+A take-over is for a head that no person watches (`aip/pod`). It restores as soon as a majority has joined. It founds a group only
+when as many nodes as replicas have joined, and none of them has data.
 """
 
 from __future__ import annotations
@@ -28,19 +31,24 @@ from aip.errors import NoMajority, NotFound, PlatformUnavailable, UsageError
 
 from ..launch import external_ray, step
 from ..launch.keys import needs_nodes
-from ..launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST
+from ..launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST, TAKE_OVER
 from ..launch.step import NODES_WITHIN_S, ordinary_nodes, say
 from ..nodes.admission import seal_for_node
 from ..nodes.paths import CONTROL, NodePaths, lasting_folders
 from ..process import spawn
 from .folders import PREFIX, MemberFolders, on_node, pinned_to
 from .member import MemberProcess, MemberTransport, group_key, running_members
-from .restore import restore_home
+from .restore import NEVER_COMPLETE, restore_home
 
 MEMBER_WITHIN_S = 60.0
+TAKE_OVER_WITHIN_S = 60.0  # For nodes to join. Then another head may try, which reaches more of them.
+LOOK_EVERY_S = 0.25
 
 
 async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
+    if mode == TAKE_OVER:
+        await _take_over(site, replicas, folder)
+        return
     folders, known = MemberFolders(site.root, folder), group_of(site.home)
     where = lasting_folders(site.root, folder)
     nodes = await _nodes(site, 1 if mode == RESTORE else replicas)
@@ -79,6 +87,45 @@ async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
     else:
         ((group, places),) = groups.items()
         await _restore(site, folders, GroupRecord(group, replicas, folder), places, mode)
+
+
+async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
+    folders, deadline = MemberFolders(site.root, folder), time.monotonic() + TAKE_OVER_WITHIN_S
+    found: dict[str, list[tuple[str, int]]] = {}  # By node, its members.
+    while time.monotonic() < deadline:
+        nodes = ordinary_nodes(site)
+        if not (joined := [node for node in nodes if node not in found]):
+            await asyncio.sleep(LOOK_EVERY_S)
+            continue
+        listed = await asyncio.gather(*(on_node(node, folders.find) for node in joined))
+        found = {node: found[node] for node in nodes if node in found} | dict(
+            zip(joined, listed, strict=True)
+        )
+        groups = {group for members in found.values() for group, _ in members}
+        places = {id: node for node, members in found.items() for _, id in members}
+        is_complete = len(nodes) >= replicas
+        if len(groups) == 1 and (is_complete or len(places) > replicas // 2):
+            (group,) = groups
+            try:
+                await _restore(site, folders, GroupRecord(group, replicas, folder), places, TAKE_OVER)
+                return
+            except NoMajority:  # A folder may be that of a member that was replaced, or is still a learner.
+                if is_complete:
+                    raise
+            except NotFound as error:
+                if error.message != NEVER_COMPLETE or not is_complete:
+                    raise
+                for id, node in places.items():  # The founder ended before it had acknowledged anything.
+                    await on_node(node, folders.delete, group, id)
+                groups = set()
+        if is_complete:
+            await form(site, RESTORE_IF_LOST if groups else FOUND, replicas, folder)
+            return
+        say(f"waiting for nodes: {len(nodes)} of {replicas} have joined, with {len(places)} replicas")
+    raise NoMajority(
+        f"too few nodes have joined within {TAKE_OVER_WITHIN_S:g} s: {len(found)} of {replicas}",
+        hint="a first start needs all nodes, and a later one a majority of the replicas",
+    )
 
 
 async def _nodes(site: NodePaths, count: int) -> list[str]:

@@ -40,6 +40,7 @@ SAY_EVERY_S = 2.0
 NAMED_MAX = 20
 TO_BRING = "to-bring.txt"
 AUDIT_KEY = "keys/audit.key"
+NEVER_COMPLETE = "the replicas never had a complete copy of a data directory"
 
 Say = Callable[[str], None]
 
@@ -59,9 +60,7 @@ async def restore_home(
     """
     _, table = await _read(group)
     if not table.files:
-        raise NotFound(
-            "the replicas never had a complete copy of a data directory", hint="remove their folders"
-        )
+        raise NotFound(NEVER_COMPLETE, hint="remove their folders")
     if needs_keys:
         _require_keys(home, table)
     claim = Claim(os.urandom(16).hex(), (table.token,))
@@ -79,7 +78,7 @@ async def restore_home(
     await get_key()
     missing = _missing_keys(home, table)
     detail = {"files": len(files), "term": table.term, "set_aside": aside, "keys_missing": len(missing)}
-    with closing(LogWriter(home.audit, _audit_signer(home))) as log:
+    with closing(LogWriter(home.audit, audit_signer(home))) as log:
         log.enter(time.time(), "home.restored", record.group, detail)
         log.sync()
     write_group(home, record)
@@ -182,7 +181,7 @@ def _make_parents(path: Path) -> None:
         path.parent.mkdir(mode=0o700)
 
 
-def _audit_signer(home: Home) -> Signer:
+def audit_signer(home: Home) -> Signer:
     """The key of the audit log. Without the former one the log keeps its name, and gets a further public key."""
     path, log = home.root / AUDIT_KEY, log_path(home.audit)
     known = verifiers(log)

@@ -41,6 +41,7 @@ from .ray_head import (
     autoscaler_file,
     fork_server_socket,
     node_environment,
+    own_address,
     prepare_node,
     ray_start_command,
 )
@@ -164,7 +165,13 @@ def node_command(
         f"--object-store-memory={OBJECT_STORE_BYTES}",
         f"--resources={json.dumps({name: amount for name, amount in offered.items() if amount})}",
         *agent_ports(),
+        *own_address(platform),
     ]
+
+
+def prepare_joining(ray_params: Any, head: bool) -> None:
+    """Ray calls this in a node that joins the head of another machine (RAY_START_HOOK)."""
+    prepare_node(ray_params)
 
 
 def keep_on_loopback(ray_params: Any, head: bool) -> None:

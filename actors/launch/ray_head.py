@@ -71,10 +71,20 @@ class LaunchOptions:
     start_timeout_s: float = 60.0
     # Further RAY_… settings; inherited ones are dropped.
     ray_environment: Mapping[str, str] = field(default_factory=dict)
+    # Another address than loopback lets nodes of other machines join, if they have `token`. None are started here then.
+    node_ip: str = LOOPBACK
+    token: str = field(default="", repr=False)  # Ray's. Empty: a new one.
     # These hold with `address`, too (`replicas.py`).
     replicas: int = 0  # 0: as aip.yaml says, or as last time.
     restore: bool = False  # Take the state of the replicas first.
     restore_if_lost: bool = False  # Do so only if this home is empty and the nodes have replicas.
+    take_over: bool = (
+        False  # Restore as soon as a majority of the replicas has joined; without any, found a group.
+    )
+
+    @property
+    def has_other_machines(self) -> bool:
+        return bool(self.address) or self.node_ip != LOOPBACK
 
     @property
     def head_slots(self) -> int:
@@ -128,11 +138,16 @@ def head_command(platform: PlatformRecord, options: LaunchOptions) -> list[str]:
     command += [f"--object-store-memory={options.object_store_bytes}"]
     if options.head_slots:  # Ray refuses a resource of amount 0.
         command += [f"--resources={json.dumps({'agent_slots': options.head_slots})}"]
-    command += agent_ports()
+    command += [*agent_ports(), *own_address(platform)]
     if platform.dashboard_url is None:
         return [*command, "--include-dashboard=false"]
     port = platform.dashboard_url.rpartition(":")[2]
     return [*command, "--include-dashboard=true", f"--dashboard-host={LOOPBACK}", f"--dashboard-port={port}"]
+
+
+def own_address(platform: PlatformRecord) -> list[str]:
+    """The option of `ray start` for a node that other machines reach. Ray would look for its address by a route to 8.8.8.8."""
+    return [] if platform.node_ip == LOOPBACK else [f"--node-ip-address={platform.node_ip}"]
 
 
 def agent_ports() -> list[str]:
@@ -172,8 +187,9 @@ def node_environment(
     """The environment of the head without its home, a folder that no other machine has."""
     environment = _environment(platform, options, inherited)
     environment.pop("AIP_HOME", None)
+    hook = "keep_on_loopback" if platform.node_ip == LOOPBACK else "prepare_joining"
     return environment | {
-        "RAY_START_HOOK": "aip.actors.launch.local_nodes.keep_on_loopback",
+        "RAY_START_HOOK": f"aip.actors.launch.local_nodes.{hook}",
         NODE_NUMBER: str(number),
     }
 
@@ -279,7 +295,7 @@ def wait_until_ready(
             raise _failed(f"Ray ended with exit code {head.returncode} while it was starting", log_path)
         port = session_port(starting.temp_dir, "gcs_server_port")
         if port and not address:
-            address = f"{LOOPBACK}:{port}"
+            address = f"{starting.node_ip}:{port}"
             on_progress(f"the control store answers at {address}")
         if address and any(Path(starting.temp_dir).glob("r/session_2*/sockets/raylet")):
             return replace(starting, address=address)

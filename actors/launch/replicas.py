@@ -26,7 +26,7 @@ from .ray_head import LaunchOptions, Progress
 from .record import PlatformRecord
 from .running import find, sockets_of
 
-FOUND, RESTORE, RESTORE_IF_LOST = "found", "restore", "restore-if-lost"
+FOUND, RESTORE, RESTORE_IF_LOST, TAKE_OVER = "found", "restore", "restore-if-lost", "take-over"
 MAJORITY_WITHIN_S = 60.0  # Without any progress.
 LOOK_EVERY_S = 2.0
 END_WITHIN_S = 5.0
@@ -57,6 +57,8 @@ def formation_of(home: Home, options: LaunchOptions) -> Formation:
             raise UsageError("a restore needs replicas, and 1 is asked for", hint="add --replicas 3")
         return Formation(replicas, folder, RESTORE)
     replicas = replicas or (known.replicas if known else 1)
+    if options.take_over:
+        return Formation(replicas, folder, TAKE_OVER)
     if known is not None and known.unfinished == RESTORE:
         if not options.restore_if_lost:
             raise UsageError(
@@ -87,7 +89,7 @@ def refuse_unfinished(home: Home) -> None:
 
 def with_nodes(home: Home, options: LaunchOptions, formation: Formation) -> LaunchOptions:
     """The options of an embedded platform, with a node for each member. Raises `UsageError` if they name too few."""
-    if options.address or formation.replicas == 1:
+    if options.has_other_machines or formation.replicas == 1:
         return options
     if not options.nodes and not options.nodes_max:
         return replace(
