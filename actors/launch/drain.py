@@ -22,12 +22,16 @@ def was_asked(platform: PlatformRecord) -> bool:
     return (sockets_of(platform) / ASKED).exists()
 
 
+def mark_as_asked(platform: PlatformRecord) -> None:
+    with suppress(OSError):  # A full disk must not keep a platform from ending.
+        (sockets_of(platform) / ASKED).touch()
+
+
 def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str], None]) -> None:
     """Return when the agents have stopped, or their time is up. Ctrl-C ends the wait."""
     if not (sockets_of(platform) / f"{ROOT}.s").exists():
         return  # The actors never started.
-    with suppress(OSError):  # A full disk must not keep a platform from ending.
-        (sockets_of(platform) / ASKED).touch()
+    mark_as_asked(platform)
     # Imported late: every command imports this module.
     import asyncio
     import threading

@@ -48,7 +48,7 @@ from aip.governance.kill.nodes import NodeReports
 from aip.settings import Home
 
 from . import external_ray, local_nodes
-from .drain import DRAIN_S, drain
+from .drain import DRAIN_S, drain, mark_as_asked
 from .processes import Stopped, end
 from .ray_head import (
     LaunchOptions,
@@ -125,11 +125,13 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             raise
 
 
-def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drain_s: float = 0.0) -> Stopped:
+def stop(
+    home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drain_s: float | None = 0.0
+) -> Stopped:
     """End the platform of this home, and sign its audit log. Idempotent.
 
     Work in progress has `drain_s` to end, and agents run their `on_stop`. Then Ray is asked, then each process; the rest is
-    killed.
+    killed. With `drain_s` None the actors are not asked at all, as for a platform that does not answer.
     """
     if not home.platform.is_dir():
         return Stopped(None)
@@ -138,9 +140,11 @@ def stop(home: Home, grace_s: float = 10.0, on_progress: Progress = silent, drai
         if record is None:
             _forget_key(home)
             return Stopped(None)
-        if find(home) is not None:
+        if drain_s is None:
+            mark_as_asked(record)  # Otherwise Ray's head drains on SIGTERM.
+        elif find(home) is not None:
             drain(record, drain_s, on_progress)
-        if home.is_replicated and find(home) is not None:
+        if drain_s is not None and home.is_replicated and find(home) is not None:
             from .replicas import send_rest
 
             send_rest(record, on_progress)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from ..errors import PlatformUnavailable, UsageError
 from .framework.command import CommandGroup
 from .framework.output import show_value
-from .framework.session import current_session
+from .framework.session import Session, current_session
 
 if TYPE_CHECKING:
     from ..gateway.listen import Endpoint
@@ -83,46 +83,26 @@ def up(
 ) -> None:
     """Open the gateway, or change its settings.
 
-    The platform must be running, and stays up as long as the gateway is open.
+    The platform must be running, and stays up as long as the gateway is open. The gateway returns with each later start of the
+    platform, until `aip gateway down`.
     """
-    from aip.actors import gateway as serving
-
     from ..gateway.listen import Endpoint
-    from ..gateway.settings import APP, load
+    from ..gateway.opening import Opening, open_gateway
 
     session = current_session()
-    chosen = load(session.home)  # Invalid settings are reported here, not in a replica's log.
     if client_ca and not cert:
         raise UsageError("--client-ca requires TLS", hint="add --cert")
-    if not cert and host not in ("127.0.0.1", "::1", "localhost"):
-        session.say(f"warning: without --cert, keys are sent to {host} unencrypted")
-    place: dict[str, Any] = {
-        "host": host,
-        "port": port,
-        "certificate": _absolute(cert),
-        "key": _absolute(cert_key),
-        "client_ca": _absolute(client_ca),
-    }
-    endpoint = Endpoint(**place)
-    if cert:
-        _check(endpoint)
+    endpoint = Endpoint(host, port, _absolute(cert), _absolute(cert_key), _absolute(client_ca))
+    warn_of_plain_http(session, endpoint)
+    open_gateway(session.home, Opening(endpoint, replicas, serve_port or 0))
     url = endpoint.url
-    former = serving.read(session.home)
-    public = former.public if former else ()  # Programs have published them (`aip.network`).
-    wanted = serving.Deployment(APP, (place,), replicas, serve_port or 0, chosen.url or url, public)
-    serving.up(session.home, wanted)
     show_value(session, {"url": url, "replicas": replicas}, lambda: session.write(url))
     session.say(f"next  aip project key default --role operator   and   aip login {url} --key KEY")
 
 
-def _check(place: Endpoint) -> None:
-    """Report invalid certificates here, not in a replica's log."""
-    try:
-        place.context()
-    except (OSError, ValueError) as error:  # An SSLError is an OSError.
-        raise UsageError(
-            f"the certificate cannot be used: {error}", hint="PEM files: --cert, --cert-key, --client-ca"
-        ) from None
+def warn_of_plain_http(session: Session, endpoint: Endpoint) -> None:
+    if not endpoint.certificate and endpoint.host not in ("127.0.0.1", "::1", "localhost"):
+        session.say(f"warning: without --cert, keys are sent to {endpoint.host} unencrypted")
 
 
 def _absolute(file: str | None) -> str:
@@ -131,12 +111,11 @@ def _absolute(file: str | None) -> str:
 
 @gateway.command("down", examples="aip gateway down")
 def down() -> None:
-    """Close the gateway after running requests have finished. The platform stays up."""
-    from aip.actors import gateway as serving
+    """Close the gateway after running requests have finished. The platform stays up, and later starts without it."""
+    from ..gateway.opening import close_gateway
 
     session = current_session()
-    was = serving.read(session.home) is not None
-    serving.down(session.home)
+    was = close_gateway(session.home)
     show_value(
         session,
         {"closed": was},

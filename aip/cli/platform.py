@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, replace
@@ -19,6 +20,9 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, current_session, memory_bytes, platform_cost
 
 if TYPE_CHECKING:
+    from aip.actors.launch.processes import Stopped
+
+    from ..gateway.opening import Opening
     from ..telemetry.metrics import Measure
 
 
@@ -28,12 +32,26 @@ if TYPE_CHECKING:
     examples="""
     aip up
     aip up --dashboard --idle-stop 2h
+    aip up --foreground --gateway 127.0.0.1:8700
     aip up --nodes 3 --slots-per-node 2000
     aip up --nodes 0..5 --node-idle 10m
     aip up --nodes 3 --replicas 3
     aip up --restore
     aip up --address 127.0.0.1:6379
     """,
+)
+@click.option(
+    "--foreground",
+    is_flag=True,
+    help="For a process manager: stay, log to stderr, drain on SIGTERM, and exit with 7 if the platform dies.",
+)
+@click.option(
+    "--drain", type=DURATION, help="With --foreground: wait this long for work in progress (default: 20s)."
+)
+@click.option(
+    "--gateway",
+    metavar="HOST:PORT",
+    help="Also open the gateway there, without TLS. `aip gateway up` has its other options.",
 )
 @click.option("--dashboard", is_flag=True, help="Also start Ray's dashboard.")
 @click.option(
@@ -80,6 +98,9 @@ if TYPE_CHECKING:
     help="For start scripts: restore if the data directory is empty and the nodes have replicas; fail without its keys.",
 )
 def up(
+    foreground: bool,
+    drain: float | None,
+    gateway: str | None,
     dashboard: bool,
     idle_stop: float | None,
     nodes: tuple[int, int],
@@ -94,6 +115,7 @@ def up(
     """Start the platform, unless it is running.
 
     It keeps running after this command, and ends itself when it has been idle for a while. `aip down` ends it earlier.
+    With --foreground it lives as long as this command, and never ends from idleness. A gateway that was open opens again.
     """
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.launch.running import find
@@ -104,7 +126,14 @@ def up(
         raise click.UsageError(
             "--node-idle and --upscaling-speed need a range of nodes, such as --nodes 0..5"
         )
+    if foreground and idle_stop is not None:
+        raise click.UsageError(
+            "with --foreground the platform never ends from idleness: leave out --idle-stop"
+        )
+    if drain is not None and not foreground:
+        raise click.UsageError("--drain needs --foreground; `aip down --drain` ends other platforms")
     session = current_session()
+    opening = None if gateway is None else _opening(session, gateway)
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node
     )
@@ -113,6 +142,15 @@ def up(
         launch = replace(launch, node_idle_s=node_idle)
     if upscaling_speed is not None:
         launch = replace(launch, upscaling_speed=upscaling_speed)
+    if foreground:
+        from aip.actors.launch.drain import DRAIN_S
+
+        from .foreground import serve
+
+        stopped = serve(session, launch, gateway=opening, drain_s=drain or DRAIN_S)
+        if stopped.ended or stopped.left:
+            _report_end(session, stopped)
+        return
     options: dict[str, Any] = {"start": True, "on_progress": session.say}
     if launch != LaunchOptions():
         options["options"] = launch
@@ -125,6 +163,13 @@ def up(
         from aip.actors.launch.unmet_options import refuse_unmet
 
         refuse_unmet(running, launch, idle_stop not in (None, status.get("idle_stop_s")))
+    if opening is None:
+        session.reopen_gateway()
+    else:
+        from ..gateway.opening import open_gateway
+
+        open_gateway(session.home, opening)
+        session.say(f"the gateway is open at {opening.endpoint.url}")
     line = f"platform {status.get('platform_id')} at {status.get('address')}"
     show_value(session, status, lambda: session.write(line))
     if status.get("dashboard_url"):
@@ -135,6 +180,19 @@ def up(
         if lacking := settings.signers_lacking(session.home):
             session.say(f"{lacking}: register operators before you need them, with `aip kill reset key NAME`")
     session.say(platform_cost(status))
+
+
+def _opening(session: Session, address: str) -> Opening:
+    from ..gateway.listen import Endpoint
+    from ..gateway.opening import Opening
+    from .gateway import warn_of_plain_http
+
+    found = re.fullmatch(r"(?:\[([^]]+)\]|([^:\[\]]+)):([0-9]{1,5})", address)
+    if found is None or not 0 < int(found[3]) < 2**16:
+        raise click.UsageError(f"--gateway takes HOST:PORT, such as 127.0.0.1:8700, not {address!r}")
+    endpoint = Endpoint(found[1] or found[2], int(found[3]))
+    warn_of_plain_http(session, endpoint)
+    return Opening(endpoint)
 
 
 class NotEnded(AIPError):
@@ -171,6 +229,10 @@ def end_platform(session: Session, drain: float | None = None) -> None:
     stopped = launcher.stop(
         session.home, on_progress=session.say, drain_s=DRAIN_S if drain is None else drain
     )
+    _report_end(session, stopped)
+
+
+def _report_end(session: Session, stopped: Stopped) -> None:
     _end_consoles(session)
 
     def render() -> None:

@@ -12,5 +12,6 @@ service           the platform, restricted to one project
 untrusted_plan    what a plan that came over HTTP may use
 problem           errors as problem+json
 listen            the sockets of a replica
+opening           opens and closes it, and opens it again with the platform
 settings          gateway.yaml
 """

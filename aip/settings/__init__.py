@@ -8,6 +8,7 @@ from pathlib import Path
 
 VERSION = "0.1.0"
 GROUP_RECORD = "state/consensus.json"  # A home with replicas has this file.
+GATEWAY_RECORD = "state/gateway.json"  # A home whose gateway returns with the platform has this file.
 SHARED_KEYS = {"issuing": "keys/issuer.json", "home": "keys/home.json"}  # Records of keys that nodes hold.
 RECOVERY_RECORD = "keys/recovery.json"
 

@@ -50,6 +50,7 @@ OTHER_PROGRAMS = {
     "docker",
     "export",
     "git",
+    "journalctl",
     "kill",
     "kubectl",
     "less",
@@ -59,9 +60,13 @@ OTHER_PROGRAMS = {
     "pip",
     "ps",
     "python",
+    "python3",
     "ray",
     "rm",
+    "sudo",
+    "systemctl",
     "tail",
+    "useradd",
 }
 # Names in documents that look like files and modules: the version of plans, paths of a policy, attributes of spans.
 NO_FILES = {"aip/v1", "aip/blocked/data.yaml", "aip/decision"}

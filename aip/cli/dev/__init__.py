@@ -153,6 +153,7 @@ class _OwnPlatform:
                 session.say("no platform is running: starting one")
                 self._ends = True
                 platform = session.client.connect(session.home, start=True, on_progress=session.say)
+                session.reopen_gateway()
             self.platform = stack.enter_context(cast("Platform", platform))
             self._stack = stack.pop_all()
         return self

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import click
 
 from ...errors import AIPError, PlatformUnavailable
-from ...settings import Home
+from ...settings import GATEWAY_RECORD, Home
 from . import text
 
 if TYPE_CHECKING:
@@ -170,6 +170,19 @@ class Session:
         with closing(platform):
             yield cast("Platform", platform)
 
+    def reopen_gateway(self) -> None:
+        """Open the gateway that an earlier platform of this home had. A failure is only reported: the platform runs."""
+        if not (self.home.root / GATEWAY_RECORD).exists():
+            return
+        from ...gateway.opening import reopen_gateway
+
+        try:
+            if url := reopen_gateway(self.home):
+                self.say(f"the gateway is open again at {url}")
+        except AIPError as error:
+            self.say(f"warning: the gateway did not open again: {error.message}")
+            self.say("next  open it with `aip gateway up`, or give it up with `aip gateway down`")
+
     @contextmanager
     def started_platform(
         self, before_start: Callable[[], object] = lambda: None, **options: Any
@@ -185,6 +198,7 @@ class Session:
             self.say("no platform is running: starting one")
             platform = self.client.connect(self.home, start=True, on_progress=self.say, **options)
             with closing(platform):
+                self.reopen_gateway()
                 self.say(platform_cost(platform.status()))
                 yield platform
             return

@@ -1,0 +1,305 @@
+"""`aip up --foreground`: one process that lives as long as the platform, for systemd, a container or a terminal.
+
+    event                                        the platform                 exit code
+    SIGTERM, SIGINT, SIGHUP                      is drained and ended         0
+    `aip down`                                   has ended                    0
+    Ray's head, control store or raylet ends     its other processes end      7
+    the orchestrator is silent for `SILENT_S`    is ended without a drain     7
+    the start or the gateway fails               is ended                     that of the error
+
+The platform never stops from idleness. It outlives SIGKILL of this process, and the next one adopts it. Restarts are left to the
+process manager. Sources: sd_notify(3), pid_namespaces(7).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError
+from contextlib import closing, contextmanager, suppress
+from types import FrameType
+
+import psutil
+
+from aip.actors.launch import launcher
+from aip.actors.launch.drain import DRAIN_S
+from aip.actors.launch.processes import Stopped, is_alive, owned_processes
+from aip.actors.launch.ray_head import LaunchOptions
+from aip.actors.launch.record import PlatformRecord, head_log_path, locked, read_record
+from aip.actors.launch.running import find
+from aip.actors.launch.unmet_options import refuse_unmet
+
+from ..client import Platform, connect
+from ..errors import AIPError, PlatformUnavailable, UsageError
+from ..gateway.opening import Opening, open_gateway, reopen_gateway
+from ..governance.audit.segments import log_path
+from ..settings import Home
+from .audit.log import LogReader
+from .framework import text
+from .framework.session import Json, Session
+
+LOOK_EVERY_S = 0.25
+PING_EVERY_S = 2.0
+SILENT_S = 60.0  # Ray restarts an orchestrator in seconds, and on an overloaded machine in tens of them.
+DEAD_GRACE_S = 1.0  # Between SIGTERM and SIGKILL for the processes that a dead platform leaves.
+LOG_TAIL_LINES = 10
+VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
+# Audit entries about the platform's own health. They hold no messages and no users' data.
+_LOGGED = re.compile(
+    rb'"kind": ?"(kill(\.lifted)?"|(process|supervisor|node|platform|consensus|retention)\.'
+    rb"|policy\.(activated|rolled_back|rejected|not_taken)|audit\.(gap|not_signed|unwritable))"
+)
+
+
+def serve(
+    session: Session,
+    options: LaunchOptions | None = None,
+    *,
+    gateway: Opening | None = None,
+    drain_s: float = DRAIN_S,
+    on_ready: Callable[[Platform], None] = lambda _: None,
+    check: Callable[[], None] = lambda: None,
+) -> Stopped:
+    """Start the platform, and return when it has been ended on purpose. Raises `PlatformUnavailable` when it has died.
+
+    `gateway` replaces the recorded one. `check` is called at each look: its error ends the platform without a drain, and is
+    raised again. Only the main thread may call this, since it handles signals.
+    """
+    home, say = session.home, logger(session)
+    manager = os.environ.pop("NOTIFY_SOCKET", "")  # The platform's processes must not inherit it.
+    with _only_foreground(home), _Signals() as signals:
+        with suppress(KeyboardInterrupt), closing(_start(home, options or LaunchOptions(), say)) as platform:
+            events = _Events(home, say)
+            _open(home, gateway, drain_s, say)
+            signals.interrupts = False
+            try:
+                with closing(_Watch(platform)) as watch:
+                    say(f"ready: platform {platform.record.platform_id} at {platform.record.address}")
+                    _notify(manager, "READY=1")
+                    on_ready(platform)
+                    while not signals.received:
+                        check()
+                        if watch.was_ended():
+                            say("the platform was ended by `aip down`")
+                            return Stopped(platform.record.platform_id)
+                        events.log_new()
+                        _reap_orphans()
+                        time.sleep(LOOK_EVERY_S)
+            except Exception:
+                events.log_new()
+                _end_at_once(home, platform.record, say)
+                raise
+        say(f"{signals.received or 'SIGINT'}: stopping")
+        _notify(manager, "STOPPING=1")
+        stopped = launcher.stop(home, on_progress=say, drain_s=drain_s)
+        say("stopped")
+        return stopped
+
+
+def logger(session: Session) -> Callable[[str], None]:
+    """A function that writes a line with its time to stderr."""
+
+    def say(line: str) -> None:
+        with suppress(OSError):  # A closed terminal or a full disk must not end the platform.
+            session.say(f"{text.moment(session.clock())} {line}")
+
+    return say
+
+
+@contextmanager
+def _only_foreground(home: Home) -> Iterator[None]:
+    home.make()
+    home.platform.mkdir(mode=0o700, exist_ok=True)
+    with (home.platform / "foreground.lock").open("ab") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise UsageError(
+                f"another `aip up --foreground` runs the platform of {home.root}",
+                hint="stop that one, or give this one its own data directory with --home",
+            ) from None
+        yield
+
+
+def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Platform:
+    """Start a platform that never stops from idleness, or adopt the running one if it is such."""
+    if (running := find(home)) is not None:
+        with closing(Platform(home, running)) as platform:
+            can_stay = platform.answers() and not platform.ask("orchestrator", "status")["idle_stop_s"]
+        if can_stay:
+            refuse_unmet(running, options, has_other_idle_stop=False)
+            say("adopting the running platform")
+        else:  # A command such as `aip submit` was quicker than the process manager.
+            say("restarting the running platform, which would stop when idle or does not answer")
+            launcher.stop(home, on_progress=say, drain_s=DRAIN_S)
+            running = None
+    try:
+        return connect(home, start=True, on_progress=say, options=options, idle_stop_s=0.0)
+    except AIPError:
+        if running is None and find(home) is not None:  # Ray has started, and the actors have not.
+            launcher.stop(home, on_progress=say, drain_s=None)
+        raise
+
+
+def _open(home: Home, gateway: Opening | None, drain_s: float, say: Callable[[str], None]) -> None:
+    """Open the gateway. A failure ends the platform, so that the process manager sees it."""
+    try:
+        if gateway is not None:
+            open_gateway(home, gateway)
+        if url := gateway.endpoint.url if gateway else reopen_gateway(home):
+            say(f"the gateway is open at {url}")
+    except (AIPError, OSError):
+        say("the gateway did not open; to start without it, run `aip gateway down` and leave out --gateway")
+        launcher.stop(home, on_progress=say, drain_s=drain_s)
+        raise
+
+
+def _end_at_once(home: Home, record: PlatformRecord, say: Callable[[str], None]) -> None:
+    """End this platform, but not one that another command has started since."""
+    if (stored := read_record(home)) is not None and stored.platform_id == record.platform_id:
+        with suppress(OSError):  # A joined Ray has no log here.
+            for line in head_log_path(home).read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]:
+                say(f"ray: {text.line(line)}")
+        try:
+            launcher.stop(home, DEAD_GRACE_S, say, drain_s=None)
+        except (AIPError, OSError) as error:  # The cause of the end is the error to report.
+            say(f"the next start has to clean up: {error}")
+
+
+class _Signals:
+    """Notes the first signal that asks for the end. A later Ctrl-C interrupts the drain; a repeated SIGTERM does not."""
+
+    def __init__(self) -> None:
+        self.received = ""
+        self.interrupts = (
+            True  # Whether the first signal raises `KeyboardInterrupt`, as it does during the start.
+        )
+
+    def __enter__(self) -> _Signals:
+        numbers = [signal.SIGTERM, signal.SIGINT]
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # As under nohup(1).
+            numbers.append(signal.SIGHUP)
+        self._former = {number: signal.signal(number, self._handle) for number in numbers}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._former.items():
+            signal.signal(number, handler)
+
+    def _handle(self, number: int, _: FrameType | None) -> None:
+        interrupts = number == signal.SIGINT if self.received else self.interrupts
+        self.received = self.received or signal.Signals(number).name
+        if interrupts:
+            raise KeyboardInterrupt
+
+
+class _Watch:
+    """Tells a living platform from one that was ended, and from one that has died."""
+
+    def __init__(self, platform: Platform) -> None:
+        self._platform = platform
+        self._vital = _vital_processes(platform.record)
+        self._answered_at = time.monotonic()
+        self._closed = threading.Event()
+        # In a thread, since a frozen orchestrator keeps a request for minutes.
+        threading.Thread(target=self._ping, name="aip-ping", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _ping(self) -> None:
+        while not self._closed.wait(PING_EVERY_S):
+            with suppress(CancelledError):  # The client was closed meanwhile.
+                if self._platform.answers():
+                    self._answered_at = time.monotonic()
+
+    def was_ended(self) -> bool:
+        """Whether a command has ended the platform. Raises `PlatformUnavailable` if it has died."""
+        if not (fault := self._fault()):
+            return False
+        home = self._platform.home
+        with locked(home):  # `aip down` holds the lock until it has removed the record.
+            if read_record(home) is None:
+                return True
+        raise PlatformUnavailable(
+            f"the platform has died: {fault}", hint="start it again: unfinished runs and messages continue"
+        )
+
+    def _fault(self) -> str:
+        for process, name in self._vital:
+            if not is_alive(process):
+                return f"{name} has ended"
+        running = find(self._platform.home)
+        if running is None or running.platform_id != self._platform.record.platform_id:
+            return "Ray's head has ended"
+        if time.monotonic() - self._answered_at > SILENT_S:
+            return f"the orchestrator has not answered for {SILENT_S:g} s"
+        return ""
+
+
+def _vital_processes(record: PlatformRecord) -> list[tuple[psutil.Process, str]]:
+    """The head's processes without which Ray cannot go on. A joined Ray may restart its own."""
+    found = []
+    for process in [] if record.is_guest else owned_processes(record):
+        with suppress(psutil.Error):
+            if process.ppid() == record.pid and process.name() in VITAL:
+                found.append((process, VITAL[process.name()]))
+    return found
+
+
+class _OwnHealth(LogReader):
+    """Parses only the entries that are logged: most entries are of messages."""
+
+    def parse(self, line: bytes) -> Json:
+        return super().parse(line) if _LOGGED.search(line) else {}
+
+
+class _Events:
+    """Logs the audit log's new entries about the platform's health."""
+
+    def __init__(self, home: Home, say: Callable[[str], None]) -> None:
+        self._path, self._say = log_path(home.audit), say
+        self._log: LogReader | None = None
+        self._has_failed = False
+        self.log_new()
+
+    def log_new(self) -> None:
+        try:
+            self._log = self._log or _OwnHealth.from_end(self._path)
+            for entry in filter(is_logged, self._log.new()):
+                detail = text.compact_json(entry.get("detail") or {})
+                self._say(text.line(f"{entry['kind']} {entry['subject']} {detail}"))
+            self._has_failed = False
+        except (AIPError, OSError) as error:
+            if not self._has_failed:
+                self._say(f"the audit log cannot be followed: {error}")
+            self._log, self._has_failed = None, True
+
+
+def is_logged(entry: Json) -> bool:
+    """Whether an entry is of the platform's health. Each run starts and ends a process, which is no news."""
+    kind = entry.get("kind", "")
+    if kind == "process.ended":
+        return bool(entry["detail"].get("exit") == "abnormal")
+    return kind != "process.started" and _LOGGED.match(f'"kind":"{kind}"'.encode()) is not None
+
+
+def _notify(address: str, state: str) -> None:
+    """Tell systemd, if it has started this process with `Type=notify`."""
+    if address:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, suppress(OSError):
+            manager.sendto(state.encode(), re.sub("^@", "\0", address))
+
+
+def _reap_orphans() -> None:
+    """The first process of a container inherits all orphans, whose zombies would use up its process ids."""
+    if os.getpid() == 1:
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass

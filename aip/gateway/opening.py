@@ -1,0 +1,87 @@
+"""Opens and closes the gateway for the command line, and opens it again when its platform returns.
+
+`state/gateway.json` has the options of the last `aip gateway up`, until `aip gateway down`. It is replicated and backed up with
+the rest of the state. A gateway that a program opens (`aip.network`) is not recorded: the program opens it each time it runs.
+"""
+
+from __future__ import annotations
+
+import fcntl
+from dataclasses import asdict
+from pathlib import Path
+
+import msgspec
+
+from aip.actors import gateway as serving
+
+from ..errors import Corrupt, UsageError
+from ..private_file import sync_folder, write_private
+from ..settings import GATEWAY_RECORD, Home
+from .listen import Endpoint
+from .settings import APP, load
+
+
+class Opening(msgspec.Struct, frozen=True):
+    """The options of `aip gateway up`."""
+
+    endpoint: Endpoint
+    replicas: int = 1
+    serve_port: int = 0
+
+
+def open_gateway(home: Home, opening: Opening) -> None:
+    """Open the gateway or change it, for this platform and the later ones of this home."""
+    _deploy(home, opening)
+    write_private(_path(home), msgspec.json.encode(opening), replace=True)
+
+
+def close_gateway(home: Home) -> bool:
+    """Close the gateway for good, even while no platform runs. Returns whether it was open, or would have returned."""
+    was_recorded, was_open = _path(home).exists(), serving.read(home) is not None
+    if was_recorded:
+        _path(home).unlink(missing_ok=True)
+        sync_folder(home.state)
+    serving.down(home)
+    return was_recorded or was_open
+
+
+def reopen_gateway(home: Home) -> str:
+    """Open the recorded gateway on the running platform. Returns its URL; "" if none is recorded, or one is open."""
+    with (home.platform / "gateway.lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several commands may have waited for one start.
+        if serving.read(home) is not None or (opening := recorded(home)) is None:
+            return ""
+        _deploy(home, opening)
+    return opening.endpoint.url
+
+
+def recorded(home: Home) -> Opening | None:
+    """The gateway that returns with the platform. Raises `Corrupt`."""
+    try:
+        return msgspec.json.decode(_path(home).read_bytes(), type=Opening)
+    except FileNotFoundError:
+        return None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Corrupt(f"{_path(home)} cannot be read: {error}", hint="`aip gateway up` replaces it") from None
+
+
+def _path(home: Home) -> Path:
+    return home.root / GATEWAY_RECORD
+
+
+def _deploy(home: Home, opening: Opening) -> None:
+    """Invalid settings and certificates are reported here, not in a replica's log."""
+    chosen, endpoint = load(home), opening.endpoint
+    if endpoint.certificate:
+        try:
+            endpoint.context()
+        except (OSError, ValueError) as error:  # An SSLError is an OSError.
+            raise UsageError(
+                f"the certificate cannot be used: {error}", hint="PEM files: --cert, --cert-key, --client-ca"
+            ) from None
+    former = serving.read(home)
+    public = former.public if former else ()  # Programs have published them (`aip.network`).
+    url = chosen.url or endpoint.url
+    serving.up(
+        home, serving.Deployment(APP, (asdict(endpoint),), opening.replicas, opening.serve_port, url, public)
+    )

@@ -1,0 +1,116 @@
+"""The options and the log of `aip up --foreground`, the recorded gateway, and the systemd unit. No platform is started."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from aip.actors import gateway as serving
+from aip.cli.foreground import is_logged
+from aip.cli.framework.session import Session
+from aip.cli.main import aip
+from aip.consensus.home_files import Treatment, treatment_of
+from aip.gateway import opening
+from aip.gateway.listen import Endpoint
+from aip.settings import GATEWAY_RECORD, Home
+
+UNIT = Path(__file__).parents[2] / "configs" / "systemd" / "aip.service"
+OPENING = opening.Opening(Endpoint("127.0.0.1", 8701), replicas=2)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    made = Home(tmp_path / "home")
+    made.make()
+    made.platform.mkdir(exist_ok=True)
+    made.state.mkdir(exist_ok=True)
+    return made
+
+
+@pytest.fixture
+def deployed(monkeypatch: pytest.MonkeyPatch) -> list[serving.Deployment]:
+    found: list[serving.Deployment] = []
+    monkeypatch.setattr(serving, "up", lambda _, wanted: found.append(wanted))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("words", "fault"),
+    [
+        ("--foreground --idle-stop 2h", "never ends from idleness"),
+        ("--drain 1m", "needs --foreground"),
+        *((f"--gateway {one}", "HOST:PORT") for one in ("8000", ":8000", "host:0", "host:65536", "::1:80")),
+    ],
+)
+def test_options_that_cannot_be_obeyed_are_refused(home: Home, words: str, fault: str) -> None:
+    done = CliRunner().invoke(aip, ["up", *words.split()], obj=Session(home=home))
+    assert (done.exit_code, fault in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "detail", "expected"),
+    [
+        ("process.ended", {"exit": "abnormal"}, True),
+        ("process.ended", {"exit": "normal"}, False),
+        ("process.started", {}, False),
+        ("supervisor.gave_up", {}, True),
+        ("kill", {}, True),
+        ("node.lost", {}, True),
+        ("message.refused", {"kind": "kill"}, False),
+    ],
+)
+def test_only_the_health_of_the_platform_is_logged(kind: str, detail: dict[str, str], expected: bool) -> None:
+    assert is_logged({"kind": kind, "detail": detail}) is expected
+
+
+def test_a_gateway_returns_with_its_options_and_the_present_settings(
+    home: Home, deployed: list[serving.Deployment]
+) -> None:
+    assert opening.reopen_gateway(home) == ""
+    opening.open_gateway(home, OPENING)
+    (home.root / "gateway.yaml").write_text("url: https://agents.example.com")
+    assert opening.reopen_gateway(home) == "http://127.0.0.1:8701"
+    first, again = deployed
+    assert (again.places, again.replicas, again.url) == (first.places, 2, "https://agents.example.com")
+    assert treatment_of(GATEWAY_RECORD) is Treatment.WHOLE
+
+
+def test_a_gateway_can_be_closed_while_no_platform_runs(
+    home: Home, deployed: list[serving.Deployment]
+) -> None:
+    opening.open_gateway(home, OPENING)
+    assert [opening.close_gateway(home), opening.close_gateway(home)] == [True, False]
+    assert (opening.reopen_gateway(home), len(deployed)) == ("", 1)
+
+
+@pytest.mark.parametrize(
+    ("record", "fault"),
+    [
+        ('{"endpoint": {"host": "::1", "port": 8701, "certificate": "gone.pem"}}', "certificate"),
+        ('{"endpoint": ', "cannot be read"),
+    ],
+)
+def test_a_gateway_that_cannot_return_is_reported_and_never_opens_without_its_tls(
+    home: Home,
+    deployed: list[serving.Deployment],
+    capsys: pytest.CaptureFixture[str],
+    record: str,
+    fault: str,
+) -> None:
+    (home.root / GATEWAY_RECORD).write_text(record)
+    Session(home=home).reopen_gateway()
+    assert fault in capsys.readouterr().err
+    assert deployed == []
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    unit = tmp_path / UNIT.name
+    unit.write_text(UNIT.read_text().replace("/opt/aip/bin/aip", sys.executable))
+    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert [line for line in done.stderr.splitlines() if UNIT.name in line] == []
