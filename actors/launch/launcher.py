@@ -12,6 +12,7 @@ Guarantees
     A copy is another home      Commands in a copy of a home neither reach nor end the platform of the original.
     No access from outside      All ports are on loopback, behind a token that only this user can read (0600 in a 0700 folder).
                                 Ray's session folder is world-writable, and so is inside a 0700 folder.
+                                With `LaunchOptions.node_ip` other machines reach the ports, behind the same token.
 
 Limits
     SIGKILL of the program that calls `start` (or a second Ctrl-C) leaves processes behind. The next `start` or `stop` finds them
@@ -68,6 +69,7 @@ from .record import (
     locked,
     original_of,
     read_record,
+    refuse_half_restored,
     versions_here,
     write_private,
     write_record,
@@ -94,6 +96,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
                     hint="`aip down` ends it",
                 )
             return running
+        refuse_half_restored(home)
         _refuse_shared_nodes(home)
         stale = read_record(home)
         if stale is not None:
@@ -110,7 +113,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
             on_progress("joining Ray")
             starting = external_ray.attach(home, options.address, limits)
         else:
-            starting = _prepare(home, limits)
+            starting = _prepare(home, limits, options)
         try:
             running = starting if options.address else _bring_up(home, starting, options, on_progress)
             replicas.form(home, running, formation, on_progress)
@@ -250,7 +253,7 @@ def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
         first.wait()  # It forks and ends at once; the remaining process is no descendant of ours.
 
 
-def _prepare(home: Home, limits: dict[str, float]) -> PlatformRecord:
+def _prepare(home: Home, limits: dict[str, float], options: LaunchOptions) -> PlatformRecord:
     """Make folder, token and a record without a pid: from now on a crash of this process can be cleaned up."""
     temp_dir = tempfile.mkdtemp(prefix="aip-", dir=temp_root())
     token_path = home.platform / "token"
@@ -261,11 +264,12 @@ def _prepare(home: Home, limits: dict[str, float]) -> PlatformRecord:
         0,
         time.time(),
         temp_dir,
+        options.node_ip,
         versions=versions_here(),
         limits=limits,
     )
     write_record(home, starting)
-    write_private(token_path, secrets.token_hex(32).encode())
+    write_private(token_path, (options.token or secrets.token_hex(32)).encode())
     return starting
 
 
