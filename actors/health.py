@@ -15,6 +15,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from aip.system import allocate
+
 # After the sequence counter: beat_ns, pid, generation, agents, turns, waiting, calls
 _COUNTS = struct.Struct("<QQQQQQQ")
 _TEXT_AT = 128
@@ -42,15 +44,17 @@ class Health:
 
 class HealthPage:
     def __init__(self, folder: Path, name: str, *, create: bool = True) -> None:
-        """Without `create` it raises `FileNotFoundError` if the process has left."""
+        """Without `create` it raises `FileNotFoundError` if the process has left, or has found no room for its page."""
         if create:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.name = name
         self.path = folder / name
         fd = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o600)
         try:
-            if os.fstat(fd).st_size < mmap.PAGESIZE:
-                os.ftruncate(fd, mmap.PAGESIZE)
+            if create:
+                allocate(fd, mmap.PAGESIZE)
+            elif os.fstat(fd).st_size < mmap.PAGESIZE:
+                raise FileNotFoundError(f"{self.path} has no page yet")
             self._page = mmap.mmap(fd, mmap.PAGESIZE)
         finally:
             os.close(fd)

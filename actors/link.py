@@ -186,12 +186,20 @@ class _ServerConnection(_PacketProtocol):
                 raise NotFound(f"no method {method!r} here")
             answer = await handler(payload)
         except Exception as error:  # noqa: BLE001 - every failure of a handler is its caller's answer
-            self.write(request, FAIL, b"", _records.encode(to_record(error)))
+            self.write(request, FAIL, b"", _records.encode(_record_of(error)))
         else:
             self.write(request, ANSWER, b"", answer, self._unanswered == 1)
         finally:
             self._unanswered -= 1
             self._tasks.discard(asyncio.current_task(self._loop))
+
+
+def _record_of(error: Exception) -> ErrorRecord:
+    if isinstance(error, OSError):
+        from aip.runtime.disk_space import typed  # Imported late: every command imports this module.
+
+        error = typed(error)
+    return to_record(error)
 
 
 class Endpoint:

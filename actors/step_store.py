@@ -29,7 +29,7 @@ from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX, Batcher
 from aip.runtime.conversations import conversation_owner
-from aip.runtime.disk import NO_ROOM, DiskStorage
+from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import DiskFull
 from aip.runtime.peer_identity import PEER
@@ -54,6 +54,7 @@ from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles,
 from aip.runtime.transcript_index import ALL, person_key
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import last_view, last_view_changed
+from aip.system import NO_ROOM
 
 from .model_charges import charge_of
 from .peers import Peers

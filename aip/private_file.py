@@ -6,6 +6,7 @@ it when it is an hour old. Journals have rules of their own (`aip/runtime/journa
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
@@ -87,12 +88,23 @@ def name_of_draft(path: Path) -> str:
 
 
 def append_private(path: Path, data: bytes) -> None:
-    """Add to the end of a file, which is made if it is missing. On disk when this returns."""
+    """Add to the end of a file, which is made if it is missing: all or nothing. On disk when this returns."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        sync_file(file.fileno())
+    try:
+        append_whole(descriptor, data)
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def append_whole(descriptor: int, data: bytes) -> None:
+    """Append all of the data, or raise `OSError` and leave none of it: on a full disk a write may take only a part."""
+    written = os.write(descriptor, data)
+    if written < len(data):
+        end = os.lseek(descriptor, 0, os.SEEK_CUR)
+        if os.fstat(descriptor).st_size == end:  # Else another process has found room, and appended.
+            cut_file(descriptor, end - written)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def cut_file(descriptor: int, size_bytes: int) -> None:

@@ -2,6 +2,7 @@
 
                         Linux                               macOS
     sync of a file      fsync, fdatasync                    F_FULLFSYNC: fsync leaves the data in the drive's cache
+    room for a file     fallocate                           written zeros; none for later appends
     other processes     /proc, which needs no import        psutil
     processors          those of the affinity mask          all
     path of a socket    107 bytes                           103 bytes
@@ -35,6 +36,8 @@ BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - only Linux has it; its users check what they find there
 MACOS_EPHEMERAL_PORT_MIN = 49_152  # The default of net.inet.ip.portrange.first.
 MACOS_OPEN_MAX = 10_240  # A limit of open files that macOS accepts, also where it refuses a higher one.
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE of fallocate(2).
 _NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})  # Answers of a file system without it.
 
 
@@ -77,6 +80,44 @@ def sync_data(descriptor: int) -> None:
         sync_file(descriptor)
 
 
+def allocate(descriptor: int, size_bytes: int) -> None:
+    """Give a file at least this size, with blocks on the disk, and keep its content.
+
+    A memory-mapped file needs that: on a full disk, touching a page without a block ends the process by SIGBUS.
+    """
+    found = os.fstat(descriptor)
+    if found.st_size >= size_bytes and found.st_blocks:
+        return
+    if sys.platform == "linux":
+        try:
+            os.posix_fallocate(descriptor, 0, size_bytes)
+            return
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+    if found.st_size < size_bytes:
+        import fcntl
+
+        # Appended, since another process may have extended the file meanwhile, and written to it.
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
+        try:
+            while (left_bytes := size_bytes - os.fstat(descriptor).st_size) > 0:
+                os.write(descriptor, bytes(left_bytes))
+        finally:
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+
+
+def allocate_ahead(descriptor: int, size_bytes: int) -> bool:
+    """Reserve blocks behind the end of a file, so that appends succeed on a full disk. Returns whether the system did."""
+    if not is_linux():
+        return False
+    import ctypes
+
+    end = ctypes.c_int64(os.fstat(descriptor).st_size)
+    return bool(ctypes.CDLL(None).fallocate(descriptor, _KEEP_SIZE, end, ctypes.c_int64(size_bytes)) == 0)
+
+
 def other_spelling(path: Path) -> str:
     """The name of an existing file that this path opens although its case differs, as on a Mac's disk; or ""."""
     swapped = path.name.swapcase()
@@ -104,6 +145,11 @@ def ephemeral_port_min() -> int:
     if is_linux():
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     return MACOS_EPHEMERAL_PORT_MIN
+
+
+def inotify_watches_max() -> int:
+    """The number of folders that one user may watch. Linux only."""
+    return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
 
 
 def raise_open_files(wanted: int) -> None:

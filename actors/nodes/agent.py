@@ -138,6 +138,7 @@ class NodeAgent(Process):
         self.task(keep_trimming())
         self.task(self._watch_cells())
         self.task(self._enforce())
+        self.fence.allocate_ahead()
         if self.name == CONTROL:
             self.fence.lease.waive()  # Its fence needs no lease.
             self._serve_files()
@@ -246,6 +247,7 @@ class NodeAgent(Process):
             if self.fence.revision() != revision:
                 revision = self.fence.revision()
                 self._obeys.clear()
+                self.task(asyncio.to_thread(self.fence.allocate_ahead))
             if not self.kill_check.standing:
                 self._overrun_since.clear()
                 continue

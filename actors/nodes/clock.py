@@ -19,6 +19,7 @@ from aip.governance.kill.lease import boot_ns
 from aip.runtime.platform_time import OFF_S_TOLD, PlatformTime, verified_time
 from aip.runtime.ports import CellLost, Clock, NotSent
 from aip.settings import Home
+from aip.system import allocate
 
 from ..peers import by_name
 from .paths import CONTROL, NodePaths
@@ -91,8 +92,7 @@ def _words(home: Home) -> MutableSequence[int]:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        if os.fstat(fd).st_size < mmap.PAGESIZE:
-            os.ftruncate(fd, mmap.PAGESIZE)
+        allocate(fd, mmap.PAGESIZE)
         page = mmap.mmap(fd, mmap.PAGESIZE)
     finally:
         os.close(fd)

@@ -39,6 +39,7 @@ from aip.runtime.conversations import conversation_owner
 from aip.runtime.ports import Clock
 from aip.runtime.turn import CURRENT
 from aip.stored_runs import LOG_FILE, OLD_LOG_FILE
+from aip.system import NO_ROOM
 
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20
@@ -113,13 +114,22 @@ class RunLogs:
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
             entry["owner"] = owner  # The line may tell what was said in that person's conversation.
+        try:
+            self._append(run, json.dumps(entry, ensure_ascii=False).encode("utf-8", "replace") + b"\n")
+        except OSError as error:
+            if (
+                error.errno not in NO_ROOM
+            ):  # On a full disk the line is dropped: `print` must not fail the work.
+                raise
+
+    def _append(self, run: str, line: bytes) -> None:
         with self._lock:  # Another thread may reuse the descriptor for another run.
             file = self._open(run)
             if file.size_bytes > LOG_BYTES_MAX // 2:
                 self._files.pop(run).close()
                 begin_new_log(log_path(self._runs, run))
                 file = self._open(run)
-            file.write(json.dumps(entry, ensure_ascii=False).encode("utf-8", "replace") + b"\n")
+            file.write(line)
 
     def printed(self, level: str, text: str, turn: Any) -> None:
         """Write the whole lines that a turn prints, and keep the rest."""

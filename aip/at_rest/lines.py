@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..errors import Corrupt
+from ..private_file import append_whole
 from . import cipher_at, opener_at
 from .sealing import Cipher
 
@@ -39,10 +40,10 @@ class LineWriter:
         return os.fstat(self._file).st_size
 
     def write(self, lines: bytes) -> None:
-        """Append whole lines with their ends."""
+        """Append whole lines with their ends: all, or none and an `OSError`."""
         if self._cipher is not None:
             lines = sealed_lines(self._cipher, lines)
-        os.write(self._file, lines)
+        append_whole(self._file, lines)
 
     def close(self) -> None:
         os.close(self._file)

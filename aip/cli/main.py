@@ -233,7 +233,11 @@ class Aip(Root):
             sys.exit(report_error(session, _usage_error(error)))
         except AIPError as error:
             sys.exit(report_error(session, error))
-        except Exception:  # noqa: BLE001  # A defect must never look like a failed run.
+        except Exception as error:  # noqa: BLE001  # A defect must never look like a failed run.
+            from ..runtime.disk_space import typed
+
+            if isinstance(full := typed(error), AIPError):
+                sys.exit(report_error(session, full))
             session.err.file.write(traceback.format_exc())
             session.say("this is a defect of AIP, not of your input; please report it with the lines above")
             sys.exit(ExitCode.DEFECT)

@@ -28,7 +28,7 @@ from .listen import Endpoint, listening
 from .mount import Mount, Mounted
 from .openapi import PAGE_HEADERS, document, page
 from .paid_calls import is_for_sale
-from .problem import WrongMethod, problem_response
+from .problem import WrongMethod, problem_response, shown_error
 from .resource_metadata import ResourceMetadata
 from .routes import IDENTITY_PATHS, ROUTES, identity_routes
 from .service import Service
@@ -209,4 +209,4 @@ async def _no_route(request: Request, error: Exception) -> Response:
 
 async def _internal_error(request: Request, error: Exception) -> Response:
     """Starlette raises the error again after this answer, so that the log has all of it. The client learns no internals."""
-    return problem_response(AIPError("internal error: see the gateway's log"))
+    return problem_response(shown_error(error))

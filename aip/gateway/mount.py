@@ -34,7 +34,7 @@ from ..errors import AIPError, PlatformUnavailable
 from ..settings import DEFAULT_LIMITS
 from .auth import Caller, NotAllowed, refusal_of
 from .body import BODY_S, check_nesting, read_bytes
-from .problem import ForeignHost, problem_response
+from .problem import ForeignHost, problem_response, shown_error
 
 if TYPE_CHECKING:
     from .service import Service
@@ -119,11 +119,7 @@ class Mounted:
                 raise
         except Exception as error:
             if not is_answered:
-                known = (
-                    error
-                    if isinstance(error, AIPError)
-                    else AIPError("internal error: see the gateway's log")
-                )
+                known = shown_error(error)
                 if refusal := refusal_of(scope, known):
                     self._service.refusals.add(refusal)
                 await self.mount.problem(known)(scope, receive, send)

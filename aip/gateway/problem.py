@@ -15,6 +15,7 @@ import msgspec
 from starlette.responses import Response
 
 from ..errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, Sleeping, UsageError, to_record
+from ..runtime.disk_space import typed
 
 STATUS = {
     "aip.error": 500,
@@ -47,6 +48,7 @@ STATUS = {
     "undelivered.deadline": 504,
     "undelivered.settlement": 503,
     "platform.unavailable": 503,
+    "journal.disk_full": 503,
     "agent.failed": 502,
     "input": 409,
     "work.sleeping": 409,
@@ -108,6 +110,12 @@ def status_of(code: str) -> int:
             return STATUS[code]
         code = code.rpartition(".")[0]
     return STATUS["agent.failed"]  # An agent author's own code.
+
+
+def shown_error(error: Exception) -> AIPError:
+    """The error that a client gets for an exception. The text of an unexpected one stays in the log."""
+    known = typed(error)
+    return known if isinstance(known, AIPError) else AIPError("internal error: see the gateway's log")
 
 
 def problem_response(error: BaseException) -> Response:

@@ -27,8 +27,8 @@ from typing import BinaryIO
 import msgspec
 
 from ..errors import Corrupt
-from ..private_file import write_private
-from ..system import sync_data
+from ..private_file import append_whole, write_private
+from ..system import allocate, sync_data
 
 LABELS_MAX = 64  # Of one session. Labels are classes of data, of which a company has a dozen.
 
@@ -59,8 +59,7 @@ class SessionLabels:
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
         fd = os.open(folder / "labels", os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            if os.fstat(fd).st_size < mmap.PAGESIZE:
-                os.ftruncate(fd, mmap.PAGESIZE)
+            allocate(fd, mmap.PAGESIZE)
             # As words: a store of one is whole.
             self._words = memoryview(mmap.mmap(fd, mmap.PAGESIZE)).cast("Q")
         finally:
@@ -101,15 +100,16 @@ class SessionLabels:
         """Add facts of another node, which are durable and visible when this returns."""
         with self._locked():
             self._read()
-            fresh = []
+            fresh, grown = [], dict[str, tuple[str, ...]]()
             for fact in facts:
-                seen = self._seen.get(fact.session, ())
+                seen = grown.get(fact.session) or self._seen.get(fact.session, ())
                 if fact.label not in seen and len(seen) < LABELS_MAX:
-                    self._seen[fact.session] = tuple(sorted((*seen, fact.label)))
+                    grown[fact.session] = tuple(sorted((*seen, fact.label)))
                     fresh.append(_encoder.encode(fact) + b"\n")
             if fresh:
-                os.write(self._fd, b"".join(fresh))
+                append_whole(self._fd, b"".join(fresh))
                 sync_data(self._fd)
+                self._seen |= grown  # Not before: a label for which the disk had no room is added again.
                 self._words[0] += len(fresh)
 
     # Retention --------------------------------------------------------------------------------------------------------

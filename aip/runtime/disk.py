@@ -9,7 +9,6 @@ system only where it supports `flock` and `fsync`.
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 import time
@@ -20,14 +19,13 @@ from ..at_rest.places import JOURNALS
 from ..errors import AIPError
 from ..private_file import cut_file
 from ..settings import Home
-from ..system import sync_data, sync_file
+from ..system import NO_ROOM, sync_data, sync_file
 from . import sealed_journal
 from .sealed_journal import SealedFile
 
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW
 _LOCK = "lock"
 _DRAFT = ".tmp"
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _SEALING = "sealing"  # The holder that gives a folder back within seconds: it is waited for.
 SEALING_LOOK_S = 0.01
 

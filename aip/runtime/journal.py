@@ -59,8 +59,9 @@ from zlib import crc32
 
 from ..errors import AIPError, InvalidPayload, UsageError
 from ..settings import DEFAULT_LIMITS, Limits
+from ..system import NO_ROOM
 from .batcher import Batcher
-from .disk import NO_ROOM, JournalHeld
+from .disk import JournalHeld
 from .journal_format import (
     FIRST,
     INDEX_MAX,
@@ -99,11 +100,13 @@ _DAMAGED = ".damaged"
 
 
 class DiskFull(AIPError):
-    """There is no room for the write. Nothing of it was done, and the journal goes on once there is."""
+    """The disk is full. Nothing of the write was done, and the platform goes on once there is room."""
 
     code = "journal.disk_full"
     retryable = True
-    default_hint = "free space on the disk that holds AIP_HOME"
+    default_hint = (
+        "free space on the disk that holds AIP_HOME; `aip gc --older-than 30d --dry-run` shows old data"
+    )
 
 
 class JournalFailed(AIPError):
@@ -200,6 +203,10 @@ class Journal:
             self.recovery = self._recover()
         except OSError as error:
             self._fail(error)
+
+    def check(self) -> None:
+        """Raise `JournalFailed` if the disk has failed under this journal."""
+        self._check_open()
 
     # What it holds
 
@@ -515,7 +522,7 @@ class Journal:
         try:
             self._storage.rename(temporary, name)
         except OSError as error:
-            self._fail(error)
+            self._refuse_or_fail(error, name)  # The folder itself may need a block.
 
     def _sync_folder(self) -> None:
         try:

@@ -25,6 +25,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from ...system import allocate
+
 SUFFIX = ".commits"
 WAIT_S_MAX = 0.1  # A step is some system calls; what takes longer has stopped.
 DRAIN_S = 0.001
@@ -58,7 +60,9 @@ def wait_for_commits(
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[str]:
     """Call it after the fence was raised. Returns the gateways that were inside one step all this time."""
-    pages = {path.name.removesuffix(SUFFIX): _words(path, os.O_RDWR) for path in folder.glob(f"*{SUFFIX}")}
+    # An empty file is of a gateway that has not opened, perhaps for lack of room.
+    paths = [path for path in folder.glob(f"*{SUFFIX}") if path.stat().st_size]
+    pages = {path.name.removesuffix(SUFFIX): _words(path, os.O_RDWR) for path in paths}
     sleep(DRAIN_S)
     inside = {name: words[0] for name, words in pages.items() if words[0] & 1}
     deadline = clock() + wait_s
@@ -72,8 +76,7 @@ def wait_for_commits(
 def _words(path: Path, flags: int) -> memoryview:
     descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
     try:
-        if os.fstat(descriptor).st_size < mmap.PAGESIZE:
-            os.ftruncate(descriptor, mmap.PAGESIZE)
+        allocate(descriptor, mmap.PAGESIZE)
         return memoryview(mmap.mmap(descriptor, mmap.PAGESIZE)).cast("Q")
     finally:
         os.close(descriptor)

@@ -7,7 +7,8 @@
                   obey it long before
 
 A reader compares the revision with the one it knows (about 60 ns), and reads the orders file again only when it changed. The
-process that raises an order writes the page under a file lock, so `aip kill` works without any actor.
+process that raises an order writes the page under a file lock, so `aip kill` works without any actor. The node's agent
+keeps blocks allocated behind the end of the orders file, so it works on a full disk too.
 
 On other nodes than the kill switch's the fence *follows* the switch's fence:
 
@@ -23,7 +24,6 @@ Processes that may write the folder can change it. Untrusted code runs without a
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import mmap
 import os
@@ -36,14 +36,15 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Corrupt
-from ...private_file import cut_file, write_private
-from ...system import sync_file
+from ...private_file import append_whole, cut_file, write_private
+from ...system import allocate, allocate_ahead, sync_file
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
 LINEAGE_BYTES_MAX = (
     4 * 2**20
 )  # Some 40,000 lines. Reading them takes about 30 ms, and only happens after an order.
+AHEAD_BYTES = 64 * 2**10  # Some 300 orders.
 _OLD = ".old"
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(KillOrder)
@@ -66,8 +67,7 @@ class Fence:
     def _map(path: Path) -> mmap.mmap:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            if os.fstat(fd).st_size < mmap.PAGESIZE:
-                os.ftruncate(fd, mmap.PAGESIZE)
+            allocate(fd, mmap.PAGESIZE)
             return mmap.mmap(fd, mmap.PAGESIZE)
         finally:
             os.close(fd)
@@ -134,6 +134,12 @@ class Fence:
             order = decide(self.orders())
             self._append(self._own, [order])
         return order
+
+    def allocate_ahead(self) -> None:
+        """Reserve room on the disk for further orders, where the system can and there is room."""
+        self._own.allocate_ahead()
+        if self.follows() is not None:
+            self._shared.allocate_ahead()
 
     def _append(self, history: History, orders: list[KillOrder]) -> None:
         history.append(orders, self._changed)
@@ -241,6 +247,14 @@ class History:
             epoch += 1
             yield msgspec.structs.replace(order, epoch=epoch)
 
+    def allocate_ahead(self) -> None:
+        with suppress(OSError):  # The next order reports a disk that fails.
+            fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+            try:
+                allocate_ahead(fd, AHEAD_BYTES)
+            finally:
+                os.close(fd)
+
     def append(self, orders: Iterable[KillOrder], written: Callable[[], None]) -> None:
         """Append orders, which are durable when this returns. The caller holds the lock.
 
@@ -252,11 +266,7 @@ class History:
             if size and os.pread(fd, 1, size - 1) != b"\n":
                 whole = os.pread(fd, size, 0).rfind(b"\n") + 1
                 cut_file(fd, whole)
-                size = whole
-            data = b"".join(_encoder.encode(order) + b"\n" for order in orders)
-            if os.write(fd, data) != len(data):
-                cut_file(fd, size)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
+            append_whole(fd, b"".join(_encoder.encode(order) + b"\n" for order in orders))
             written()
             sync_file(fd)
         finally:
@@ -283,7 +293,7 @@ class Lineage:
 
     def record_spawn(self, parent: str, child: str) -> None:
         line = f"{parent} {child}\n".encode()
-        os.write(self._open(), line)
+        append_whole(self._open(), line)
 
     def _open(self) -> int:
         if self._fd is not None and os.fstat(self._fd).st_size >= LINEAGE_BYTES_MAX:

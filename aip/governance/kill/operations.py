@@ -52,7 +52,15 @@ def raise_order(
     rate: float = 0.0,
 ) -> KillOrder:
     order = new_order(target, by, reason, now, level, rate)
-    fence_of(home).write(order)
+    try:
+        fence_of(home).write(order)
+    except OSError as error:
+        from ...runtime.disk_space import Reserve, is_no_room  # Imported late: an order must not wait for it.
+
+        if not is_no_room(error):
+            raise
+        Reserve(home).make_room()
+        fence_of(home).write(order)
     return order
 
 
