@@ -65,6 +65,7 @@ from .effect_gateway import EffectGateway
 from .health import read_all
 from .kill_enforcement import RayKillFallback
 from .kill_switch import KillSwitch
+from .leftovers import keep_removing
 from .membership import MembershipPublisher
 from .nodes import autoscaler_hints
 from .nodes.agent import NodeAgent
@@ -243,6 +244,7 @@ class Orchestrator(Process):
         self.task(self.schedules.keep())
         self.task(self.retention.keep())
         self.task(kill_fallback.keep())
+        self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))
 
     def _write(self, kind: int, payload: bytes) -> None:
         """Journal a record and apply it. The declarations change in no other way."""

@@ -1,0 +1,36 @@
+"""Health pages and sockets of killed processes do not pile up."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from aip.actors.health import HealthPage, read_all
+from aip.actors.leftovers import remove_leftovers
+
+
+def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    health, sockets = tmp_path / "health", tmp_path / "sockets"
+    sockets.mkdir()
+    with subprocess.Popen([sys.executable, "-S", "-c", ""]) as ended:
+        pass
+    killed = [*(f"run-r-{number}" for number in range(50)), "cell-old-0"]
+    pids = dict.fromkeys([*killed, "run-restarting", "m-1"], ended.pid) | {"cell-leaving-0": os.getpid()}
+    for name, pid in pids.items():
+        (sockets / name).touch()
+        page = HealthPage(health, name)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", lambda pid=pid: pid)
+            page.write(1, 0, 0, 0, 0)
+        page.close()
+
+    remove_leftovers(health, sockets.joinpath, {"run-restarting"})
+
+    staying = ["cell-leaving-0", "m-1", "run-restarting"]
+    assert [page.name for page in read_all(health)] == sorted(os.listdir(sockets)) == staying
