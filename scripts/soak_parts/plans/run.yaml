@@ -1,0 +1,21 @@
+apiVersion: aip/v1
+kind: Plan
+metadata: {name: job}
+inputs:
+  ledger: {type: string}
+  key: {type: string}
+agents:
+  worker: {use: "agents:Clerk"}
+tasks:
+  count:
+    agent: worker
+    capability: count
+    with: {key: "${{ inputs.key }}"}
+  write:
+    needs: [count]
+    agent: worker
+    capability: write
+    with: {ledger: "${{ inputs.ledger }}", key: "${{ inputs.key }}"}
+outputs:
+  count: "${{ tasks.count.output }}"
+  write: "${{ tasks.write.output }}"

@@ -1,0 +1,134 @@
+"""Judges whether a platform has stopped growing: no figure of the last quarter is over 10 % above that of the second.
+
+A total hides a small leak behind a large constant, so each folder and each long-lived process is judged too. A journal grows
+until its next snapshot, so bytes on disk count by their peak in a quarter; other levels count by their median. The audit log
+is never deleted, so its figure is the growth for each operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+GROWTH_MAX = 0.10
+MIB = 2**20
+AUDIT = "audit"
+# A single folder or process may grow by so much, whatever its size: a small journal has no snapshot within an hour.
+FOLDER_SLACK_MIB = 1.0
+FILES_SLACK = 10
+OPEN_FILES_SLACK = 3
+SAMPLES_MIN = 2  # In a quarter.
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessUse:
+    name: str
+    pss_bytes: int  # With its share of shared pages, for the total.
+    anonymous_bytes: int  # Resident and in no file. Unlike the share, it does not depend on other processes.
+    open_files: int
+    cpu_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    at_s: float
+    operations: int
+    cpu_s: float  # Since the start, with ended processes.
+    processes: Mapping[int, ProcessUse]  # By pid.
+    disk_bytes: Mapping[str, int]  # By folder.
+    files: Mapping[str, int]
+
+    @property
+    def disk_mib(self) -> float:
+        return sum(size for part, size in self.disk_bytes.items() if part != AUDIT) / MIB
+
+    @property
+    def memory_mib(self) -> float:
+        return sum(one.pss_bytes for one in self.processes.values()) / MIB
+
+    @property
+    def open_files(self) -> int:
+        return sum(one.open_files for one in self.processes.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    name: str
+    unit: str
+    second: float
+    last: float
+    slack: float = 0.0
+
+    @property
+    def is_level(self) -> bool:
+        return self.last - self.second <= max(GROWTH_MAX * self.second, self.slack)
+
+
+class Quarters:
+    """The samples of the second and the last quarter. Raises `ValueError` if there are too few."""
+
+    def __init__(self, samples: Sequence[Sample], duration_s: float) -> None:
+        self._second, self._last = (
+            [one for one in samples if number / 4 <= one.at_s / duration_s <= (number + 1) / 4]
+            for number in (1, 3)
+        )
+        for quarter in (self._second, self._last):
+            if len(quarter) < SAMPLES_MIN or quarter[-1].operations == quarter[0].operations:
+                raise ValueError("a quarter has too few samples, or no operations")
+
+    def totals(self) -> list[Figure]:
+        return [
+            self._level("disk, without the audit log", "MiB", lambda one: one.disk_mib, of=max),
+            self._level("memory", "MiB", lambda one: one.memory_mib),
+            self._level("open files", "", lambda one: one.open_files),
+            self._rate("processor time for each operation", "ms", lambda one: one.cpu_s * 1_000),
+            self._rate("audit log for each operation", "B", lambda one: one.disk_bytes.get(AUDIT, 0)),
+        ]
+
+    def folders(self) -> Iterator[Figure]:
+        for part in sorted({part for one in self._last for part in one.files} - {AUDIT}):
+            yield from self._folder(part)
+
+    def _folder(self, part: str) -> Iterator[Figure]:
+        yield self._level(
+            f"disk of {part}", "MiB", lambda one: one.disk_bytes.get(part, 0) / MIB, FOLDER_SLACK_MIB, max
+        )
+        yield self._level(f"files in {part}", "", lambda one: one.files.get(part, 0), FILES_SLACK)
+
+    def processes(self) -> Iterator[Figure]:
+        """The figures of the processes that have lived through both quarters."""
+        lasting = set.intersection(*(set(one.processes) for one in (*self._second, *self._last)))
+        for pid in sorted(lasting, key=lambda pid: self._last[0].processes[pid].name):
+            yield from self._process(pid)
+
+    def _process(self, pid: int) -> Iterator[Figure]:
+        name = self._last[0].processes[pid].name
+        yield self._level(f"memory of {name}", "MiB", lambda one: one.processes[pid].anonymous_bytes / MIB)
+        yield self._level(
+            f"open files of {name}", "", lambda one: one.processes[pid].open_files, OPEN_FILES_SLACK
+        )
+
+    def ended(self, is_short_lived: Callable[[str], bool], killed: Collection[int]) -> list[str]:
+        """The processes that should have lived through both quarters and have not. Their leaks would not show."""
+        first, then, last = self._second[0].processes, self._second[1].processes, self._last[-1].processes
+        gone = (then[pid].name for pid in first.keys() & then.keys() - last.keys() if pid not in killed)
+        return sorted(name for name in gone if not is_short_lived(name))
+
+    def _level(
+        self,
+        name: str,
+        unit: str,
+        read: Callable[[Sample], float],
+        slack: float = 0.0,
+        of: Callable[[list[float]], float] = median,
+    ) -> Figure:
+        second, last = (of([read(one) for one in quarter]) for quarter in (self._second, self._last))
+        return Figure(name, unit, second, last, slack)
+
+    def _rate(self, name: str, unit: str, read: Callable[[Sample], float]) -> Figure:
+        second, last = (
+            (read(quarter[-1]) - read(quarter[0])) / (quarter[-1].operations - quarter[0].operations)
+            for quarter in (self._second, self._last)
+        )
+        return Figure(name, unit, second, last)
