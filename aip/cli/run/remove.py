@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
+from ...errors import UsageError
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_value
+from ..framework.question import can_ask
 from ..framework.session import current_session, person
 
 if TYPE_CHECKING:
@@ -21,11 +23,12 @@ if TYPE_CHECKING:
     cls=Command,
     examples="""
     aip run rm last
-    aip run rm r-01jd
+    aip run rm r-01jd --yes
     """,
 )
 @click.argument("address", metavar="RUN", type=RUN)
-def rm(address: RunAddress) -> None:
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
+def rm(address: RunAddress, yes: bool) -> None:
     """Remove a run that has ended, with the runs that it has started.
 
     Its journal, logs, results, transcripts and agents' states are deleted, and its idempotency key is free again. Its entries
@@ -34,6 +37,9 @@ def rm(address: RunAddress) -> None:
     session = current_session()
     with session.runs() as known:  # Before a start, after which a schedule's run may be the last.
         run = address.find(known)
+    asked = f"Remove {run}, with its results and the runs that it has started?"
+    if not yes and can_ask(session) and not click.confirm(asked, err=True):
+        raise UsageError("nothing was removed", hint="answer y to confirm, or add --yes")
     with session.started_platform() as platform:
         removed = cast("Platform", platform).ask("orchestrator", "remove_run", run=run, by=person())
     also = f", with {text.count(len(removed) - 1, 'run')} that it had started" if len(removed) > 1 else ""
