@@ -45,6 +45,7 @@ ALLOWED = {
     "aip/compute/sandbox/": "refused elsewhere",
     "aip/compute/attestation/evidence.py": "refused elsewhere",
     "aip/consensus/watcher.py": "replicas are refused elsewhere",
+    "aip/backup/snapshot.py": "compares files by stat elsewhere",
     "aip/cluster/": "writes files for Linux machines",
     "actors/launch/fork_server.py": "forks only on Linux",
     "aip/governance/effects/process_gate.py": "runs without AIP, and checks the system itself",

@@ -131,6 +131,10 @@ SECTIONS = {
         "top": Listed("top:top", "Show the platform's runs, cells, agents and open circuit breakers."),
         "metrics": Listed("platform:metrics", "Print the platform's metrics in Prometheus' text format."),
         "doctor": Listed("platform:doctor", "Check whether this machine can run a platform."),
+        "backup": Listed(
+            "backup:backup", "Write the data directory to one file, while the platform runs or not."
+        ),
+        "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
         "gc": Listed(
             "gc:gc",
             "Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.",

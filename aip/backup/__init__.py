@@ -1,0 +1,12 @@
+"""Backups of a home, running or stopped, and their restore (semantics H1 to H3).
+
+    contents.py    which files belong in a backup
+    snapshot.py    reads them as they were at one instant, while their writers continue
+    archive.py     the format of the file
+    create.py      `aip backup`
+    restore.py     `aip restore`
+    report.py      the result of both
+
+A restored home is the original as `kill -9` of all its processes would have left it at that instant. So a restore needs no
+knowledge of journals or of their order: the next start recovers as it does after any crash.
+"""
