@@ -1,7 +1,7 @@
 """Judges whether a platform has stopped growing: no figure of the last quarter is over 10 % above that of the second.
 
 A total hides a small leak behind a large constant, so each folder and each long-lived process is judged too. A journal grows
-until its next snapshot, so bytes on disk count by their peak in a quarter; other levels count by their median. The audit log
+until its next snapshot, so bytes and files on disk count by their peak in a quarter; other levels count by their median. The audit log
 is never deleted, so its figure is the growth for each operation.
 """
 
@@ -94,7 +94,7 @@ class Quarters:
         yield self._level(
             f"disk of {part}", "MiB", lambda one: one.disk_bytes.get(part, 0) / MIB, FOLDER_SLACK_MIB, max
         )
-        yield self._level(f"files in {part}", "", lambda one: one.files.get(part, 0), FILES_SLACK)
+        yield self._level(f"files in {part}", "", lambda one: one.files.get(part, 0), FILES_SLACK, max)
 
     def processes(self) -> Iterator[Figure]:
         """The figures of the processes that have lived through both quarters."""

@@ -1,6 +1,7 @@
 apiVersion: aip/v1
 kind: Plan
 metadata: {name: job}
+transcripts: 2m
 inputs:
   ledger: {type: string}
   key: {type: string}

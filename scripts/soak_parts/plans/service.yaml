@@ -1,6 +1,7 @@
 apiVersion: aip/v1
 kind: Plan
 metadata: {name: desk}
+transcripts: 2m
 models:
   writer: {base_url: "http://127.0.0.1:MODEL_PORT/v1", model: quick}
 agents:
