@@ -54,6 +54,7 @@ the guard decide what it can do at all, and no text that it reads changes either
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
@@ -163,10 +164,25 @@ class LLMAgent(Agent):
 
     Config: ClassVar[Any] = LLMConfig
     config: LLMConfig
+    _is_set_up = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         _settings_of(cls)  # A wrong one is refused when the plan is checked.
+        own = cls.on_start  # Possibly a mixin's.
+        if "on_start" not in vars(cls) and any(
+            issubclass(base, LLMAgent) and base.on_start is own for base in cls.__bases__
+        ):
+            return
+
+        # The `on_start` of a plain agent needs no `super().on_start(ctx)`, so authors leave it out here too.
+        @functools.wraps(own)
+        async def on_start(self: LLMAgent, ctx: Context) -> None:
+            await own(self, ctx)
+            if not self._is_set_up:
+                await LLMAgent.on_start(self, ctx)
+
+        cls.on_start = on_start  # type: ignore[method-assign]
 
     async def on_start(self, ctx: Context) -> None:
         kind = type(self)
@@ -197,6 +213,7 @@ class LLMAgent(Agent):
         self._memory = self._new_conversation()
         self._memory.restore(ctx.restored)
         self._has_talked = ctx.restored is not None
+        self._is_set_up = True
 
     def _new_conversation(self) -> Conversation:
         memory = self.config.memory

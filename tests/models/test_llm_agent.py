@@ -102,6 +102,46 @@ async def test_an_answer_without_tools_is_one_model_call() -> None:
     assert "tools" not in request
 
 
+class Shelf:
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.titles = ctx.restored or ["Omoo"]
+
+
+class Keeper(LLMAgent):
+    model = "writer"
+
+    @aip.capability
+    async def shelf(self) -> list[str]:
+        return self.titles
+
+
+class WithoutSuper(Keeper):
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.titles = ctx.restored or ["Omoo"]
+
+
+class WithSuper(Keeper):
+    async def on_start(self, ctx: aip.Context) -> None:
+        await super().on_start(ctx)
+        self.titles = ctx.restored or ["Omoo"]
+
+
+class Inheriting(WithoutSuper):
+    pass
+
+
+class WithMixin(Shelf, Keeper):
+    pass
+
+
+@pytest.mark.parametrize("kind", [WithoutSuper, WithSuper, Inheriting, WithMixin])
+async def test_a_subclass_may_have_an_on_start_of_its_own(kind: type[LLMAgent]) -> None:
+    with scripted(Say(calls=(("shelf", {}),)), Say("one book")) as server:
+        async with platform(configured(kind, "keeper", {}), model(server)) as p:
+            assert await p.call("keeper/a", "ask", prompt="What is there?") == "one book"
+    assert results(server.requests[1]) == ['["Omoo"]']
+
+
 async def test_a_tool_of_another_agent_is_described_called_and_read() -> None:
     with scripted(Say(calls=(find("Moby Dick"),)), Say("1851")) as server:
         async with platform(thinker(tools=["library.book.find"]), Library, model(server)) as p:
