@@ -143,6 +143,8 @@ class AgentType:
             try:
                 loaded = importlib.import_module(module)
                 _check_not_shadowed(loaded, self.code_root)
+                if not hasattr(loaded, attribute):
+                    raise _no_such_agent(loaded, attribute)
                 self.cls = agent_of(getattr(loaded, attribute))
             except UserError:
                 raise
@@ -156,6 +158,20 @@ class AgentType:
                     hint=hint_for(error) or f"run `python -c 'import {module}'` beside the plan",
                 ) from error
         return self.cls
+
+
+def _no_such_agent(loaded: ModuleType, attribute: str) -> UserError:
+    """The error for a name that a module lacks, with the agents that the module does define."""
+    module = loaded.__name__
+    defined = [
+        f"{module}:{name}"
+        for name, value in vars(loaded).items()
+        if isinstance(value, type) and issubclass(value, Agent) and value.__module__ == module
+    ]
+    return UserError(
+        f"{module}:{attribute}: module {module!r} has no attribute {attribute!r}",
+        hint=f"name one of its agents: {', '.join(defined)}" if defined else "check the name after the colon",
+    )
 
 
 def _check_not_shadowed(loaded: ModuleType, code_root: str) -> None:
