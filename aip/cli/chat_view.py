@@ -34,7 +34,7 @@ class TurnView:
             case "retry":
                 error = event["error"]
                 said = "; ".join(text.line(error[part]) for part in ("message", "hint") if error.get(part))
-                self.note(f"  trying again after: {said}")
+                self.note(f"  failed, and will be retried: {said}")
             case "reset":
                 self._has_text = False
                 self.note("  the answer begins again")

@@ -7,9 +7,9 @@ It speaks OpenAI's chat completions on this machine and follows three rules:
 3. It then answers with the tools' results.
 """
 
+import argparse
 import json
 import re
-import sys
 import uuid
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -78,6 +78,8 @@ def server(port: int, reply: Callable[[Json], Json]) -> ThreadingHTTPServer:
 
 
 if __name__ == "__main__":
-    with server(int(sys.argv[1]) if sys.argv[1:] else PORT, reply) as serving:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("port", metavar="PORT", type=int, nargs="?", default=PORT, help=f"default: {PORT}")
+    with server(parser.parse_args().port, reply) as serving:
         print(f"listening at http://127.0.0.1:{serving.server_port}/v1", flush=True)
         serving.serve_forever()

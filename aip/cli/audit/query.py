@@ -44,6 +44,7 @@ ENTRY_COLUMNS = (
     cls=Command,
     examples="""
     aip audit tail
+    aip audit tail --kind approval --kind effect
     aip audit tail -f --kind process
     aip audit tail -n 100 --kind refused -o ndjson
     """,
