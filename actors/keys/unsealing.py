@@ -41,7 +41,7 @@ async def unseal(site: NodePaths, folder: str) -> None:
     record = files.record_of(home, files.HOME)
     if record is None and sealing_of(home) is not None:
         raise HomeKeyNeeded(
-            f"{home.root / SHARED_KEYS[files.HOME]}, which names the holders of this home's key, is missing",
+            f"{home.root / SHARED_KEYS[files.HOME]}, which names the holders of this data directory's key, is missing",
             hint="restore that file from a backup of any age",
         )
     try:

@@ -317,7 +317,7 @@ def _why_not_ended(home: Home, run: str) -> str:
 
 def _cure(run: str, why: str) -> str:
     if "cannot be read" in why:
-        return f"restore runs/{run} from a backup, or move it out of the home"
+        return f"restore runs/{run} from a backup, or move it out of the data directory"
     if "message" in why:
         return "wait for it, or cancel it: `aip messages list` shows it"
     return f"end it first: aip cancel {run}" if why.startswith("it is ") else "repeat this when it has ended"

@@ -86,7 +86,7 @@ class HomeWatcher:
         except _GONE:
             if not os.path.exists(self._root + GROUP_RECORD):  # The replicas must not follow it.
                 raise Unavailable(
-                    f"the home {self._root} was moved or removed", hint="see `aip up --restore`"
+                    f"the data directory {self._root} was moved or removed", hint="see `aip up --restore`"
                 ) from None
             descriptor = -1
         try:
@@ -185,7 +185,7 @@ class HomeWatcher:
             if error.errno != errno.ENOSPC:
                 raise
             raise Unavailable(
-                f"the kernel watches no more folders for this user; {self.watches} are of this home",
+                f"the kernel watches no more folders for this user; {self.watches} are of this data directory",
                 hint="raise the limit: sysctl fs.inotify.max_user_watches=524288",
             ) from None
         if self._watches.get(folder) != watch:

@@ -282,10 +282,10 @@ class Books:
             return []
         held = self._held.get(id)
         if held is None:
-            raise NotFound(f"nothing is held under {id!r}")
+            raise NotFound(f"there is no reservation {id!r}")
         if usd_micro > held.usd_micro:
             raise UsageError(
-                f"{usd_micro} micro-dollars are more than the {held.usd_micro} held under {id!r}"
+                f"{usd_micro} micro-dollars are more than the {held.usd_micro} reserved under {id!r}"
             )
         return [(_SETTLED, _encode((id, usd_micro, now)))]
 
@@ -296,7 +296,7 @@ class Books:
     def settle(self, settlement: Settlement) -> list[Written]:
         """Note that somebody outside is asked to pay what is held. Only `post` and `void` end such a hold, and no time."""
         if settlement.id not in self._held:
-            raise NotFound(f"nothing is held under {settlement.id!r}")
+            raise NotFound(f"there is no reservation {settlement.id!r}")
         if len(self._settlements) >= SETTLEMENTS_MAX:
             raise BankFull(
                 f"{SETTLEMENTS_MAX} settlements are in progress or in doubt, the limit",

@@ -686,7 +686,7 @@ class BudgetLease:
         for unit, amount in amounts.items():
             left = self._held.get(unit, 0) - amount
             if left < 0:
-                raise UsageError(f"{amount} {unit} of {self.account} were not held")
+                raise UsageError(f"{amount} {unit} of {self.account} were not reserved")
             if left:
                 self._held[unit] = left
             else:

@@ -290,7 +290,7 @@ class Coordinator:
                 if not bls.verifies(public_share(bls.G1, key.commitments, index), requests.UNSEALING, part):
                     self._blame(committee.holders[index - 1], WRONG_PART)
                     del parts[index]
-        raise self._too_few(f"unsealing takes {committee.need} of {len(committee.holders)} holders")
+        raise self._too_few(f"decrypting the key takes {committee.need} of {len(committee.holders)} holders")
 
     # Requests
 

@@ -240,7 +240,7 @@ class Holder:
 
     def _unseal(self, request: requests.Unseal) -> bytes:
         if not self._unseals or not is_box_key(request.public):
-            raise HolderRefused("the key of a home is given out only at a start, and sealed")
+            raise HolderRefused("the key of a data directory is given out only at a start, and encrypted")
         from . import bls
 
         _, share = self._share(request.id, request.epoch, "bls12-381")

@@ -108,7 +108,7 @@ def private_key(recovery: Recovery, shares: Sequence[PersonShare]) -> bytes:
         if share.recovery != recovery.id:
             raise BadShare(
                 f"{share.source} is a share of the recovery key {share.recovery}, not of {recovery.id}",
-                hint=f"it is of another home or dealing; this one takes {recovery}",
+                hint=f"it is of another data directory or dealing; this one takes {recovery}",
             )
         is_known = 1 <= share.index <= len(recovery.people)
         if not is_known or not is_share(ED25519, recovery.commitments, share.index, share.value):
@@ -139,7 +139,7 @@ def recover(record: KeyRecord, shares: Sequence[PersonShare]) -> bytes:
     if len(good) < committee.need:
         raise Corrupt(
             f"{', '.join(liars)} left wrong shares for a recovery",
-            hint="take the key's record in keys/ from an earlier backup of this home",
+            hint="take the key's record in keys/ from an earlier backup of this data directory",
         )
     return secret_of(group, good)
 

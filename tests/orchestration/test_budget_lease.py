@@ -379,7 +379,7 @@ def test_a_charge_while_closing_is_heard_with_the_next_reservation() -> None:
 
 def test_more_than_is_held_cannot_be_freed() -> None:
     lease = BudgetLease("plan", "a", CHUNKS)
-    with pytest.raises(UsageError, match="were not held"):
+    with pytest.raises(UsageError, match="were not reserved"):
         lease.unhold({"tokens": 1})
 
 

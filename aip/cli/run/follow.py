@@ -200,7 +200,7 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
         session.say(f"failed: {text.line(view.cause.get('message', ''))}")
     elif view.state == "held":
         for gate in view.gates:
-            session.say(f"held: {text.line(gate.question)}")
+            session.say(f"awaiting approval: {text.line(gate.question)}")
             if gate.council:
                 session.say(f"  next  {gate.command(run_id)}")
                 continue

@@ -386,7 +386,7 @@ class HostCalls:
 
     async def _hold(self, ctx: Context, call: wire.HostCall) -> int:
         if len(self._held) >= PARTS_MAX:
-            raise UsageError(f"{PARTS_MAX} budgets are held in one turn, the limit")
+            raise UsageError(f"too many budget reservations in one turn: the limit is {PARTS_MAX}")
         reservation = ctx.reserve(**_read(call, _Spend).amounts)
         await reservation.__aenter__()
         self._number += 1
@@ -397,7 +397,7 @@ class HostCalls:
         given = _read(call, _Unhold)
         reservation = self._held.pop(given.number, None)
         if reservation is None:
-            raise UsageError(f"no budget is held under {given.number}")
+            raise UsageError(f"no budget is reserved under {given.number}")
         reservation.settle(**given.spent)
         await reservation.__aexit__(None, None, None)
 

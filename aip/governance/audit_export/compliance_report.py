@@ -337,7 +337,7 @@ def operation(basis: Basis) -> list[str]:
 def stopping(basis: Basis) -> list[str]:
     """Stop orders with their times."""
     facts = basis.facts
-    shown = [f"{count(facts.stop_orders_total, 'stop order')} raised, {facts.lifted_total:,} lifted."]
+    shown = [f"{count(facts.stop_orders_total, 'stop order')} issued, {facts.lifted_total:,} revoked."]
     if facts.stop_orders_total + facts.lifted_total > len(facts.stop_orders):
         shown.append(f"The first {len(facts.stop_orders)} of them:")
     shown += [_order(one) for one in facts.stop_orders]
@@ -349,7 +349,7 @@ def stopping(basis: Basis) -> list[str]:
 
 
 def _order(one: StopOrder) -> str:
-    did = "lifted the order on" if one.lifted else f"ordered {one.level} on"
+    did = "revoked the order on" if one.lifted else f"ordered {one.level} on"
     told = (
         f"{moment(one.at)}: {one.by or 'nobody named'} {did} {one.target} ({one.reason or 'no reason given'})"
     )

@@ -289,7 +289,7 @@ def incident(entry: Entry) -> Iterator[Event]:
     person = entry_fields.person_of(entry) or str(entry["producer"])
     words = {
         "Create": f"order {level} on {subject}",
-        "Close": f"order lifted on {subject}",
+        "Close": f"order revoked on {subject}",
         "Update": f"{kind}: {subject}",
     }
     state_id, state = (5, "Closed") if lowered else (1, "New") if raised else (2, "In Progress")

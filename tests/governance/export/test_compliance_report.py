@@ -93,12 +93,12 @@ def test_stop_orders_are_told_with_their_times_and_who_gave_them() -> None:
         ),
         "14(4)(e)",
     )
-    assert "1 stop order raised, 1 lifted." in text
+    assert "1 stop order issued, 1 revoked." in text
     assert (
         "2026-11-22T17:53:20Z: user:ada ordered quarantine on run/r-1 (it loops); its entry followed after 0.25 s."
         in text
     )
-    assert "user:bob lifted the order on run/r-1" in text
+    assert "user:bob revoked the order on run/r-1" in text
     assert "1 message or effect refused because of a stop order." in text
 
 
@@ -146,7 +146,7 @@ def test_a_log_that_does_not_hold_is_said_in_every_framework() -> None:
 def test_lists_are_cut_and_say_so_and_counts_are_exact() -> None:
     orders = [("kill", f"run/r-{n}", {"by": "user:ada"}) for n in range(LISTED_MAX + 5)]
     text = shown(made("ai-act", *orders), "14(4)(e)")
-    assert f"{LISTED_MAX + 5} stop orders raised" in text
+    assert f"{LISTED_MAX + 5} stop orders issued" in text
     assert f"The first {LISTED_MAX} of them:" in text
     assert text.count("ordered terminate") == LISTED_MAX
 
