@@ -1,7 +1,10 @@
-"""Removes the health pages and sockets that killed runs and cells have left on the control node.
+"""Removes what ended runs and cells leave on the control node: health pages, sockets, and holes in the orchestrator's heap.
 
-A process removes its own when it leaves in good order, and a successor takes over those of its name. Most names never come
-again, so without this each killed process would stay in every report of its node as a silent one.
+A process removes its page and socket when it leaves in good order, and a successor takes over those of its name. Most names
+never come again, so without this each killed process would stay in every report of its node as a silent one.
+
+Ray never frees its record of an actor in the process that has started it (`HandleActorStateNotification` in its
+`actor_manager.cc`). These small records lie between large freed blocks, which the C library then neither reuses nor returns.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 import psutil
+
+from aip.system import release_free_memory
 
 from .health import read_all
 from .supervisor import Branch
@@ -25,6 +30,7 @@ async def keep_removing(
 ) -> None:
     while True:
         await asyncio.sleep(EVERY_S)
+        await asyncio.to_thread(release_free_memory)
         with contextlib.suppress(OSError):  # It is tried again.
             remove_leftovers(health, socket, {name for one in supervisors() for name in one.names})
 

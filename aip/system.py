@@ -227,6 +227,14 @@ def resident_bytes(pid: int | None = None) -> int:
     return 0
 
 
+def release_free_memory() -> None:
+    """Have the C library return freed memory to the operating system, which it keeps otherwise."""
+    import ctypes
+
+    with contextlib.suppress(AttributeError, OSError):  # Only glibc can.
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def proportional_bytes(process: psutil.Process) -> int | None:
     """Resident memory, with shared pages counted by their share. Only Linux reports it."""
     if sys.platform == "linux":

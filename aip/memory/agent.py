@@ -11,11 +11,9 @@ upgrades of AIP. Neither a model nor the network takes part.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import getpass
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, NotRequired, cast
 
@@ -28,6 +26,7 @@ from ..ids import name_of_key, owner_of_memory, person_name, project_of
 from ..runtime.conversations import conversation_owner, is_of_another, owner_name
 from ..runtime.journal import JournalFailed
 from ..settings import Home
+from ..system import release_free_memory
 from .contents import NAME_CHARS_MAX, Contents, Erasure
 from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
 from .items import Found, Item, Query, Relation
@@ -147,7 +146,7 @@ class Memory(Agent):
             Memory._leaving -= 1
         del self._store
         if not Memory._leaving:  # Memories that were idle leave together, so it is done once for all.
-            await asyncio.to_thread(_give_back_ram)
+            await asyncio.to_thread(release_free_memory)
 
     async def on_failure(self, ctx: Context, error: Exception) -> None:
         if isinstance(error, JournalFailed):
@@ -384,12 +383,6 @@ class Memory(Agent):
         if "admin" in who.roles or who.id == f"user:{getpass.getuser()}":
             return found
         return [one for one in found if not is_of_another(f"memory/{one['key']}", who.id)]
-
-
-def _give_back_ram() -> None:
-    """Have the C library return freed memory to the operating system, which it keeps otherwise."""
-    with suppress(AttributeError, OSError):  # Only glibc can.
-        ctypes.CDLL(None).malloc_trim(0)
 
 
 async def _pass_on(ctx: Context, found: Sequence[Item | Relation]) -> None:

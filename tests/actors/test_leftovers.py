@@ -1,8 +1,9 @@
-"""Health pages and sockets of killed processes do not pile up."""
+"""The leftovers of ended processes do not pile up."""
 
 from __future__ import annotations
 
 import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -34,3 +35,18 @@ def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(
 
     staying = ["cell-leaving-0", "m-1", "run-restarting"]
     assert [page.name for page in read_all(health)] == sorted(os.listdir(sockets)) == staying
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps and returns the holes")
+def test_the_holes_between_small_records_go_back_to_the_system() -> None:
+    program = """
+from aip.system import release_free_memory, resident_bytes
+pairs = [(bytearray(100_000), bytearray(10_000)) for _ in range(500)]
+records = [small for _, small in pairs]
+del pairs
+before = resident_bytes()
+release_free_memory()
+print(before - resident_bytes())
+"""
+    said = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout
+    assert int(said) > 500 * 100_000 // 2
