@@ -1,8 +1,8 @@
 """Judges whether a platform has stopped growing: no figure of the last quarter is over 10 % above that of the second.
 
 A total hides a small leak behind a large constant, so each folder and each long-lived process is judged too. A journal grows
-until its next snapshot, so bytes and files on disk count by their peak in a quarter; other levels count by their median. The audit log
-is never deleted, so its figure is the growth for each operation.
+until its next snapshot, so bytes and files on disk count by their peak in a quarter; other levels count by their median. The
+audit log is never deleted, so its figure is the growth for each operation.
 """
 
 from __future__ import annotations
