@@ -531,7 +531,8 @@ class Host:
         """Leave the older version of an agent a moment to go. Claims do not cross pools (B3)."""
         cell = self._cell
         if self.closing:
-            raise PlatformUnavailable(f"{cell.name} is stopping, and {predecessor} is still at work")
+            # Its mail has not begun, and goes to the next owner.
+            raise Fenced(f"{cell.name} is stopping, and {predecessor} is still at work")
         if cell.locator.generation(holder) is not None and cell.clock() < until:
             await asyncio.sleep(PREDECESSOR_RETRY_S)
             return

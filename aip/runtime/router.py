@@ -187,6 +187,7 @@ class Router:
         self._handle = handle
         self._wake = wake
         self._passed_on_at = float("-inf")  # When another cell last took calls of third ones from this cell.
+        self._paused: deque[Envelope] = deque()
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
@@ -200,8 +201,9 @@ class Router:
 
         An error says that the message goes nowhere; whoever waits for its outcome has it already.
         """
-        if later:
-            asyncio.get_running_loop().call_later(OWNERSHIP_PAUSE_S, self.route, envelope)
+        if later and not self.frames.is_closing:
+            self._paused.append(envelope)
+            asyncio.get_running_loop().call_later(OWNERSHIP_PAUSE_S, self._route_paused)
             return None
         if envelope.deadline and self._clock() >= envelope.deadline:
             return None  # Its caller has its outcome already.
@@ -215,6 +217,11 @@ class Router:
         elif not self.deliver(envelope):
             return self._queue(envelope)
         return None
+
+    def _route_paused(self) -> None:
+        """Route the message whose pause began first."""
+        if self._paused:
+            self.route(self._paused.popleft())
 
     def _forward(self, owner: str, envelope: Envelope) -> None:
         self.calls.placed(envelope.id, owner)
@@ -458,6 +465,8 @@ class Router:
         """End the calls and the backlog, and send the items of the outboxes."""
         self.calls.stop()
         self.frames.is_closing = True
+        while self._paused:  # Their pause would outlast this cell.
+            self._route_paused()
         for _ in range(2):  # Messages come back into the backlog where their next mailbox is full.
             for recipient in list(self.stalls):
                 for envelope in self.stalls.release(recipient):

@@ -28,6 +28,17 @@ def test_no_act_of_a_user_breaks_a_promise(thorough: bool) -> None:
     assert set(USERS.faults) == sum((each.injected for each in results), Counter()).keys()
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        6243903,  # A message paused for its next owner, in a cell that then left.
+        6243978,  # A message waited for its agent's older version, in a cell that then left.
+    ],
+)
+def test_a_seed_that_once_broke_a_promise(seed: int) -> None:
+    assert not simulate(seed, lifecycle=True).violations
+
+
 def each_version_has_its_own_line(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(messages, "_line", lambda sender, recipient: (sender, recipient))
 
