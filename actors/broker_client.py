@@ -7,6 +7,7 @@ answer of its own.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,6 +19,7 @@ from aip.runtime.batcher import Batcher
 from .peers import Peers
 
 ROOT, BROKER = "orchestrator", "broker"
+START_WITHIN_S = 60.0  # Its first use waits for Ray to start the process, which takes long on a busy machine.
 
 _encode = msgspec.msgpack.Encoder().encode
 _answers = msgspec.msgpack.Decoder(list[str | ErrorRecord])
@@ -30,6 +32,7 @@ class BrokerClient:
         self._peers = peers
         self._timeout_s = timeout_s
         self._is_started = False
+        self._up_by_s = 0.0
         self._messages: Batcher[msgspec.Raw, str] = Batcher(self._send)
 
     def send(self, message: Mapping[str, Any]) -> asyncio.Future[str]:
@@ -50,5 +53,8 @@ class BrokerClient:
     async def request(self, method: str, payload: bytes) -> bytes:
         if not self._is_started:
             await self._peers.request_with_retry(ROOT, "want_broker", timeout_s=self._timeout_s)
-            self._is_started = True
-        return await self._peers.request_with_retry(BROKER, method, payload, self._timeout_s)
+            self._is_started, self._up_by_s = True, time.monotonic() + START_WITHIN_S
+        timeout_s = max(self._timeout_s, self._up_by_s - time.monotonic())
+        answer = await self._peers.request_with_retry(BROKER, method, payload, timeout_s)
+        self._up_by_s = 0.0
+        return answer
