@@ -123,7 +123,7 @@ class Process:
             )
             self.peers = Peers(sockets, prover, self.site.node, self.clock)
             self.label_sync = self.peers.label_sync = LabelSync(
-                SessionLabels(self.site.home.state / "sessions"), self.site.node, self._ask_labels
+                SessionLabels(self.site.home.state / "sessions"), self.site.node, self._ask_labels, sockets
             )
             self.fence = Fence(self.site.fence, self.name)
             self.kill_check = KillCheck.at(self.fence, self.places())

@@ -21,7 +21,8 @@ _RULES = (
     (r"(.*/)?\.[^/]*\.part|.*/(lock|[^/]*\.(lock|tmp|damaged))|(code|policy|releases)/\..*", Treatment.LOCAL),
     (r"artifacts/temp/.*|audit/audit\.index.*|platform/[^/]+/.*", Treatment.LOCAL),
     (r"(state|keys)/witness-.*", Treatment.LOCAL),  # A witness belongs to its node.
-    (r"state/(consensus\.json|sessions/labels|kill/(fence|nodes/.*|[^/]*\.commits))", Treatment.LOCAL),
+    (r"state/sessions/labels(\.index.*)?", Treatment.LOCAL),
+    (r"state/(consensus\.json|kill/(fence|nodes/.*|[^/]*\.commits))", Treatment.LOCAL),
     (r"keys/(at_rest|issuer|home|recovery)\.json|operators/[^/]*\.pub|[^/]*\.yaml", Treatment.WHOLE),
     (r"(keys|secrets|operators)/.*|platform/|(platform|policy|releases)/.*\.(key|pem)", Treatment.PRIVATE),
     (r"(state|runs|memory)/.*/segment-\d+\.log|runs/[^/]+/log\.jsonl", Treatment.LOG),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from aip.actors.label_sync import LabelSync
@@ -81,3 +82,18 @@ def test_forgotten_sessions_leave_the_others_and_the_positions_of_nodes_as_they_
     one.forget(lambda session: session == "kept too")
     other.recount()
     assert (other.count(), other.since(5), len(other.since(0))) == (5, [], 2)
+
+
+async def test_a_new_process_gets_only_the_facts_that_its_node_lacks(tmp_path: Path) -> None:
+    here, there, received = SessionLabels(tmp_path / "a"), SessionLabels(tmp_path / "b"), list[int]()
+
+    async def ask(node: str, payload: bytes) -> bytes:
+        answer = await sender.answer(payload)
+        received.append(len(msgspec.msgpack.decode(answer)))
+        return answer
+
+    sender = LabelSync(there, "b", ask)
+    for labels in (("personal", "secret"), (), ("web",)):
+        there.add("s", labels, 0.0)
+        await LabelSync(here, "a", ask, tmp_path).catch_up(sender.position())
+    assert (received, here.seen("s")) == ([2, 1], ("personal", "secret", "web"))

@@ -1,0 +1,104 @@
+"""The index of a file of session labels, `labels.index`: the labels of one session, without reading those of all others.
+
+It is a cache, which is neither replicated nor backed up. A *mark* says how much of the file is indexed, and has a digest that
+ties it to the file's content. Each look-up checks the caller's mark in the same transaction, so an index that another process
+has emptied never answers "no labels". Every method raises `IndexLost` in place of SQLite's errors.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+BUSY_S = 5.0
+CACHE_KIB = 256  # Every process of a node has a connection.
+
+_SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS labels (session TEXT, label TEXT, PRIMARY KEY (session, label)) WITHOUT ROWID",
+    "CREATE TABLE IF NOT EXISTS marks (facts INTEGER PRIMARY KEY, size_bytes INTEGER, digest BLOB)",
+)
+
+
+class IndexLost(Exception):
+    """The index cannot answer, so the file has to."""
+
+    @property
+    def is_damage(self) -> bool:
+        """Whether the content is at fault, not the disk."""
+        return type(self.__cause__) is sqlite3.DatabaseError
+
+
+class Mark(NamedTuple):
+    """A place in the file: the number of facts before it, forgotten ones included."""
+
+    facts: int
+    size_bytes: int
+    digest: bytes
+
+
+class LabelIndex:
+    """Only the holder of the file's lock may write."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._connection: sqlite3.Connection | None = None
+
+    @contextmanager
+    def _using(self) -> Iterator[sqlite3.Connection]:
+        try:
+            if self._connection is None:
+                self._connection = sqlite3.connect(
+                    self._path, timeout=BUSY_S, isolation_level=None, check_same_thread=False
+                )
+                self._connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
+            yield self._connection
+        except (sqlite3.Error, OSError, UnicodeEncodeError) as error:
+            self.close()
+            raise IndexLost(str(error)) from error
+
+    def labels(self, session: str, mark: Mark) -> tuple[str, ...]:
+        """The sorted labels of a session: all before the mark, and perhaps later ones."""
+        query = """SELECT label FROM marks LEFT JOIN labels ON session = ?
+                   WHERE facts = ? AND size_bytes = ? AND digest = ?"""
+        with self._using() as connection:
+            rows = connection.execute(query, (session, *mark)).fetchall()
+        if not rows:
+            raise IndexLost("it was emptied")
+        return tuple(sorted(label for (label,) in rows if label is not None))
+
+    def last_mark(self, facts_max: int) -> Mark | None:
+        query = "SELECT * FROM marks WHERE facts <= ? ORDER BY facts DESC LIMIT 1"
+        with self._using() as connection:
+            return next(map(Mark._make, connection.execute(query, (facts_max,)).fetchall()), None)
+
+    def extend(self, parts: Iterable[tuple[Iterable[tuple[str, str]], Mark]]) -> None:
+        """Add all parts or none. Each has pairs of session and label, and the mark behind them."""
+        with self._using() as connection, connection:
+            connection.execute("BEGIN IMMEDIATE")
+            for statement in _SCHEMA:
+                connection.execute(statement)
+            for pairs, mark in parts:
+                connection.executemany("INSERT OR IGNORE INTO labels VALUES (?, ?)", pairs)
+                connection.execute("INSERT OR REPLACE INTO marks VALUES (?, ?, ?)", mark)
+
+    def empty(self) -> None:
+        """Remove all content, even of a damaged index. The file stays, since other processes have it open."""
+        self.close()
+        try:
+            with self._using() as connection:
+                connection.executescript(
+                    "BEGIN IMMEDIATE; DROP TABLE IF EXISTS marks; DROP TABLE IF EXISTS labels; COMMIT"
+                )
+        except IndexLost as lost:
+            if not lost.is_damage:
+                raise
+            os.truncate(self._path, 0)
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
