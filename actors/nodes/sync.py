@@ -9,18 +9,21 @@ twice a second.
 
 So policies, orders on families, and logs work on every node, some moments later. Kill orders and labels, which must be in force
 at once, take other ways. Spawns and logs are append-only files, so that a number of bytes marks what is new. After a crash a
-line may be sent twice, and is then in the file twice: better than a lost line.
+line may be sent twice, and is then in the file twice: better than a lost line. A node removes its copy of a log that is
+sent, idle and closed, so an exchange does not look at the logs of old runs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import io
 import os
 import shutil
 import tarfile
 import tempfile
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -36,6 +39,7 @@ from aip.ids import KEY
 from aip.private_file import write_private
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
+from aip.stored_runs import OLD_LOG_FILE
 
 from ..runs.log import LOG_BYTES_MAX, log_path
 from .paths import CONTROL
@@ -192,6 +196,7 @@ def put(path: Path, piece: Piece) -> None:
 
 
 SYNC_EVERY_S = 0.5
+LOG_IDLE_S = 60.0
 _responses = msgspec.msgpack.Decoder(SyncResponse)
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -238,9 +243,8 @@ class NodeSyncClient:
     async def _sync(self) -> bool:
         lineage, runs = lineage_of(self._home), self._home.runs
         spawns = appended(lineage, self._sent.of("births", _own_spawns(lineage)))
-        logs = appended(
-            runs, self._sent.of("logs", [f"{p.parent.name}/{p.name}" for p in runs.glob("*/log.jsonl")])
-        )
+        sent = self._sent.of("logs", [f"{p.parent.name}/{p.name}" for p in runs.glob("*/log.jsonl")])
+        logs = appended(runs, {name: size for name, size in sent.items() if not self._remove_log(name, size)})
         known = {path.name: path.stat().st_size for path in lineage.glob("node-*.*")}
         request = SyncRequest(self._node, self._policy, known, tuple(spawns), tuple(logs))
         response = _responses.decode(await self._ask("visit", _encode(request)))
@@ -254,6 +258,25 @@ class NodeSyncClient:
         if response.spawns:
             self._on_spawns()
         return bool(spawns or logs)
+
+    def _remove_log(self, name: str, sent_bytes: int) -> bool:
+        """Remove a run's folder if its log is sent and idle, and no process has it open. Returns whether the log is gone."""
+        path = self._home.runs / name
+        with contextlib.suppress(OSError):  # A writer has its lock, or it was renamed.
+            found = path.stat()
+            if found.st_size == sent_bytes and time.time() - found.st_mtime > LOG_IDLE_S:
+                with path.open("rb") as file:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    if path.stat().st_mtime_ns == found.st_mtime_ns:
+                        self._sent.forget(
+                            "logs", name
+                        )  # First: a new log of this name is sent from its beginning.
+                        path.with_name(OLD_LOG_FILE).unlink(missing_ok=True)
+                        path.unlink()
+                        with contextlib.suppress(OSError):  # A new log is there already.
+                            path.parent.rmdir()
+                        return True
+        return False
 
     async def leave(self) -> None:
         """Send the last logs, and delete the policy, so that later cells here do not begin with an old one."""
@@ -318,6 +341,17 @@ class _SentSizes:
         if not pieces:
             return
         self._sizes[kind].update({piece.name: piece.start + len(piece.data) for piece in pieces})
+        self._write()
+
+    def forget(self, kind: str, name: str) -> None:
+        size = self._sizes[kind].pop(name, 0)
+        try:
+            self._write()
+        except OSError:
+            self._sizes[kind][name] = size
+            raise
+
+    def _write(self) -> None:
         write_private(self._path, msgspec.json.encode(self._sizes), replace=True, sync=False)
 
 

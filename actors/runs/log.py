@@ -178,9 +178,17 @@ class RunLogs:
             if len(self._files) >= OPEN_FILES_MAX:
                 self._files.pop(next(iter(self._files))).close()
             path = log_path(self._runs, run)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            file = self._files[run] = LineWriter(path)
+            try:
+                file = _writer(path)
+            except (FileNotFoundError, FileExistsError):  # A node's agent has just removed the idle folder.
+                file = _writer(path)
+            self._files[run] = file
         return file
+
+
+def _writer(path: Path) -> LineWriter:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return LineWriter(path)
 
 
 def is_over(turn: Any) -> bool:

@@ -33,7 +33,7 @@ class LineWriter:
     def __init__(self, path: Path) -> None:
         """Raises `HomeKeyNeeded`."""
         self._cipher = cipher_at(bound_to(path))
-        self._file = _opened(path, is_shared=self._cipher is not None)
+        self._file = _opened(path)
 
     @property
     def size_bytes(self) -> int:
@@ -49,16 +49,16 @@ class LineWriter:
         os.close(self._file)
 
 
-def _opened(path: Path, *, is_shared: bool) -> int:
+def _opened(path: Path) -> int:
+    """Open a log with a shared lock, so that it is neither sealed nor removed under its writer."""
     while True:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        if not is_shared:
-            return file
         with suppress(OSError):  # A file system without locks: there no home is sealed.
             fcntl.flock(file, fcntl.LOCK_SH)
-        if os.path.exists(path) and os.path.samestat(os.fstat(file), os.stat(path)):
-            return file
-        os.close(file)  # It was replaced by its sealed copy in the meantime.
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.fstat(file), os.stat(path)):
+                return file
+        os.close(file)  # It was removed, or replaced by its sealed copy, in the meantime.
 
 
 def bound_to(path: Path) -> Path:

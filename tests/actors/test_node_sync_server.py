@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -17,6 +19,7 @@ from aip.actors.nodes.sync import (
     put,
 )
 from aip.actors.runs.log import log_path
+from aip.at_rest.lines import LineWriter
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
 from aip.governance.policy import rollout
@@ -131,3 +134,29 @@ def test_a_file_that_began_anew_is_brought_from_its_beginning(tmp_path: Path) ->
     copy.write_bytes(b"a much longer file of before\n")
     put(copy, Piece("copy", 0, b"1 2\n"))
     assert copy.read_bytes() == b"1 2\n"
+
+
+async def test_a_node_removes_a_log_once_it_is_sent_idle_and_closed_and_loses_no_later_line(
+    pair: Pair,
+) -> None:
+    here, there = log_path(pair.node.runs, "r-1"), log_path(pair.control.runs, "r-1")
+    for path in (here, there):
+        path.parent.mkdir(parents=True)
+
+    async def sync_later() -> None:
+        os.utime(here, (0, 0))
+        await pair.client.sync()
+
+    with closing(LineWriter(here)) as log:
+        log.write(b"one\n")
+        await sync_later()
+        await sync_later()
+        log.write(b"two\n")
+    await sync_later()
+    assert here.exists()
+    await sync_later()
+    assert list(pair.node.runs.iterdir()) == []
+    here.parent.mkdir()
+    here.write_bytes(b"three, which is longer\n")
+    await pair.agent().sync()
+    assert there.read_bytes() == b"one\ntwo\nthree, which is longer\n"
