@@ -102,6 +102,7 @@ def _touches(target: str, row: Json) -> bool:
 
 # The newest ones, which takes about a second. With more runs than this no name is called unknown.
 RUNS_MAX = 10_000
+FILED_WITHIN_S = 600.0  # Between a run's end and the writing of its view.
 SIMILAR_MAX = 5
 SIMILARITY_MIN = 0.7  # By difflib's ratio: two wrong letters in a short name.
 
@@ -155,13 +156,25 @@ def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
         }
     yield [f"node:{node.name}" for node in NodeReports(home.state / "kill").nodes()]
     yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
-    runs = sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else []
+    runs = _recent_runs(home, at)
     for folder in runs[:RUNS_MAX]:
         if not _had_ended(folder, at):
             with contextlib.suppress(NotFound):  # It is being made.
                 yield _of_run(read_spec(home, folder.name))
     if len(runs) > RUNS_MAX:
         yield None
+
+
+def _recent_runs(home: Home, at: float) -> list[Path]:
+    """Folders of runs, newest first, among which are all that had not ended at this time."""
+    from aip.run_catalog import Ended, reading  # Imported late: a known name needs no look at runs.
+
+    with reading(home) as catalog:
+        if catalog is None:
+            return sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else []
+        ended = catalog.ended_before(math.inf, Ended(at - FILED_WITHIN_S, "", 0), RUNS_MAX + 1)
+        names = [*catalog.open_runs(), *(one.run for one in ended)]
+    return [home.runs / name for name in sorted(names, reverse=True)]
 
 
 def _had_ended(folder: Path, at: float) -> bool:

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 from .settings import Home
 
 FILE = "cache/runs.sqlite"
-FORMAT = 1
+FORMAT = 2
 BUSY_S = 5.0
 LOG_BYTES_MAX = 4 * 2**20  # Of SQLite's write-ahead log after a checkpoint.
 _LAST = "\U0010ffff"  # Sorts behind every id.
@@ -34,7 +34,7 @@ _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
 CREATE TABLE runs (
     run TEXT PRIMARY KEY, project BLOB, plan BLOB, parent TEXT, key BLOB,
-    state TEXT NOT NULL, ended_s REAL, size_bytes INTEGER NOT NULL, usd_micro INTEGER NOT NULL
+    state TEXT NOT NULL, ended_s REAL, size_bytes INTEGER NOT NULL, usd_micro INTEGER NOT NULL, person BLOB, accepted_s REAL
 ) WITHOUT ROWID;
 CREATE INDEX by_state ON runs (state, run);
 CREATE INDEX by_project ON runs (project, state, run);
@@ -42,14 +42,21 @@ CREATE INDEX by_plan ON runs (plan, run);
 CREATE INDEX by_end ON runs (ended_s, run) WHERE ended_s IS NOT NULL;
 CREATE INDEX by_parent ON runs (parent) WHERE parent IS NOT NULL;
 CREATE INDEX by_key ON runs (key) WHERE key IS NOT NULL;
+CREATE INDEX by_person ON runs (person, project, state, run);
+CREATE INDEX by_start ON runs (accepted_s) WHERE accepted_s IS NOT NULL;
+CREATE TABLE people (person BLOB, project BLOB, state TEXT, runs INTEGER, PRIMARY KEY (person, project, state)) WITHOUT ROWID;
 CREATE TABLE totals (project BLOB, state TEXT, runs INTEGER, size_bytes INTEGER, PRIMARY KEY (project, state)) WITHOUT ROWID;
 CREATE TRIGGER filed AFTER INSERT ON runs WHEN new.state != '' BEGIN
     INSERT INTO totals VALUES (new.project, new.state, 1, new.size_bytes)
     ON CONFLICT (project, state) DO UPDATE SET runs = runs + 1, size_bytes = size_bytes + new.size_bytes;
+    INSERT INTO people VALUES (new.person, new.project, new.state, 1)
+    ON CONFLICT (person, project, state) DO UPDATE SET runs = runs + 1;
 END;
 CREATE TRIGGER unfiled AFTER DELETE ON runs WHEN old.state != '' BEGIN
     UPDATE totals SET runs = runs - 1, size_bytes = size_bytes - old.size_bytes
     WHERE project = old.project AND state = old.state;
+    UPDATE people SET runs = runs - 1 WHERE person = old.person AND project = old.project AND state = old.state;
+    DELETE FROM people WHERE person = old.person AND runs = 0;
 END;
 CREATE TABLE uses (name BLOB, run TEXT, PRIMARY KEY (name, run)) WITHOUT ROWID;
 CREATE INDEX by_user ON uses (run);
@@ -78,6 +85,8 @@ class Entry(NamedTuple):
     usd_micro: int = 0
     uses: Collection[str] = ()
     released: Collection[str] = ()  # Artifacts that it has dropped.
+    person: str = ""
+    accepted_s: float | None = None
 
 
 class Ended(NamedTuple):
@@ -88,6 +97,10 @@ class Ended(NamedTuple):
 
 def _hash(name: str) -> bytes:
     return hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:16]
+
+
+def _person(name: str) -> bytes:
+    return _hash(name.removeprefix("user:"))
 
 
 def _stamp(home: Home) -> str:
@@ -136,6 +149,29 @@ class RunCatalog:
         query = f"SELECT run FROM runs WHERE {whose} state = ? AND run < ? ORDER BY run DESC LIMIT ?"  # noqa: S608
         found = (run for one in states for run in self._column(query, *values, one, before or _LAST, limit))
         return sorted(found, reverse=True)[:limit]
+
+    def ended_of(
+        self, person: str, project: str | None, states: Collection[str], before: str, limit: int
+    ) -> tuple[list[str], int]:
+        """As `ended_runs`, for the runs of one person; and the number of all those in these states."""
+        who, found, count = _person(person), list[str](), 0
+        groups = "SELECT project, state, runs FROM people WHERE person = ?1 AND (?2 IS NULL OR project = ?2)"
+        query = """SELECT run FROM runs INDEXED BY by_person
+                   WHERE person = ? AND project = ? AND state = ? AND run < ? ORDER BY run DESC LIMIT ?"""
+        for whose, state, runs in self._rows(groups, who, None if project is None else _hash(project)):
+            if state in states:
+                found += self._column(query, who, whose, state, before or _LAST, limit)
+                count += runs
+        return sorted(found, reverse=True)[:limit], count
+
+    def ended_accepted(
+        self, since_s: float, until_s: float, person: str, project: str | None, states: Collection[str]
+    ) -> list[str]:
+        """The ended runs that were accepted in this time, newest first. A `person` of "" means everyone."""
+        query = """SELECT run, state FROM runs INDEXED BY by_start WHERE accepted_s >= ?1 AND accepted_s < ?2
+                   AND (?3 IS NULL OR person = ?3) AND (?4 IS NULL OR project = ?4) ORDER BY run DESC"""
+        whose = _person(person) if person else None, None if project is None else _hash(project)
+        return [run for run, state in self._rows(query, since_s, until_s, *whose) if state in states]
 
     def totals(self, project: str | None = None) -> dict[str, tuple[int, int]]:
         """The number and the bytes of ended runs, by state."""
@@ -297,10 +333,11 @@ class CatalogWriter(RunCatalog):
                 key = _hash(one.key) if one.key else next(iter(keys), None)
                 project = None if one.project is None else _hash(one.project)
                 row = (one.run, project, _hash(one.plan), one.parent or None, key)
+                figures = (one.state, one.ended_s, one.size_bytes, one.usd_micro)
                 run("DELETE FROM runs WHERE run = ?", (one.run,))
                 run(
-                    "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                    (*row, one.state, one.ended_s, one.size_bytes, one.usd_micro),
+                    "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                    (*row, *figures, _person(one.person), one.accepted_s),
                 )
                 if one.state:
                     run("DELETE FROM uses WHERE run = ?", (one.run,))

@@ -1,11 +1,12 @@
 """Questions about a home's runs that cost the same however many have ended: a page, the counts, the open ones, an id.
 
-The catalog (`aip.run_catalog`) names the runs, and only their views are read. A search by text, person or time reads all runs
-(`aip.run_index`), and so does every question while there is no catalog.
+The catalog (`aip.run_catalog`) names the runs, and only their views are read. A search by time also counts the runs of that time.
+A search by text reads all runs (`aip.run_index`), since the catalog has no plain text; so does every question without a catalog.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -62,16 +63,16 @@ class RunList:
         self, wanted: RunFilter, limit: int, before: str = "", project: str | None = None
     ) -> tuple[list[Json], int]:
         """The newest runs that fit and whose ids sort `before`, and the number of all that fit."""
-        is_search = wanted.search or wanted.by or wanted.since_s is not None or wanted.until_s is not None
         states = (
             [] if wanted.waits else [str(one) for one in ENDED if not wanted.states or one in wanted.states]
         )
         opened: list[str] | None = None
         ended, count = list[str](), 0
         with self._catalog() as catalog:
-            if catalog is not None and not (is_search and states):
-                opened, ended = catalog.open_runs(project), catalog.ended_runs(project, states, before, limit)
-                count = sum(runs for state, (runs, _) in catalog.totals(project).items() if state in states)
+            if catalog is not None and not (wanted.search and states):
+                opened = catalog.open_runs(project)
+                if states:
+                    ended, count = _ended(catalog, wanted, states, limit, before, project)
         rows = list(filter(wanted.fits, self._all(project) if opened is None else self._some(opened)))
         page = [row for row in (*rows, *self._some(ended)) if not before or row["run"] < before]
         return sorted(page, key=_id, reverse=True)[:limit], len(rows) + count
@@ -108,6 +109,21 @@ def run_list(reader: ListsRuns) -> RunList:
     """The list of a platform, or of the files of a home. One behind a gateway has `runs` alone."""
     found = getattr(reader, "_run_list", None)
     return found if isinstance(found, RunList) else RunList(reader.runs)
+
+
+def _ended(
+    catalog: RunCatalog, wanted: RunFilter, states: list[str], limit: int, before: str, project: str | None
+) -> tuple[list[str], int]:
+    """The ended runs of a page, and the number of all that fit."""
+    if wanted.since_s is not None or wanted.until_s is not None:
+        since_s = -math.inf if wanted.since_s is None else wanted.since_s
+        until_s = math.inf if wanted.until_s is None else wanted.until_s
+        runs = catalog.ended_accepted(since_s, until_s, wanted.by, project, states)
+        return [run for run in runs if not before or run < before][:limit], len(runs)
+    if wanted.by:
+        return catalog.ended_of(wanted.by, project, states, before, limit)
+    count = sum(runs for state, (runs, _) in catalog.totals(project).items() if state in states)
+    return catalog.ended_runs(project, states, before, limit), count
 
 
 def _id(row: Json) -> str:

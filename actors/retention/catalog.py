@@ -199,6 +199,8 @@ def entry_of(home: Home, run: str, *, is_active: bool) -> Entry:
         usd_micro=int(view.get("spend", {}).get("spent", {}).get(USD, 0)),
         uses={*held, *code_of(spec)},
         released=store.dropped_by(run),
+        person=view.get("submitted_by", ""),
+        accepted_s=view.get("accepted_at_s"),
     )
 
 

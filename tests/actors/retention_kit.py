@@ -60,7 +60,7 @@ def a_run(
     write_spec(home, RunSpec(run, b"", "plan.yaml", b"", {}, uses, **given))
     (home.runs / run / "journal").mkdir()
     (home.runs / run / "log.jsonl").write_text('{"text": "hello"}\n')
-    set_view(home, run, state, at_s, usd_micro)
+    set_view(home, run, state, at_s, usd_micro, given["submitted_by"])
     store = ArtifactStore(home.artifacts)
     for ref in map(store.put, results):
         store.hold(run, [ref])
@@ -68,8 +68,9 @@ def a_run(
     return run
 
 
-def set_view(home: Home, run: str, state: str, at_s: float, usd_micro: int = 0) -> None:
+def set_view(home: Home, run: str, state: str, at_s: float, usd_micro: int = 0, by: str = BY) -> None:
     view = {
+        "submitted_by": by,
         "plan": "small",
         "state": state,
         "accepted_at_s": at_s,

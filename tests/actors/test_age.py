@@ -15,6 +15,7 @@ from retention_kit import DAY_S, Aging, a_run, age, aging
 
 from aip.actors import doctor
 from aip.actors.declarations import Kind
+from aip.actors.kill_report import similar_names
 from aip.actors.project_quotas import tally_of
 from aip.actors.retention import growth
 from aip.actors.runs import history
@@ -78,6 +79,9 @@ def operations(old: Aging) -> dict[str, Callable[[], Awaitable[Any] | Any]]:
         "history": lambda: list(history._ended(home, "r-new", "another plan")),
         "page": lambda: listed().page(RunFilter(), 5, project="acme"),
         "failed runs": lambda: listed().page(RunFilter(frozenset({"failed"})), 5),
+        "runs of a person": lambda: listed().page(RunFilter(by="ada"), 5, project="acme"),
+        "runs of a day": lambda: listed().page(RunFilter(since_s=time.time() - DAY_S), 5),
+        "unknown kill target": lambda: similar_names(home, "plan:unknown", time.time()),
         "approvals": lambda: listed().unfinished(),
         "status": lambda: listed().counts(),
         "last": lambda: listed().named("last"),
@@ -118,9 +122,19 @@ async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
 ) -> None:
     async with aging(tmp_path, monkeypatch) as old:
         home, states = old.home, ("succeeded", "held", "failed", "cancelled", "serving")
+        people = ("user:ada", "ada", "user:eve")
         runs = [
-            a_run(home, n, states[n % 5], results=[b"%d" % n], project="acme" * (n % 2)) for n in range(15)
+            a_run(
+                home,
+                n,
+                states[n % 5],
+                results=[b"%d" % n],
+                project="acme" * (n % 2),
+                submitted_by=people[n % 3],
+            )
+            for n in range(15)
         ]
+        week_s = time.time() - 7.5 * DAY_S
         (home.runs / ".DS_Store").touch()
         by_folders, stored = RunList(StoredRuns(home).runs), stored_by(home, "acme")
 
@@ -130,6 +144,10 @@ async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
                 RunFilter(frozenset({"failed", "held"})),
                 RunFilter(search="FAIL"),
                 RunFilter(waits=True),
+                RunFilter(by="ada"),
+                RunFilter(frozenset({"failed", "held"}), by="user:eve"),
+                RunFilter(since_s=week_s),
+                RunFilter(frozenset({"succeeded"}), by="ada", until_s=week_s),
             )
             return [
                 *(
