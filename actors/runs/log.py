@@ -38,7 +38,7 @@ from aip.runtime.context_propagation import OutputStream, callers_of, catch_prog
 from aip.runtime.conversations import conversation_owner
 from aip.runtime.ports import Clock
 from aip.runtime.turn import CURRENT
-from aip.stored_runs import LOG_FILE, OLD_LOG_FILE
+from aip.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.system import NO_ROOM
 
 LINE_CHARS_MAX = 8_000
@@ -188,7 +188,8 @@ class RunLogs:
 
 def _writer(path: Path) -> LineWriter:
     path.parent.mkdir(parents=True, exist_ok=True)
-    return LineWriter(path)
+    # Only the control node has a run's specification. Other nodes remove idle logs (`actors/nodes/sync.py`).
+    return LineWriter(path, is_pinned=not path.with_name(SPEC_FILE).exists())
 
 
 def is_over(turn: Any) -> bool:

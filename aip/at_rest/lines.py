@@ -30,10 +30,10 @@ _SEALED = b"+"  # The first byte of a sealed file, 0xf8, in Base64.
 class LineWriter:
     """Appends lines to a file. Many processes may do so at once: a line is one `write`."""
 
-    def __init__(self, path: Path) -> None:
-        """Raises `HomeKeyNeeded`."""
+    def __init__(self, path: Path, *, is_pinned: bool = False) -> None:
+        """`is_pinned`: lock a plain log too, against its removal. Raises `HomeKeyNeeded`."""
         self._cipher = cipher_at(bound_to(path))
-        self._file = _opened(path)
+        self._file = _opened(path, is_shared=is_pinned or self._cipher is not None)
 
     @property
     def size_bytes(self) -> int:
@@ -49,10 +49,11 @@ class LineWriter:
         os.close(self._file)
 
 
-def _opened(path: Path) -> int:
-    """Open a log with a shared lock, so that it is neither sealed nor removed under its writer."""
+def _opened(path: Path, *, is_shared: bool) -> int:
     while True:
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        if not is_shared:
+            return file
         with suppress(OSError):  # A file system without locks: there no home is sealed.
             fcntl.flock(file, fcntl.LOCK_SH)
         with suppress(FileNotFoundError):

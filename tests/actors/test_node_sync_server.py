@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -18,8 +19,7 @@ from aip.actors.nodes.sync import (
     lineage_of,
     put,
 )
-from aip.actors.runs.log import log_path
-from aip.at_rest.lines import LineWriter
+from aip.actors.runs.log import RunLogs, log_path
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
 from aip.governance.policy import rollout
@@ -147,7 +147,7 @@ async def test_a_node_removes_a_log_once_it_is_sent_idle_and_closed_and_loses_no
         os.utime(here, (0, 0))
         await pair.client.sync()
 
-    with closing(LineWriter(here)) as log:
+    with closing(RunLogs(pair.node.runs, time.time)._open("r-1")) as log:
         log.write(b"one\n")
         await sync_later()
         await sync_later()
