@@ -20,9 +20,11 @@ import signal
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from types import FrameType
 
 import psutil
@@ -31,7 +33,7 @@ from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
 from aip.actors.launch.processes import Stopped, is_alive, owned_processes
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import PlatformRecord, head_log_path, locked, read_record
+from aip.actors.launch.record import PlatformRecord, locked, read_record
 from aip.actors.launch.running import find
 from aip.actors.launch.unmet_options import refuse_unmet
 
@@ -48,7 +50,7 @@ LOOK_EVERY_S = 0.25
 PING_EVERY_S = 2.0
 SILENT_S = 60.0  # Ray restarts an orchestrator in seconds, and on an overloaded machine in tens of them.
 DEAD_GRACE_S = 1.0  # Between SIGTERM and SIGKILL for the processes that a dead platform leaves.
-LOG_TAIL_LINES = 10
+LOG_TAIL_LINES = 30
 VITAL = {"gcs_server": "Ray's control store", "raylet": "Ray's raylet"}
 # Audit entries about the platform's own health. They hold no messages and no users' data.
 _LOGGED = re.compile(
@@ -163,13 +165,20 @@ def _open(home: Home, gateway: Opening | None, drain_s: float, say: Callable[[st
 def _end_at_once(home: Home, record: PlatformRecord, say: Callable[[str], None]) -> None:
     """End this platform, but not one that another command has started since."""
     if (stored := read_record(home)) is not None and stored.platform_id == record.platform_id:
-        with suppress(OSError):  # A joined Ray has no log here.
-            for line in head_log_path(home).read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]:
-                say(f"ray: {text.line(line)}")
+        for line in last_words(record):
+            say(line)
         try:
             launcher.stop(home, DEAD_GRACE_S, say, drain_s=None)
         except (AIPError, OSError) as error:  # The cause of the end is the error to report.
             say(f"the next start has to clean up: {error}")
+
+
+def last_words(record: PlatformRecord) -> Iterator[str]:
+    """The last errors of Ray's vital processes, whose logs are removed with the platform. A joined Ray has none here."""
+    for name in VITAL:
+        for path in Path(record.temp_dir).glob(f"r/session_2*/logs/{name}.err"):
+            with suppress(OSError), path.open(errors="replace") as log:
+                yield from (f"{name}: {text.line(line)}" for line in deque(log, LOG_TAIL_LINES))
 
 
 class _Signals:

@@ -11,7 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from aip.actors import gateway as serving
-from aip.cli.foreground import is_logged
+from aip.actors.launch.record import PlatformRecord
+from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.consensus.home_files import Treatment, treatment_of
@@ -66,6 +67,13 @@ def test_options_that_cannot_be_obeyed_are_refused(home: Home, words: str, fault
 )
 def test_only_the_health_of_the_platform_is_logged(kind: str, detail: dict[str, str], expected: bool) -> None:
     assert is_logged({"kind": kind, "detail": detail}) is expected
+
+
+def test_the_errors_of_a_dead_ray_are_logged_before_its_folder_goes(tmp_path: Path) -> None:
+    (logs := tmp_path / "r" / "session_2027" / "logs").mkdir(parents=True)
+    (logs / "raylet.err").write_bytes(b"out of memory \xff\n")
+    record = PlatformRecord("id", "", "", 0, 0.0, str(tmp_path))
+    assert list(last_words(record)) == ["raylet: out of memory \ufffd"]
 
 
 def test_a_gateway_returns_with_its_options_and_the_present_settings(
