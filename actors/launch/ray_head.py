@@ -46,6 +46,8 @@ AGENT_PORTS = (
 AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
 REPORT_EVERY_MS = 15_000  # Of Ray's agent on its node and processes; Ray's default is 5,000.
 ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
+# Of each of the three files of an agent's log. Without a dashboard, Ray's agent logs the same traceback every second.
+AGENT_LOG_BYTES_MAX = 128 * 2**10
 LOG_TAIL_LINES = 30  # What a terminal shows at once.
 
 Progress = Callable[[str], None]
@@ -201,6 +203,8 @@ def _environment(
     environment = {key: value for key, value in inherited.items() if not key.startswith("RAY_")}
     # Otherwise Prometheus needs Ray's token, which is also the right to run code on every node.
     environment["RAY_AUTH_SKIP_METRICS"] = "1"
+    # Otherwise the control store, the raylet and the orchestrator log 12 KB for each run.
+    environment["RAY_BACKEND_LOG_LEVEL"] = "warning"
     environment |= options.ray_environment
     environment |= connect_environment(platform)
     environment |= {
@@ -268,6 +272,7 @@ def prepare_node(ray_params: Any) -> None:
 
     def start_at_once(node: Any, *arguments: Any, **options: Any) -> None:
         persist_port(node.get_session_dir_path(), node.node_id, PORT_FILE, port)
+        node.max_bytes = AGENT_LOG_BYTES_MAX
         start_raylet(node, *arguments, **options)
 
     Node.start_raylet = start_at_once
