@@ -91,6 +91,7 @@ class Meter(threading.Thread):
         _add_files(self._home.root, "", sizes, files)
         if (record := read_record(self._home)) is not None:
             _add_files(Path(record.temp_dir), "temporary/", sizes, files)
+        self._read_cpu()
         cpu_s = self._ended_cpu_s + sum(self._cpu_s.values())
         return Sample(time.monotonic() - self.began_s, self._operations(), cpu_s, uses, sizes, files)
 

@@ -18,7 +18,9 @@ class Clerk(aip.Agent):
     """Counts, writes lines into a ledger outside the platform, and remembers."""
 
     async def on_start(self, ctx: aip.Context) -> None:
-        self._count, self._last = (ctx.restored["count"], ctx.restored["last"]) if ctx.restored else (0, "")
+        state = ctx.restored or {"count": 0, "last": ""}
+        self._count: int = state["count"]
+        self._last: str = state["last"]
 
     @aip.capability
     async def count(self, key: str, ctx: aip.Context) -> int:
