@@ -6,13 +6,18 @@ import threading
 import time
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
-from lab import Broken, Client, Refused
+from lab import Broken, Refused
 
 TIMEOUT_S = 10.0
 LATE_S = 3.0  # Past its deadline, on a machine with two busy cores.
 PAUSE_S = 0.1
+
+
+class Caller(Protocol):
+    def call(self, target: str, capability: str, timeout_s: float, /) -> Any:
+        """The agent's answer. Raises `Refused`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +37,7 @@ class Asked:
 class Load:
     """One thread for each agent, with one call after the other."""
 
-    def __init__(self, client: Client, agents: list[str]) -> None:
+    def __init__(self, client: Caller, agents: list[str]) -> None:
         self._client = client
         self._ends = threading.Event()
         self.asked: list[Asked] = []
