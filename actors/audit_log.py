@@ -13,13 +13,15 @@ covers all that came during the last one. Witnesses cosign the latest checkpoint
 slow one delays nothing. Sealed segments are compressed in the background too.
 
 Personal values are sealed before they are written (`aip.governance.audit`). If the log does not open or its disk fails,
-`append` is not answered. Every effect waits for its record, so there are no effects then.
+`append` is not answered. Every effect waits for its record, so there are no effects then. On a full disk the last room
+is for durable entries, such as kill orders and removals; others wait with their producers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sqlite3
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -46,6 +48,8 @@ from aip.governance.audit.segments import (
 from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
 from aip.runtime.audit_note import PERSONAL
+from aip.runtime.disk_space import Reserve
+from aip.runtime.journal import DiskFull
 from aip.telemetry.metrics import Measure
 
 from .audit_witnesses import Cosigner, witnesses_of
@@ -72,6 +76,7 @@ class AuditLog(Process):
         home = self.site.home
         self._signer = signer_of(home.root / "keys" / "audit.key", "aip/audit", os.urandom)
         self._writer = await asyncio.to_thread(LogWriter, home.audit, self._signer)
+        self._reserve = Reserve(home)
         self._vault = Vault(PersonKeyFolder(home), os.urandom)
         self._settings = LiveSettings(home, settings.NAME, AuditSettings(), self.feed.note)
         self._message_records = MessageRecordWriter(
@@ -88,6 +93,7 @@ class AuditLog(Process):
             self.peers, self._signer.verifier, self._writer.tree, self.feed.note, there
         )
         self.methods["append"] = self._append
+        self.methods["writable"] = rpc(self._writable)
         self.methods["enter"] = rpc(self._enter)
         self.methods["checkpoint"] = rpc(self._checkpoint)
         self.methods["erase"] = rpc(self._erase)
@@ -132,11 +138,16 @@ class AuditLog(Process):
         await self._append_batch(self._batches.decode(payload))
         return b""
 
+    async def _writable(self) -> None:
+        self._writer.check()
+
     async def _enter(self, batch: Any) -> None:
         """Take a batch from a client, in plain values."""
         await self._append_batch(msgspec.convert(batch, Batch))
 
     async def _append_batch(self, batch: Batch) -> None:
+        if not batch.durable and self._reserve.is_low():
+            raise DiskFull("the disk has no room for the audit log")
         if any(PERSONAL in note.detail for note in batch.notes):
             # In a thread: a person who is new to the log gets a key, which takes two fsyncs.
             async with self._sealing:
@@ -276,10 +287,12 @@ class AuditLog(Process):
         seen = -1
         while True:
             await asyncio.sleep(INDEX_EVERY_S)
-            if self._writer.size != seen:
-                seen = self._writer.size
+            if (size := self._writer.size) != seen and not self._reserve.is_low():
                 try:
                     await asyncio.to_thread(_catch_up, folder)
+                    seen = size
+                except (OSError, sqlite3.OperationalError):
+                    continue  # The disk is full, or the index busy.
                 except Corrupt as error:
                     self.feed.note("audit.index_failed", self.name, {"error": error.message[:500]})
                     return

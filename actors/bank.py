@@ -33,6 +33,7 @@ from aip.economy.bank import (
 from aip.errors import AIPError, ErrorRecord, to_record
 from aip.runtime import codec
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import with_room
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.state_journal import StateJournal, replay
@@ -86,7 +87,7 @@ class Bank(Process):
         for id in self.books.held.keys() - self.books.settlements.keys():
             if not id.startswith(slots.SLOTS) or self.books.held[id].until <= now:
                 self.write(self.books.void(id, now))  # For sales that ended with the last process.
-        self.task(self._upkeep())
+        self.task(with_room(self._upkeep))
 
     async def closing(self) -> None:
         self.write(slots.pay_others(self.books, (), self.clock()))  # Runs rest with the platform.

@@ -40,9 +40,10 @@ from aip.runtime import codec
 from aip.runtime.approval import APPROVED, Grant, digest, label
 from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import with_room
 from aip.runtime.drain import Step, Work
 from aip.runtime.frame_auth import BROKER as CLIENT
-from aip.runtime.peer_identity import PeerIdentity
+from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.state_journal import StateJournal
 from aip.settings import Home
 from aip.stored_runs import last_view
@@ -189,7 +190,7 @@ class Broker(Process):
         return self._kept_effects.measures()
 
     def begin(self) -> None:
-        self.task(self._upkeep())
+        self.task(with_room(self._upkeep))
         self.task(self._expire_outdated())
 
     async def _upkeep(self) -> None:
@@ -258,6 +259,9 @@ class Broker(Process):
         if not self._cell.is_there:
             async with self._joined():
                 pass  # For its placement.
+        if self.guard.placement.membership.is_closed and PEER.get() == VISITOR:
+            async with self._joined() as cell:
+                await cell.gate.admit(self.site.limits.call_timeout_s)
         await self.types.read({one.recipient for one in given})
         return self.guard.admit(given)
 
@@ -314,6 +318,7 @@ class Broker(Process):
             async with self._joined():  # For the guard's placement, and so that the platform stays up.
                 return await self._pass_on(message)
         async with self._places.acquire(message.recipient), self._joined() as cell:
+            await cell.gate.until_open()  # A refusal would count as a failed attempt.
             approved = self.approved(message)
             credential = self.guard.renewed(message, approved)
             if message.run:

@@ -28,6 +28,7 @@ from aip.runtime.activation import AgentType
 from aip.runtime.batcher import Batcher
 from aip.runtime.cell import Cell
 from aip.runtime.context_propagation import contain
+from aip.runtime.disk_space import with_room
 from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.executor import executor_of
 from aip.runtime.guard import Check, Guard, Permit
@@ -124,7 +125,8 @@ class ShardCheckpoints:
         return self._ends.submit(_encode((agent, key, result)))
 
     async def _end_all(self, requests: list[bytes]) -> list[None]:
-        await self._peers.request_with_retry(SHARD, self._end, _encode(requests))
+        # They have happened. An outcome that a full disk refuses would leave its effect in doubt.
+        await with_room(lambda: self._peers.request_with_retry(SHARD, self._end, _encode(requests)))
         if self._soon:
             await asyncio.sleep(OUTCOMES_GATHER_S)
         return [None] * len(requests)

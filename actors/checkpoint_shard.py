@@ -25,6 +25,7 @@ from aip.ids import project_of
 from aip.runtime.checkpoint import FORM, Record, ShardState, encode_record
 from aip.runtime.conversations import is_of, owner_name
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import with_room
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership
@@ -83,6 +84,7 @@ class CheckpointShard(Process):
             # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
             activate=self._activate if self.replicas is None else self._durably(self._activate),
             save=self._save,
+            writable=rpc(self._writable),
             release=self._release,
             steps=self._steps.serve,
             forget_transcripts=rpc(self._steps.forget_runs),
@@ -104,13 +106,16 @@ class CheckpointShard(Process):
         self._outdated = asyncio.Event()
         self._outdated.set()
         self.task(self._retire())
-        self.task(self._make_final())
+        self.task(with_room(self._make_final))
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
         self.methods.update(trial=rpc(self._trials.trial), counted=rpc(self._trials.counted))
         self.task(self._trials.keep())
 
     def counts(self) -> tuple[int, int, int, int]:
         return len(self._table), 0, 0, 0
+
+    async def _writable(self) -> None:
+        self._journal.journal.check()
 
     def _keep(self, *records: Record | None) -> None:
         kept = [record for record in records if record is not None]

@@ -53,7 +53,7 @@ from aip.settings import Limits
 from . import waiting_calls
 from .broker_client import ROOT, BrokerClient
 from .link import Endpoint
-from .membership import adopt, decode
+from .membership import ReadyGate, adopt, decode
 from .peers import Peers, PeerTransport
 from .principal import PrincipalCheck
 
@@ -152,6 +152,7 @@ class ClientCell:
         self.address = f"client/{name}"
         self._peers = Peers(sockets, prover)
         self._fence = fence
+        self.gate = ReadyGate(self._peers, lambda: self._placement.membership)
         self._sequence = 0
         # For messages without one: their request is repeated when the broker ends meanwhile.
         self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
@@ -209,6 +210,8 @@ class ClientCell:
         agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` has the key to repeat the call
         with, and with `answers`. `ApprovalNeeded` and `Sleeping` have it too, and the `message_id` under which the work goes on.
         """
+        if self.gate.is_closed:
+            timeout_s = await self.gate.admit(timeout_s)
         fields |= self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = encode_answers(answers)
@@ -248,6 +251,7 @@ class ClientCell:
 
         `answers` may be encoded already.
         """
+        timeout_s = await self.gate.admit(timeout_s)
         fields |= self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)

@@ -53,6 +53,7 @@ from .launch.record import PlatformRecord, check_client_version
 from .launch.running import find, sockets_of
 from .link import Endpoint
 from .local_policy import LocalPolicy
+from .membership import ReadyGate, decode
 from .nodes.paths import CONTROL
 from .peers import Peers, PeerTransport
 from .principal import PrincipalCheck
@@ -99,6 +100,7 @@ class GuardCell:
         self._feed = AuditFeed(self._name, self._send_audit, time.time)
         self._cell: Cell | None = None
         self._peers: Peers | None = None
+        self._membership = Membership(epoch=0)  # Only to know whether calls may begin.
         self._endpoint: Endpoint | None = None
         self._reaching: asyncio.Task[None] | None = None
         self._joining = asyncio.Lock()
@@ -114,6 +116,7 @@ class GuardCell:
         """
         await self.joined()
         assert self._cell is not None
+        await self._gate.admit(CALL_TIMEOUT_S)
         now, key = time.time(), str(call.number)
         claims = Claims(
             self._policy.credentials.owner,
@@ -246,10 +249,11 @@ class GuardCell:
         if peers is None or peers.socket(self._name).parent != sockets:  # Another platform than before.
             peers = Peers(sockets)
         request = _encode({"name": self._name, "agents": 1})
-        await peers.request_with_retry(ROOT, "join", request, JOIN_TIMEOUT_S)
+        joined = await peers.request_with_retry(ROOT, "join", request, JOIN_TIMEOUT_S)
+        await self._take_membership(msgspec.msgpack.decode(joined))
         if peers is not self._peers:
             handlers = {
-                "membership": _ignore,
+                "membership": self._take_membership,
                 "agents": self._list_agents,
                 "agent": self._show_agent,
                 "breakers": _none,
@@ -258,6 +262,11 @@ class GuardCell:
             await endpoint.open(peers.socket(self._name))
             await self._leave_platform()
             self._peers, self._endpoint = peers, endpoint
+            self._gate = ReadyGate(peers, lambda: self._membership)
+
+    async def _take_membership(self, payload: bytes) -> bytes:
+        self._membership = decode(payload)
+        return b""
 
     async def _start_agent(self) -> None:
         """Have the agent listed before its first call. A refusal is the first call's, too."""
@@ -314,11 +323,6 @@ class _OwnLedger:
 async def _none(payload: bytes) -> bytes:
     """Circuit breakers: this cell has none, since the model sees at once that a server fails."""
     return _encode([])
-
-
-async def _ignore(payload: bytes) -> bytes:
-    """Memberships: this cell sends messages to its own agent only."""
-    return b""
 
 
 def _client_program() -> str:

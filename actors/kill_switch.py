@@ -12,7 +12,7 @@ down.
 
 These tasks do not wait for each other: a slow receiver delays no order, and a log that is down delays no notification. The
 journal keeps how far the log and the notifications have come. A change of aip.yaml takes effect within a second; an invalid
-file changes nothing.
+file changes nothing. On a full disk notifications are sent all the same, and their records wait in memory.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from typing import Any
 import msgspec
 
 from aip import secret
-from aip.errors import AIPError, NotFound, UsageError
+from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from aip.governance.audit.feed import RECORD_TIMEOUT_S
 from aip.governance.effects.proxy import NAME as PROXY
 from aip.governance.effects.proxy import Proxy, ProxySettings
 from aip.governance.kill import PLATFORM, KillOrder, Level, reset, settings, triggers
@@ -49,6 +50,8 @@ from aip.notifications import (
     encode_record,
 )
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import Reserve, with_room
+from aip.runtime.journal import DiskFull
 from aip.runtime.journal_format import Record as JournalRecord
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
@@ -108,6 +111,9 @@ class KillSwitch(Process):
         storage = DiskStorage(self.site.home.state / self.name, holder=f"{self.name}#{self.generation}")
         self._progress = Progress()
         self._journal = StateJournal(storage, self._progress, start_task=self.task)
+        self._unwritten: list[tuple[int, bytes]] = []
+        self._noted = 0  # The last order that the feed has, which may not have reached the log.
+        self._reserve = Reserve(self.site.home)
         if self._progress.noticed < 0:  # A journal older than notifications: its orders are not sent.
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
@@ -142,7 +148,7 @@ class KillSwitch(Process):
         self.task(self._audit_all())
         self.task(self._watch())
         self.task(self._follow_settings())
-        self.task(self._headquarters.follow())
+        self.task(with_room(self._headquarters.follow))
 
     def measures(self) -> Iterable[Measure]:
         standing = self.kill_check.orders.standing.values()
@@ -263,6 +269,7 @@ class KillSwitch(Process):
             if self.fence.revision() != seen:
                 seen = self.fence.revision()
                 await self._notify_new_orders()
+            self._keep()
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _notify_new_orders(self) -> None:
@@ -276,12 +283,19 @@ class KillSwitch(Process):
             ]
             self._delivery.post(event["id"], encode(event), receivers)
             self._progress.noticed += 1
-            self._journal.append((_NOTICED, self._progress.noticed.to_bytes(8, "big")))
+            self._keep((_NOTICED, self._progress.noticed.to_bytes(8, "big")))
         async with self._orders_changed:
             self._orders_changed.notify_all()
 
     def _journal_notifications(self, records: list[Record]) -> None:
-        self._journal.append(*((_PARCEL, encode_record(record)) for record in records))
+        self._keep(*((_PARCEL, encode_record(record)) for record in records))
+
+    def _keep(self, *records: tuple[int, bytes]) -> None:
+        """Journal records now, or when there is room. After a crash before that, receivers are notified again."""
+        self._unwritten += records
+        with contextlib.suppress(DiskFull):
+            self._journal.append(*self._unwritten)
+            self._unwritten.clear()
 
     async def _audit_all(self) -> None:
         while True:
@@ -301,10 +315,24 @@ class KillSwitch(Process):
             kind = "kill.lifted" if order.lifted else "kill"
             detail = msgspec.to_builtins(order)
             detail["ordered_at"] = detail.pop("at")
-            await self.feed.record(kind, order.target, detail)
-            self._journal.append((_AUDITED, order.target.encode()))
+            if self._noted != order.epoch:  # The feed keeps a note until the log has it.
+                dropped = self.feed.dropped
+                self.feed.note(kind, order.target, detail)
+                self._noted = order.epoch if self.feed.dropped == dropped else 0
+            await self._flush_notes()
+            if self._noted != order.epoch:
+                return
+            self._journal.append(*self._unwritten, (_AUDITED, order.target.encode()))
+            self._unwritten.clear()
             self._progress.audited += 1
         await self._feed(triggers.AuditAnswered(confirmed=True))
+
+    async def _flush_notes(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECORD_TIMEOUT_S):
+                if await self.feed.flush(durable=True):
+                    return
+        raise PlatformUnavailable("the audit log did not confirm a kill order")
 
     # Detectors
 
@@ -345,6 +373,9 @@ class KillSwitch(Process):
         return {f"{cell}:{one['name']}" for one in msgspec.msgpack.decode(answer) if one["state"] == "open"}
 
     async def _feed(self, event: triggers.Event) -> None:
+        if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
+            # New work is refused anyway, and an order would outlast the full disk.
+            event = triggers.AuditAnswered(confirmed=True)
         if isinstance(event, triggers.QuorumSeen):
             self._has_quorum = event.held
             if event.held and triggers.is_for_lost_quorum(self.kill_check.orders.standing.get(PLATFORM)):

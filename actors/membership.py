@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 import msgspec
 
-from aip.errors import AIPError
+from aip.errors import AIPError, DeadlineExceeded, from_record, to_record
 from aip.ids import pool_of
 from aip.runtime.cell import Cell
 from aip.runtime.placement import CellRecord, Membership, Placement
@@ -24,6 +24,8 @@ from .pool import Pool
 
 CLIENT_LEASE_S = 15.0
 PUSH_TIMEOUT_S = 5.0
+ASK_AGAIN_S = 1.0
+ROOT = "orchestrator"
 
 _encode = msgspec.msgpack.Encoder().encode
 _memberships = msgspec.msgpack.Decoder(Membership)
@@ -41,6 +43,64 @@ def adopt(placement: Placement, cell: Cell, payload: bytes) -> bool:
     alive = {record.cell_id: record.generation for record in placement.membership.cells()}
     cell.moved([record.cell_id for record in old.cells() if alive.get(record.cell_id) != record.generation])
     return True
+
+
+class ReadyGate:
+    """Keeps new work from beginning while the membership is closed (`readiness.py`). The orchestrator is asked only then."""
+
+    def __init__(self, peers: Peers, membership: Callable[[], Membership]) -> None:
+        self._peers = peers
+        self._membership = membership
+        self._asking: asyncio.Future[AIPError | None] | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        """Also while earlier work waits here, which later work must not overtake."""
+        return self._membership().is_closed or self._asking is not None
+
+    async def admit(self, timeout_s: float) -> float:
+        """Return the rest of the time once work may begin. Raises the reason why it may not."""
+        if not self.is_closed:
+            return timeout_s
+        began_s = time.monotonic()
+        try:
+            async with asyncio.timeout(timeout_s):
+                refusal = await self.refusal()
+        except TimeoutError:
+            raise DeadlineExceeded("the audit log did not start in time", hint="see `aip status`") from None
+        if refusal is not None:
+            raise from_record(to_record(refusal))
+        return timeout_s - (time.monotonic() - began_s)
+
+    async def until_open(self, *, is_known_closed: bool = False) -> None:
+        """Wait until work may begin, however long that takes. The caller may know of it before the membership comes."""
+        if not (is_known_closed or self.is_closed):
+            return
+        while await self.refusal() is not None:  # noqa: ASYNC110 - a push may be missed
+            await asyncio.sleep(ASK_AGAIN_S)
+
+    async def refusal(self) -> AIPError | None:
+        """The orchestrator's verdict. Callers at the same time share one request."""
+        if self._asking is None:
+            self._asking = asyncio.ensure_future(self._ask())
+        return await asyncio.shield(self._asking)
+
+    async def is_disk_full(self) -> bool:
+        """Have the orchestrator look now, after a write that has found no room."""
+        try:
+            await self._peers.request_with_retry(ROOT, "ready")
+        except AIPError as error:
+            return error.code == "journal.disk_full"
+        return False
+
+    async def _ask(self) -> AIPError | None:
+        try:
+            await self._peers.request_with_retry(ROOT, "admit")
+        except AIPError as error:
+            return error
+        finally:
+            self._asking = None
+        return None
 
 
 class ClientLease(NamedTuple):
@@ -62,6 +122,7 @@ class MembershipPublisher:
         epoch: int,
     ) -> None:
         self.epoch = epoch
+        self.is_closed = True
         # Set once all surviving cells are adopted: a cell missing from a membership would count as dead.
         self.is_complete = asyncio.Event()
         self._peers = peers
@@ -77,7 +138,8 @@ class MembershipPublisher:
 
     async def newest(self) -> bytes:
         await self.is_complete.wait()
-        return _encode(membership(self.epoch, self._pools, self._predecessors))
+        made = membership(self.epoch, self._pools, self._predecessors)
+        return _encode(msgspec.structs.replace(made, is_closed=self.is_closed))
 
     async def join(self, name: str, agents: int = 0) -> bytes:
         """Push memberships to a client, which renews its lease by joining again. It may host `agents` of its own."""

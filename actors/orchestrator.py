@@ -24,7 +24,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -32,7 +32,7 @@ from weakref import WeakValueDictionary
 import msgspec
 import ray
 
-from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError, UserError
+from aip.errors import AIPError, Denied, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import LEVEL_RULES, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.nodes import NodeReports
@@ -43,6 +43,7 @@ from aip.ids import is_well_known, project_of
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import RunQueued
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import is_no_room, with_room
 from aip.runtime.drain import Drain, Drained, Role, Step, Work
 from aip.runtime.journal_format import Record
 from aip.runtime.ports import CellLost, NotSent
@@ -76,6 +77,7 @@ from .nodes.paths import CONTROL, NodePaths
 from .pool import CELL_START_S, Pool, PoolSpec, make_room
 from .process import Process, rpc
 from .project_quotas import ProjectQuotas
+from .readiness import Readiness
 from .registry import Registry
 from .retention.wiring import Retention
 from .runs.queue import RunQueue
@@ -180,6 +182,8 @@ class Orchestrator(Process):
         )
         self.peers.where = self.membership.node_of
         self._set_up_tree()
+        self.readiness = Readiness(self, self.control, self._journal.journal.check, self._close)
+        await self.readiness.look()
         self.colocation = Colocation(
             self.cluster,
             self._pools.values,
@@ -196,6 +200,9 @@ class Orchestrator(Process):
             status=rpc(self._status),
             drain=rpc(self._drain),
             expect=rpc(self._restart_idle_timer),
+            ready=rpc(self.readiness.ready),
+            admit=rpc(self.readiness.admit),
+            audited=rpc(self.readiness.audited),
             submit=rpc(self._submit),
             revive=rpc(self._continue_run),
             bring_back=rpc(self._bring_back),
@@ -209,9 +216,9 @@ class Orchestrator(Process):
             wake=rpc(self._wake),
             load=rpc(self._load),
             run_ended=rpc(self._run_ended),
-            want_effects=rpc(self._want_effects),
-            want_broker=rpc(self._want_broker),
-            want_bank=rpc(self._want_bank),
+            want_effects=rpc(partial(self._on_demand, "effects", self._want_effects)),
+            want_broker=rpc(partial(self._on_demand, BROKER, self._want_broker)),
+            want_bank=rpc(partial(self._on_demand, BANK, self._want_bank)),
             keep_node_agents=rpc(self.cluster.keep_agents),
             slots_of=rpc(self._slots_of),
             outlived=rpc(kill_fallback.outlived),
@@ -241,6 +248,7 @@ class Orchestrator(Process):
             autoscaler_hints.AutoscalerRequests(self._slots_needed, self.cluster.room, self.feed.note).keep()
         )
         self.task(self._watch_over())
+        self.task(self.readiness.keep())
         self.task(self.schedules.keep())
         self.task(self.retention.keep())
         self.task(kill_fallback.keep())
@@ -250,6 +258,10 @@ class Orchestrator(Process):
         """Journal a record and apply it. The declarations change in no other way."""
         self._journal.append((kind, payload))
         self._declarations.apply(Record(0, 0, kind, payload))
+
+    def _close(self, is_closed: bool) -> None:
+        self.membership.is_closed = is_closed
+        self.task(self.membership.publish())
 
     # The tree
 
@@ -335,6 +347,12 @@ class Orchestrator(Process):
                 await asyncio.sleep(POLICY_AGAIN_S)
             await asyncio.sleep(WATCH_EVERY_S)
 
+    async def _on_demand(self, name: str, want: Callable[[], Awaitable[None]]) -> None:
+        """A first start on a full disk would fail again and again, until `control` gives up all its children."""
+        if name not in self.control.names:
+            await self.readiness.admit()
+        await want()
+
     async def _want_effects(self) -> None:
         """Start the effect gateway, which a platform without effects never needs."""
         if "effects" not in self.control.living:
@@ -353,6 +371,8 @@ class Orchestrator(Process):
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
         """Handle the start or end of a child. Cells change the membership."""
         self.peers.forget(name)
+        if name == "audit":
+            self.readiness.audit_log_changed()
         if living is None:
             self.quotas.cell_left(name)
         if self.consensus is not None:
@@ -582,6 +602,7 @@ class Orchestrator(Process):
         if run.idempotency_key and (known := await self.retention.keeper.run_with_key(run.idempotency_key)):
             await self._journal.durable()
             return known
+        await self.readiness.admit()
         await self._refuse_unplaceable(run)
         if (service := service_pool(run)) is not None:
             await self._refuse_taken_names(service.spec)
@@ -636,10 +657,13 @@ class Orchestrator(Process):
 
     async def _end_service(self, pool: Pool) -> None:
         """Forget the names of a service whose run has ended."""
-        ended, pool.spec = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
-        self._write(Kind.POOL, _encode(pool.spec))
+        ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
+        self._write(Kind.POOL, _encode(empty))
+        pool.spec = empty
         for kind in ended.types:
-            await self.peers.request_with_retry("registry", "retract", _encode({"name": kind}))
+            await with_room(
+                partial(self.peers.request_with_retry, "registry", "retract", _encode({"name": kind}))
+            )
         await self.membership.publish()
 
     # Updates of services (`runs/service_update.py`)
@@ -669,6 +693,7 @@ class Orchestrator(Process):
                     f"the service {new.plan} belongs to {known.submitted_by}",
                     hint="ask that person or an admin of the project to update it",
                 )
+            await self.readiness.admit()
             fresh, current = updated(known, new), known
             self._refuse_in_lockdown(f"run/{run}", f"{PLAN}{fresh.plan}")
             await self._refuse_taken_names(service.spec, run)
@@ -854,8 +879,13 @@ class Orchestrator(Process):
             self.task(
                 self.membership.publish()
             )  # The process of the run asks for the membership when it opens.
-        except (UserError, AIPError) as error:
-            self.feed.note("run.not_started", run, {"error": error.message[:1000]})
+        except (AIPError, OSError) as error:
+            if is_no_room(error):
+                self.task(self._start_run_later(run))
+            elif isinstance(error, AIPError):
+                self.feed.note("run.not_started", run, {"error": error.message[:1000]})
+            else:
+                raise
             return
         name = f"run-{run}"
         while name in self.runs.living and self.runs.living[name].leaving:  # noqa: ASYNC110 - an end that `_watch` reports
@@ -865,6 +895,11 @@ class Orchestrator(Process):
             self.runs.remove(name)
         child = ChildSpec(name, restart=Restart.TRANSIENT, shutdown_s=10.0)
         self.runs.add(Child(child, RunProcess, (run,)))
+
+    async def _start_run_later(self, run: str) -> None:
+        await asyncio.sleep(WATCH_EVERY_S)
+        if run in self._active:
+            await self._start_run(run)
 
     async def _run_ended(self, run: str, state: str, wake_at: float = 0.0) -> None:
         """Handle the report of a run that it has ended, or rests until `wake_at` or until a person acts."""
@@ -879,7 +914,7 @@ class Orchestrator(Process):
             await self._journal.durable()
         if state in ENDED:
             for pool in [pool for pool in self._pools.values() if pool.spec.run == run]:
-                self.task(self._end_service(pool))
+                self.task(with_room(partial(self._end_service, pool)))
         self.schedules.run_ended(run)
         self.colocation.end(run)
         self.slot_markets.ended(run)
@@ -928,7 +963,7 @@ class Orchestrator(Process):
             due = {run for run, at in self._alarms.items() if at <= time.time()}
             for run in due - self._waking:
                 self._waking.add(run)  # The next look must not wake it again.
-                self.task(self._continue_run(run))
+                self.task(with_room(partial(self._continue_run, run)))
             agents = any(sum(pool.load.values()) for pool in self._pools.values())
             if self._active or self.membership.clients or agents or self.schedules.active:
                 self._used_at = now
@@ -1031,11 +1066,13 @@ class Orchestrator(Process):
             {"name": name, "state": "running", "pid": None, "restarts": 0, "children": supervisor.tree()}
             for name, supervisor in supervisors.items()
         ]
+        problem = self.readiness.refusal
         own = {"name": NAME, "state": "running", "pid": os.getpid(), "restarts": self.generation - 1}
         return {
             "platform_id": self.site.platform_id,
             "since_s": time.time() - self.started_at,
             "tree": {**own, "children": children + self.clerk.tree()},
+            "not_ready": problem and {"code": problem.code, "message": problem.message, "hint": problem.hint},
             "agents": self._count_agents(),
             "nodes": sorted(self.cluster.living),
             "clocks_off": NodeReports(self.site.fence).clocks_off(),

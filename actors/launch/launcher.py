@@ -97,6 +97,7 @@ def start(home: Home, options: LaunchOptions | None = None, on_progress: Progres
                 )
             return running
         refuse_half_restored(home)
+        _make_room(home)
         _refuse_shared_nodes(home)
         stale = read_record(home)
         if stale is not None:
@@ -143,6 +144,7 @@ def stop(
         if record is None:
             _forget_key(home)
             return Stopped(None)
+        _make_room(home)
         if drain_s is None:
             mark_as_asked(record)  # Otherwise Ray's head drains on SIGTERM.
         elif find(home) is not None:
@@ -162,6 +164,13 @@ def stop(
         stopped = replace(stopped, unsigned=_sign_audit_log(home))
         _forget_key(home)
         return stopped
+
+
+def _make_room(home: Home) -> None:
+    """Take room from the reserve on a full disk, for the files of a start or the last entries of the audit log."""
+    from aip.runtime.disk_space import Reserve  # Imported late: every command imports this module.
+
+    Reserve(home).make_room()
 
 
 def _refuse_shared_nodes(home: Home) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, PlatformUnavailable
+from aip.runtime.disk_space import Reserve
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
 from aip.settings.retention import write_defaults
@@ -138,13 +139,17 @@ class Retention:
         only_clients("remove data")
         # A platform that was started for a dry run must not do a minute later what that has only shown.
         self._swept_s = self._swept_s or time.monotonic()
-        await self._may_remove.wait()
+        await self._prepare_removal()
         return await self._sweeper.sweep(by, dry_run, older_than_s)
 
     async def _remove_run(self, run: str, by: str) -> list[str]:
         only_clients("remove runs")
-        await self._may_remove.wait()
+        await self._prepare_removal()
         return await self._sweeper.remove_run(run, by)
+
+    async def _prepare_removal(self) -> None:
+        await self._may_remove.wait()
+        await asyncio.to_thread(Reserve(self._root.home).make_room)
 
     # Other processes, and pools
 

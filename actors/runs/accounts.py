@@ -86,6 +86,7 @@ class RunAccounts:
             self._driver.flush()
             # A long lease has reported a part of its spending with its draws, and attempts may have ended since.
             self._journal(account, self._ledger.unreported(self._account(account), spent))
+            await self._driver.written()
 
     async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
         self._driver.flush()
@@ -95,11 +96,13 @@ class RunAccounts:
         refusal = self._ledger.hold(name, account, amounts)
         if refusal is None:
             self._driver.record(msg.Reserve(name, account, amounts))
+            await self._driver.written()
         return refusal
 
     async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         _check_holder(cell_of(name))
         self._unhold(name, account, spent)
+        await self._driver.written()
 
     def charge_lost(self, holds: Iterable[str], cells: Iterable[CellRecord]) -> None:
         """Charge those of `holds` in full whose cells are not among the living `cells`: their calls can have cost that much."""

@@ -52,7 +52,7 @@ class CouncilGates:
         return Question(self._project, run.id, name, task.generation, task.gate.question)
 
     async def _ask(self, council: str, question: Question) -> None:
-        await self._driver.journal.durable()  # A power cut must not leave a question without its gate.
+        await self._driver.durable()  # A power cut must not leave a question without its gate.
         request = encode({"council": council, "question": question})
         while self._question(council, question.task) == question:
             try:
@@ -83,7 +83,7 @@ class CouncilGates:
             self._decide(
                 council, question, outcome.decision, by, f"question {outcome.number}: {', '.join(votes)}"
             )
-        await self._driver.journal.durable()
+        await self._driver.durable()
         return b""
 
     def _decide(self, council: str, question: Question, decision: str, by: str, note: str) -> None:

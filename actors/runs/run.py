@@ -59,20 +59,22 @@ from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
 from aip.runtime.cell import Cell
 from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import is_no_room, with_room
 from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard import Check, Guard
+from aip.runtime.journal import DiskFull
 from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
 from aip.runtime.router import Overtaken
 from aip.settings import DEFAULT_LIMITS
-from aip.stored_runs import VIEW_FILE
+from aip.stored_runs import VIEW_FILE, stored_run
 from aip.telemetry.metrics import Measure
 
 from ..cell import REGISTRY, ROOT, SHARD, RegistryResolver, Waker
 from ..local_policy import LocalPolicy
-from ..membership import adopt, decode
+from ..membership import ReadyGate, adopt, decode
 from ..nodes.paths import NodePaths
 from ..peers import PeerTransport
 from ..principal import PrincipalCheck
@@ -84,6 +86,7 @@ from .evidence import evidence_of
 from .history import measured_weights
 from .log import RunLogs, begin_new_log, log_path
 from .people import RunPeople
+from .room import across_full_disk
 from .service import NoCheckpoints, passed_labels, service_types
 from .service_update import successions
 from .spec import Addresses, RunSpec, folder, read_spec, spec_version
@@ -144,6 +147,7 @@ class RunProcess(Process):
         self._sequence = self.generation << 32
         self._changed = asyncio.Event()
         self._version = 0
+        self._journaled: tuple[int, dict[str, Any]] = (-1, {})  # The view of the journal up to a record.
         self._next_view_s = 0.0
         await self._read_history()
         await self._open_cell()
@@ -185,6 +189,7 @@ class RunProcess(Process):
     async def _open_cell(self) -> None:
         self.placement = Placement(Membership(epoch=0))
         self.peers.where = self.placement.node
+        self._gate = ReadyGate(self.peers, lambda: self.placement.membership)
         self.policy = LocalPolicy(
             self.site.home,
             self.feed.note,
@@ -302,7 +307,11 @@ class RunProcess(Process):
             case msg.ReportApproval():
                 self.feed.note("approval.decided", self.run, approval_record(self.machine.run, command.task))
             case msg.CollectArtifacts():
-                self._store.drop(self.run, command.refs)
+                try:
+                    self._store.drop(self.run, command.refs)
+                except OSError as error:
+                    if not is_no_room(error):  # Else they stay until the run is removed.
+                        raise
             case msg.Finish():
                 self._driver.over = True
                 self.task(self._finish(command))
@@ -340,18 +349,22 @@ class RunProcess(Process):
     async def _finish(self, command: msg.Finish) -> None:
         """Report the end of the run, after outputs, journal and last view are on disk."""
         if isinstance(command.value, ArtifactRef):
-            await asyncio.to_thread(self._store.put, command.data)
-            self._store.hold(self.run, [command.value])
+            refs = [command.value]
+            await with_room(lambda: asyncio.to_thread(self._store.put, command.data))
+            await with_room(lambda: asyncio.to_thread(self._store.hold, self.run, refs))
         self._driver.cancel_attempts()
-        await self._driver.journal.durable()
-        await asyncio.to_thread(self._write_view)
+        await self._driver.durable()
+        await with_room(lambda: asyncio.to_thread(self._write_view))
         self.feed.note("run.ended", self.run, {"state": str(command.state)})
         await self.feed.flush()
         await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
         if not self._driver.over:
             return  # A person has continued the run in the meantime.
         ended = {"run": self.run, "state": str(command.state), "wake_at": self.machine.next_expiry_s() or 0.0}
-        await self.peers.request_with_retry(ROOT, "run_ended", _encode(ended))
+        await self._report_end(ended)
+
+    async def _report_end(self, report: dict[str, Any]) -> None:
+        await with_room(lambda: self.peers.request_with_retry(ROOT, "run_ended", _encode(report)))
         self.depart()
 
     # Reputation
@@ -393,14 +406,15 @@ class RunProcess(Process):
                 self._driver.attempts or self._driver.inbox or self.cell.host.turns or self._ledger.holds
             )
             waits = self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None
-            if not waits or at_work or soon or self._council_gates.asking:
+            is_held_up = self._driver.is_ahead or self._gate.is_closed
+            if not waits or at_work or soon or is_held_up or self._council_gates.asking:
                 self._busy_at_s = time.monotonic()
             elif time.monotonic() - self._busy_at_s > self.site.limits.idle_run_s:
                 self._driver.over = True
                 # From now on calls wait with their senders, for the next process.
                 await self.cell.host.stop_all()
-                await self._driver.journal.durable()
-                await asyncio.to_thread(self._write_view)
+                await self._driver.durable()
+                await with_room(lambda: asyncio.to_thread(self._write_view))
                 await self.feed.flush()
                 if not self._driver.over or self.cell.host.turns or self.cell.router.stalls.any:
                     # A person has acted in the meantime, or a call has come.
@@ -409,8 +423,7 @@ class RunProcess(Process):
                     continue
                 due_s = 0.0 if self._driver.due_s == inf else self._driver.due_s
                 rests = {"run": self.run, "state": str(self.machine.run.state), "wake_at": due_s}
-                await self.peers.request_with_retry(ROOT, "run_ended", _encode(rests))
-                self.depart()
+                await self._report_end(rests)
 
     def _view_path(self) -> Path:
         return folder(self.site.home, self.run) / VIEW_FILE
@@ -429,7 +442,8 @@ class RunProcess(Process):
     async def _call_agent(self, dispatch: msg.Dispatch) -> None:
         lease, name = dispatch.lease, dispatch.attempt
         try:
-            value = self._store_if_large(await self._send(dispatch))
+            await self._gate.until_open()
+            value = await self._stored(await across_full_disk(self._gate, lambda: self._send(dispatch)))
         except asyncio.CancelledError:
             error = to_record(Cancelled(f"attempt {name} was cancelled"))
             self._driver.submit(msg.Failed(name, lease, error, self._accounts.spent_by(dispatch)))
@@ -460,11 +474,15 @@ class RunProcess(Process):
                 asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
                 lent = self._lent.lend(account, child, start.budget, asked)
             spec = child_spec(self._spec, start.plan, key, start.arguments, lent)
-            self.fence.record_spawn(
-                f"run/{self.run}", f"run/{child}"
-            )  # Kill orders on this run include the child.
             request = {"spec": msgspec.to_builtins(spec, builtin_types=(bytes,))}
-            await self.peers.request_with_retry(ROOT, "submit", _encode(request))
+
+            async def submit() -> None:
+                await self._gate.until_open()
+                # Kill orders on this run include the child.
+                self.fence.record_spawn(f"run/{self.run}", f"run/{child}")
+                await self.peers.request_with_retry(ROOT, "submit", _encode(request))
+
+            await with_room(submit)
             self._driver.submit(msg.Progress(name, lease, f"run {child}", None))
 
             def on_waiting(is_waiting: bool, reason: str) -> None:
@@ -477,7 +495,7 @@ class RunProcess(Process):
             if self._accounts.has_budget:
                 self._ledger.charge(account, child, spent)
                 spent = self._ledger.newly_spent(account)
-            value = self._store_if_large(answer(view, child))
+            value = await self._stored(answer(view, child))
         except asyncio.CancelledError:
             # If this process is leaving, its successor finds the child again. A kill order includes the child anyway.
             if not self._driver.closed and self._kill_order() is None:
@@ -636,7 +654,7 @@ class RunProcess(Process):
                 self._reporting = self.task(self._report_spending())
             self._busy_at_s, self._driver.over = time.monotonic(), False
             remove_file(self._view_path())
-            await self._driver.journal.durable()
+            await self._driver.durable()
 
     def _journal_update(self, spec: RunSpec, plan: Plan) -> None:
         self._driver.flush()
@@ -658,6 +676,12 @@ class RunProcess(Process):
         ref = self._store.put(data)
         self._store.hold(self.run, [ref])
         return ref
+
+    async def _stored(self, data: bytes) -> ev.Value:
+        async def store() -> ev.Value:
+            return self._store_if_large(data)
+
+        return await across_full_disk(self._gate, store)
 
     def _load(self, ref: ArtifactRef) -> Any:
         if ref not in self._loaded:
@@ -693,12 +717,14 @@ class RunProcess(Process):
         self._driver.apply(step)
         if step.refusals:
             raise from_record(step.refusals[0].error)
-        await self._driver.journal.durable()
+        await self._driver.durable()
         self.feed.note("run.tasks_added", self.run, {"attempt": attempt, "tasks": sorted(tasks)})
 
     # Requests of people and programs
 
     def _current_view(self) -> dict[str, Any]:
+        if self._driver.is_ahead:
+            return self._journaled_view()
         shown = view(self.machine)
         succeeded = self.machine.run.state is RunState.SUCCEEDED
         outputs = self.machine.outputs() if succeeded else None
@@ -709,6 +735,12 @@ class RunProcess(Process):
             "version": self._version,
             "fsyncs": self._driver.journal.syncs,
         }
+
+    def _journaled_view(self) -> dict[str, Any]:
+        index = self._driver.journal.journal.last_index
+        if self._journaled[0] != index:
+            self._journaled = index, stored_run(self.site.home, self.run)
+        return {**self._journaled[1], "plan_file": self._spec.plan_file, "version": self._version}
 
     async def _view(self, after: int = -1, wait_s: float = 0.0) -> dict[str, Any]:
         """The view, once it is newer than version `after` and due, or after `wait_s` at the latest.
@@ -731,13 +763,15 @@ class RunProcess(Process):
         return shown
 
     async def _short_view(self) -> dict[str, Any]:
-        return short_view(self.machine.run)
+        return self._journaled_view() if self._driver.is_ahead else short_view(self.machine.run)
 
     async def _act(self, verb: str, by: str, role: str = "", **details: Any) -> dict[str, Any]:
         """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal has a reason.
 
         `role` is the role of their access key at a gateway; without one their roles are looked up.
         """
+        if self._driver.is_ahead:
+            raise DiskFull(f"the disk has no room for the journal of run {self.run}")
         input = _ACTS[verb](by, details)
         if isinstance(input, msg.Decide):
             asked = self.machine.run.asked_by(input.task)
@@ -757,7 +791,7 @@ class RunProcess(Process):
             error = step.refusals[0].error
             self.feed.note("run.refused", self.run, {"act": verb, "code": error.code, **detail})
             raise from_record(error)
-        await self._driver.journal.durable()
+        await self._driver.durable()
         self.feed.note(f"run.{verb}", self.run, detail)
         return self._current_view()
 

@@ -172,6 +172,8 @@ def up(
         session.say(f"the gateway is open at {opening.endpoint.url}")
     line = f"platform {status.get('platform_id')} at {status.get('address')}"
     show_value(session, status, lambda: session.write(line))
+    if problem := status.get("not_ready"):
+        session.say(f"{problem['message']}; {problem['hint']}")
     if status.get("dashboard_url"):
         session.say(f"dashboard: {status['dashboard_url']}")
     if status.get("is_guest"):
@@ -293,6 +295,8 @@ def show_status(session: Session, status: Json) -> None:
     up = text.duration(status.get("since_s"))
     guest = ", on an existing Ray" if status.get("is_guest") else ""
     write("platform", f"{status.get('platform_id')} at {status.get('address')}{guest}, up {up}")
+    if problem := status.get("not_ready"):
+        write("ready", f"no: {problem['message']} ({problem['hint']})")
     write("agents", status.get("agents", 0))
     write(
         "runs", ", ".join(f"{count} {state}" for state, count in (status.get("runs") or {}).items()) or "none"

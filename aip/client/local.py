@@ -103,6 +103,7 @@ def connect(
     say = on_progress or (lambda _: None)
     home.make()
     record = find(home)
+    is_new = record is None
     if record is None:
         if not start:
             raise PlatformUnavailable(f"no platform runs in {home.root}")
@@ -131,7 +132,22 @@ def connect(
                 raise
     elif start:
         platform.ask("orchestrator", "expect")  # Restarts its idle timer, which may be about to expire.
+    if start:
+        _await_audit_log(platform, is_new=is_new)
     return platform
+
+
+def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
+    """Raise `PlatformUnavailable` if the audit log cannot start. A platform that was started for this is ended again."""
+    try:
+        platform.ask("orchestrator", "audited")
+    except PlatformUnavailable:
+        platform.close()
+        if is_new:
+            from aip.actors.launch import launcher
+
+            launcher.stop(platform.home)
+        raise
 
 
 class Platform(PlatformAPI):

@@ -26,7 +26,8 @@ import os
 import random
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -147,6 +148,21 @@ def _in_sandboxes(folder: Path, entries: Sequence[str], image: str) -> dict[str,
     return inspect_sandboxed(folder, entries, host_features(), Demand(), rng, image)
 
 
+@contextmanager
+def _storing_code() -> Iterator[None]:
+    """Raise `DiskFull` if the home has no room for a bundle or its manifests."""
+    try:
+        yield
+    except OSError as error:
+        # Imported late: a submission waits for each import.
+        from ..runtime.disk_space import is_no_room, typed
+
+        if is_no_room(error):
+            raise typed(error) from None
+        raise
+
+
+@_storing_code()
 def prepare(
     home: Home,
     source: bytes,
@@ -430,6 +446,7 @@ def read_plan(plan_path: Path) -> bytes:
         raise UsageError(f"cannot read {plan_path}: {error.strerror}") from None
 
 
+@_storing_code()
 def single(
     home: Home,
     folder: Path,

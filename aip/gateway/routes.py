@@ -70,8 +70,8 @@ async def health(request: Request) -> Response:
 
 
 async def ready(request: Request) -> Response:
-    is_ready = await service_of(request).ready()
-    return json_response({"ok": is_ready}, 200 if is_ready else 503)
+    code = await service_of(request).unready()
+    return json_response({"ok": False, "code": code}, 503) if code else json_response({"ok": True})
 
 
 async def about(request: Request) -> Response:
@@ -292,7 +292,11 @@ ROUTES = [
     ),
     Operation("/health", health, "Whether the replica runs", needs_key=False),
     Operation(
-        "/ready", ready, "Whether the platform answers", needs_key=False, problems=["platform.unavailable"]
+        "/ready",
+        ready,
+        "Whether the platform can journal and audit new work",
+        needs_key=False,
+        problems=["platform.unavailable"],
     ),
     Operation("/about", about, "Versions, and your identity"),
     Operation("/status", status, "The platform as your project sees it"),

@@ -100,7 +100,7 @@ class Service:
         self._stored = StoredBytes(home)
         self._types: tuple[float, list[Json]] = (0.0, [])
         self._resolved: dict[tuple[str, str], str] = {}  # By project and name, as long as `_types` is fresh.
-        self._ready = (0.0, False)
+        self._ready = (float("-inf"), PlatformUnavailable.code)
         self._revision = (float("-inf"), 0)
         self._records: dict[str, TypeRecord] = {}  # By whole type, the oldest first.
         self._offered: dict[tuple[str, str], Mapping[str, TypeRecord]] = {}  # As of revision `_offered_at`.
@@ -135,18 +135,22 @@ class Service:
         self._threads.shutdown(wait=False, cancel_futures=True)
         self._followers.shutdown(wait=False, cancel_futures=True)
 
-    async def ready(self) -> bool:
-        """Whether the orchestrator answers. It is asked once a second at most, since this needs no authentication."""
-        at, is_ready = self._ready
+    async def unready(self) -> str:
+        """The code of the error that keeps the platform from journaling or auditing; "" if it is ready.
+
+        The orchestrator is asked once a second at most, since this needs no authentication.
+        """
+        at, code = self._ready
         if time.monotonic() - at > KNOWN_FOR_S:
-            self._ready = (time.monotonic(), is_ready)
+            self._ready = (time.monotonic(), code)
             try:
                 async with asyncio.timeout(PING_S):
-                    is_ready = await self._in_thread(self.platform.answers)
-            except TimeoutError:
-                is_ready = False
-            self._ready = (time.monotonic(), is_ready)
-        return is_ready
+                    await self._cell.ask("orchestrator", "ready")
+                code = ""
+            except (TimeoutError, AIPError) as error:
+                code = error.code if isinstance(error, AIPError) else PlatformUnavailable.code
+            self._ready = (time.monotonic(), code)
+        return code
 
     async def _in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)

@@ -37,8 +37,6 @@ from ..system import sync_file
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
-# Kept free for the journals on the same disk, which stop the platform if they cannot grow.
-FREE_BYTES_MIN = 64 * 2**20
 # Between `put` and `hold` there is one write of a journal; an hour is longer than any delay.
 GRACE_S = 3_600.0
 
@@ -101,9 +99,7 @@ def unreferenced(
 class ArtifactStore:
     """A folder of artifacts. Any number of processes may call `put` and `get`; one process calls `collect`."""
 
-    def __init__(
-        self, root: Path, *, size_bytes_max: int = ARTIFACT_BYTES_MAX, free_bytes_min: int = FREE_BYTES_MIN
-    ):
+    def __init__(self, root: Path, *, size_bytes_max: int = ARTIFACT_BYTES_MAX, free_bytes_min: int = 0):
         self.size_bytes_max = size_bytes_max
         self.free_bytes_min = free_bytes_min
         self._objects = root / "objects"
@@ -231,9 +227,7 @@ class ArtifactStore:
 
     def _write(self, path: Path, data: bytes) -> None:
         if shutil.disk_usage(self._objects).free - len(data) < self.free_bytes_min:
-            raise StorageFull(
-                f"the disk has no room for an artifact of {len(data)} bytes: {self.free_bytes_min} bytes must stay free"
-            )
+            raise StorageFull(f"the disk has no room for an artifact of {len(data)} bytes")
         cipher = cipher_at(path)
         handle, name = tempfile.mkstemp(dir=self._temp)
         try:

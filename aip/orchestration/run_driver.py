@@ -5,6 +5,9 @@
 An event is in the journal before any of its consequences leaves the process, and durable a moment later. After a crash, `recover`
 folds the journal and goes on: finished work stays finished, and attempts that were in flight are sent again.
 
+On a full disk the machine goes on, and its steps wait in memory, with their commands, until the journal takes them in order.
+The owner shows and acknowledges nothing of the machine while it `is_ahead`.
+
 A journal keeps every event, since people read its run's history. Only a service's is shortened (`run_events.ServiceHistory`).
 
 The driver is used by the process of a run (`aip/actors/runs/run.py`) and by the simulator.
@@ -14,12 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
 from math import inf
 from typing import Any
 
-from ..runtime.journal import Storage
+from ..runtime.journal import DiskFull, Storage
 from ..runtime.state_journal import StateJournal
 from . import run_events as ev
 from . import run_messages as msg
@@ -30,6 +34,7 @@ from .run import RunMachine
 from .vote import NO_REPUTATION
 
 SERVICE_RECORDS = 1_000  # At most twice as many are read when a service wakes, which takes some milliseconds.
+ROOM_AGAIN_S = 0.5
 
 Attempt = msg.Dispatch | msg.StartRun
 
@@ -78,6 +83,24 @@ class RunDriver:
         self.over = False  # The run has ended, or rests: inputs are dropped until a person sends it on.
         self.closed = False  # The process ends: its successor goes on from the journal.
         self._timer: asyncio.TimerHandle | None = None
+        self._unwritten: deque[msg.Step] = deque()
+        self._has_caught_up = asyncio.Event()
+        self._retry: asyncio.TimerHandle | None = None
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the machine has events for which the journal has had no room."""
+        return bool(self._unwritten)
+
+    async def written(self) -> None:
+        """Return when the journal has all events so far."""
+        if self._unwritten:
+            await self._has_caught_up.wait()
+
+    async def durable(self) -> None:
+        """Return when all events so far survive a power cut."""
+        await self.written()
+        await self.journal.durable()
 
     def recover(
         self,
@@ -110,9 +133,8 @@ class RunDriver:
 
     def record(self, input: msg.Reserve | msg.Charge) -> None:
         """Write spending to the journal at once, also while the process rests or ends."""
-        if events := self.machine.record(input, self._clock()).events:
-            self._write(events)
-            self._on_step()
+        if (step := self.machine.record(input, self._clock())).events:
+            self.apply(step)
 
     def flush(self) -> None:
         """Handle the submitted inputs now."""
@@ -122,8 +144,32 @@ class RunDriver:
 
     def apply(self, step: msg.Step) -> None:
         """Write the events of a step, then perform its commands."""
-        if step.events:
-            self._write(step.events)
+        if step.events or step.commands or not self._unwritten:
+            self._unwritten.append(step)
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        while self._unwritten:
+            try:
+                if self._unwritten[0].events:
+                    self._write(self._unwritten[0].events)
+            except DiskFull:
+                self._has_caught_up.clear()
+                if self._retry is None:
+                    self._retry = asyncio.get_running_loop().call_later(ROOM_AGAIN_S, self._try_again)
+                return
+            except BaseException:
+                self._unwritten.popleft()
+                raise
+            self._perform(self._unwritten.popleft())
+        self._has_caught_up.set()
+
+    def _try_again(self) -> None:
+        self._retry = None
+        if not self.closed:
+            self._catch_up()
+
+    def _perform(self, step: msg.Step) -> None:
         for command in step.commands:
             match command:
                 case msg.Dispatch() | msg.StartRun():
@@ -135,7 +181,8 @@ class RunDriver:
                     self._set_timer(command.at_s)
                 case _:
                     self._command(command)
-        self._on_step()
+        if not self._unwritten:
+            self._on_step()
 
     def _write(self, events: Sequence[ev.AnyEvent]) -> None:
         self.journal.append(*((ev.RECORD, ev.encode(event)) for event in events))

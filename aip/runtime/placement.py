@@ -79,6 +79,7 @@ class Membership(msgspec.Struct, frozen=True):
     predecessors: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict, name="elders")
     names: dict[str, tuple[str, ...]] = {}  # agent type -> what plans call agents of it
     outside: frozenset[str] = frozenset()  # Agent types that pass requests on to outside services.
+    is_closed: bool = False  # New work does not begin, since it could not be journaled or audited.
 
     def cells(self) -> Iterator[CellRecord]:
         for cells in self.pools.values():

@@ -112,6 +112,7 @@ class SupervisorRunner(Generic[C]):
         self._children: dict[str, C] = {}
         self.living: dict[str, Living] = {}
         self.restarts: dict[str, int] = {}
+        self.start_errors: dict[str, Exception] = {}  # Of the children whose last start has failed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._waiters: dict[str, list[asyncio.Future[Living]]] = {}
@@ -124,6 +125,7 @@ class SupervisorRunner(Generic[C]):
         """Set the desired children: missing ones start, others stop. Raises `UsageError` for too many, and changes nothing."""
         self._step(Desired(tuple(child.spec for child in children.values())))
         self._children = dict(children)
+        self.start_errors = {name: error for name, error in self.start_errors.items() if name in children}
 
     def add(self, child: C) -> None:
         self.declare({**self._children, child.spec.child: child})
@@ -248,12 +250,14 @@ class SupervisorRunner(Generic[C]):
                 living = await self._processes.start(child, generation, is_wanted)
         except Exception as error:  # noqa: BLE001 - the supervisor judges every failed start
             why = f"{type(error).__name__}: {error}"[:ERROR_CHARS_MAX]
+            self.start_errors[name] = error
             self._note("process.start_failed", name, {"error": why})
             self._step(StartFailed(name, generation, why))
             return
         if living is None:
             return  # `_stop` found no process to end, and has reported that.
         self.living[name] = living
+        self.start_errors.pop(name, None)
         info = {"generation": living.info.get("generation"), "pid": living.info.get("pid")}
         self._note("process.started", name, info)
         self._task(self._watch(name, generation, living))

@@ -34,7 +34,9 @@ from aip.governance.audit.witness import seen_by_witnesses
 from aip.governance.kill import Fence
 from aip.governance.kill.nodes import NodeReports
 from aip.runtime.audit_note import personal
+from aip.runtime.disk_space import Reserve
 from aip.runtime.envelope import Envelope
+from aip.runtime.journal import DiskFull
 
 
 @pytest.fixture
@@ -136,6 +138,15 @@ async def test_a_disk_that_refuses_a_checkpoint_for_a_while_is_told_and_signing_
     await until(lambda: log._writer.signed >= 2)
     await log.feed.flush()
     assert [one["kind"] for one in read(log_path(site.home.audit))].count("audit.not_signed") == 1
+
+
+async def test_the_last_room_of_a_full_disk_is_for_durable_entries(site, start, monkeypatch):
+    log = await start(AuditLog, "audit")
+    monkeypatch.setattr(Reserve, "is_low", lambda _: True)
+    with pytest.raises(DiskFull):
+        await append(log, batch(0, 2, durable=False))
+    await append(log, batch(0, 3))
+    assert [one["kind"] for one in read(log_path(site.home.audit))].count("kind") == 3
 
 
 async def test_a_thousand_entries_do_not_wait_for_the_second(site, start, monkeypatch):

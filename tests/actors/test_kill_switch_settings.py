@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import tempfile
 import time
@@ -13,9 +14,13 @@ import pytest
 
 from aip.actors.kill_switch import KillSwitch
 from aip.actors.nodes.paths import NodePaths
-from aip.governance.kill import operations
+from aip.errors import PlatformUnavailable
+from aip.governance.audit import Batch
+from aip.governance.kill import operations, triggers
 from aip.governance.kill import reset as operators
 from aip.governance.kill.reset import ResetRefused, SignedReset
+from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import Reserve
 
 HOOK = "a shared secret of twenty-four bytes and more"
 
@@ -95,3 +100,40 @@ async def test_receivers_and_signatures_are_those_that_the_file_names_now(
     assert heard[0] == ["greeter"]
     for server in servers:
         server.close()
+
+
+async def test_on_a_full_disk_an_order_is_told_at_once_and_audited_once_when_there_is_room(
+    switch: KillSwitch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F3."""
+    monkeypatch.setenv("HOOK", HOOK)
+    home, (server, heard) = switch.site.home, await listener()
+    hook = {"url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", "secret": "secret:HOOK"}
+    document = {"notify": {"receivers": {"pager": {"webhook": hook}}}}
+    (home.root / "aip.yaml").write_text(json.dumps(document))
+    await until(lambda: switch._delivery._senders)
+    refused: list[Batch] = []
+    entered: list[str] = []
+
+    async def refuse(batch: Batch) -> None:
+        refused.append(batch)
+        raise PlatformUnavailable("the log has no room")
+
+    async def enter(batch: Batch) -> None:
+        entered.extend(note.subject for note in batch.notes if note.kind == "kill")
+
+    def no_room(storage: DiskStorage, data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    switch.feed._send = refuse
+    with monkeypatch.context() as full:
+        full.setattr(DiskStorage, "append", no_room)
+        full.setattr(Reserve, "is_low", lambda _: True)
+        operations.raise_order(home, "greeter", "", "user:ada", time.time())
+        await until(lambda: heard and sum(batch.durable for batch in refused) > 2)
+        switch._detectors._audit.feed(False, 0.0)  # The outage began long ago.
+        await switch._feed(triggers.AuditAnswered(confirmed=False))
+    switch.feed._send = enter
+    await until(lambda: switch._progress.audited and not switch._unwritten)
+    assert heard == entered == list(switch.fence.orders().standing) == ["greeter"]
+    server.close()

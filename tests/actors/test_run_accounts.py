@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,8 +15,10 @@ from aip.actors.process import rpc
 from aip.actors.runs.accounts import RunAccounts
 from aip.actors.runs.budget import LedgerClient
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound
+from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
 from aip.orchestration.parse import parse
+from aip.orchestration.run import RunMachine
 from aip.orchestration.run_driver import RunDriver
 from aip.runtime import codec
 from aip.runtime.disk import DiskStorage
@@ -160,3 +163,33 @@ async def test_a_run_that_has_ended_pays_for_no_call(run: Run) -> None:
     with pytest.raises(NotFound, match="has ended"):
         await run.cell.hold(ACCOUNT, tokens(1))
     await run.cell.close(ACCOUNT)
+
+
+def no_room(storage: DiskStorage, data: bytes) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+async def test_on_a_full_disk_a_call_waits_and_steps_are_journaled_later_in_their_order(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F1: nothing follows from an event that the journal lacks."""
+    monkeypatch.setattr("aip.orchestration.run_driver.ROOM_AGAIN_S", 0.01)
+    first, index = run.dispatch, run.driver.journal.journal.last_index
+    performed: list[Any] = []
+    run.driver._command = performed.append
+    with monkeypatch.context() as full:
+        full.setattr(DiskStorage, "append", no_room)
+        holding = asyncio.ensure_future(run.cell.hold(ACCOUNT, tokens(60)))
+        while not run.driver.is_ahead:
+            await asyncio.sleep(0)
+        run.end_attempt()
+        durable = asyncio.ensure_future(run.driver.durable())
+        await asyncio.sleep(0.05)
+        assert (holding.done(), durable.done(), performed) == (False, False, [])
+        assert (run.driver.journal.journal.last_index, run.dispatch) == (index, first)
+    await asyncio.gather(holding, durable)
+    assert [type(command) for command in performed] == [msg.Finish]
+    replayed = RunMachine(run.state.plan, load=lambda ref: None, rng=random.Random(0)).run
+    for _, event in ev.recorded(run.driver.journal.journal):
+        replayed.apply(event)
+    assert (str(replayed.state), replayed.spent) == ("succeeded", run.state.spent)

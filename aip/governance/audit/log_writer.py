@@ -161,6 +161,10 @@ class LogWriter:
             self._check()
             return self._sync_locked()
 
+    def check(self) -> None:
+        """Raise `LogUnwritable` if the disk has failed under this writer."""
+        self._check()
+
     @property
     def note(self) -> str:
         """The last signed checkpoint."""
