@@ -2,8 +2,8 @@
 also keeps the recorded steps of durable work (`step_store.py`).
 
 Every answer was journaled before (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents may start
-in one second. Effects wait for the fsync, states for the write. Intents and outcomes of effects come in batches too, each with
-its own answer.
+in one second. Effects wait for the fsync, states for the write; with replicas both wait for a majority. Intents and
+outcomes of effects come in batches too, each with its own answer.
 
 A cell activates an agent for itself, and only the cell that holds an agent saves and releases it (B6). Effects are begun by
 that cell, or by the effect gateway, which has verified the cell's stamp.
@@ -83,8 +83,8 @@ class CheckpointShard(Process):
         self.methods.update(
             # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
             activate=self._activate if self.replicas is None else self._durably(self._activate),
-            save=self._save,
             writable=rpc(self._writable),
+            save=self._save if self.replicas is None else self._durably(self._save),
             release=self._release,
             steps=self._steps.serve,
             forget_transcripts=rpc(self._steps.forget_runs),

@@ -18,6 +18,7 @@ from aip.governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from aip.settings import Home
 
 Json = dict[str, Any]
+REPLICATED_WITHIN_S = 5.0  # The order is in force meanwhile; only its report waits (semantics C6).
 
 
 class KillService:
@@ -41,7 +42,12 @@ class KillService:
 
         if local:
             report |= asdict(kill_enforcement.kill_processes(home, meant))
-        return report | kill_report.behind(home, meant, report.get("killed", ()), now)
+        report |= kill_report.behind(home, meant, report.get("killed", ()), now)
+        if home.is_replicated:
+            from .launch.replicas import is_confirmed
+
+            report["replicated"] = is_confirmed(home, REPLICATED_WITHIN_S)
+        return report
 
     def lift(self, target: str, reason: str, operator: str) -> Json:
         """Lift an order where one signature is enough: the operator's, whose key is made on first use."""

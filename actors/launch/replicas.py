@@ -152,6 +152,23 @@ async def _flush(platform: PlatformRecord, patience_s: float, on_progress: Progr
         peers.close()
 
 
+def is_confirmed(home: Home, within_s: float) -> bool:
+    """Whether a majority has all files after at most this long. False while no platform runs."""
+
+    async def flush(platform: PlatformRecord) -> None:
+        with closing(Peers(sockets_of(platform))) as peers:
+            await asyncio.wait_for(peers.request(REPLICATOR, "flush"), within_s)
+
+    if (platform := find(home)) is None:
+        return False
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(asyncio.run, flush(platform)).result()
+    except (AIPError, NotSent, CellLost, OSError):
+        return False
+    return True
+
+
 def send_rest(platform: PlatformRecord, on_progress: Progress) -> None:
     """Have the audit log signed and the last changes replicated, before a platform ends."""
 

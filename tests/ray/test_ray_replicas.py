@@ -121,15 +121,19 @@ def test_without_a_majority_requests_end_in_a_retryable_error_and_kill_works(aip
     aip("project", "create", "beta")
     with connect(aip.home) as platform, ThreadPoolExecutor() as threads:
         platform.ask("orchestrator", "want_bank")
+        counter = platform.deploy(AGENTS, "agents:Counter/waits")
+        assert platform.call(counter, "add", {"amount": 1}) == 1
         frozen = [pids(platform)[name] for name in list(whole(aip))[1:]]
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
         try:
-            aip("kill", "counter/gone", "--reason", "no majority is needed")
+            saving = threads.submit(platform.call, counter, "add", {"amount": 1})
+            assert not aip.json("kill", "counter/gone", "--reason", "no majority is needed")["replicated"]
             signing = threads.submit(platform.ask, "audit", "checkpoint")
             aip("bank", "deposit", "beta", 1, "--id", "once", code=7)
             assert isinstance(signing.exception(), NoMajority)
             assert signing.exception().retryable
+            assert not saving.done() or saving.exception(), "a checkpoint needs the majority (C2)"
             assert not aip.json("consensus", "status", code=7)["holds"]
             until(lambda: len(platform.status()["kill_orders"]) == 2)
             log = log_path(aip.home.audit)
@@ -158,7 +162,7 @@ def test_a_restored_home_has_all_that_was_acknowledged(aip: CommandLine, tmp_pat
     with connect(home) as platform:
         run = platform.submit(tmp_path / "code" / "plan.yaml", {})
         until(lambda: platform.run(run)["gates"])
-    aip("kill", "counter/stays", "--reason", "outlives the disk")
+    assert "replicated" in aip.json("kill", "counter/stays", "--reason", "outlives the disk")
     aip("project", "create", "gamma")
     aip("bank", "deposit", "gamma", 7)
     aip("memory", "add", "ada", "Ada likes gooseberries")

@@ -120,6 +120,8 @@ def _raise(session: Session, target: str, level: str, rate: float, reason: str, 
         session.say(text.line(f"similar names  {', '.join(order['near'])}"))
     for gateway in order["unsettled"]:
         session.say(text.line(f"{gateway} is stuck in an effect, and may still commit it"))
+    if order.get("replicated") is False:
+        session.say("the replicas have not confirmed it: raise it again if this machine's disk is lost")
     for name in order.get("killed", []):
         session.say(text.line(f"ended  {name}"))
     for name in order.get("left", []):
