@@ -89,9 +89,14 @@ def up(home: Home, wanted: Deployment) -> None:
             _in_ray(home, "up", json.dumps(asdict(former)))
         _check_ports(home, wanted)
         raise
+    write(home, wanted)
+
+
+def write(home: Home, deployed: Deployment) -> None:
+    """Record the gateway of the running platform, for `read`."""
     running = launcher.find(home)
     assert running is not None
-    data = json.dumps({"platform_id": running.platform_id, **asdict(wanted)}).encode()
+    data = json.dumps({"platform_id": running.platform_id, **asdict(deployed)}).encode()
     record.write_private(record_path(home), data)
 
 

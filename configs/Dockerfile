@@ -30,4 +30,5 @@ ENV PATH=/opt/aip/bin:$PATH \
 # The platform's journals: without a volume they end with the container.
 VOLUME /var/lib/aip
 ENTRYPOINT ["tini", "--"]
-CMD ["aip", "version"]
+# `aip up --foreground --gateway 0.0.0.0:8000` also opens the gateway. Pods of configs/kubernetes run `aip cluster pod`.
+CMD ["aip", "up", "--foreground"]

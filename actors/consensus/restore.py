@@ -39,6 +39,7 @@ MAJORITY_WITHIN_S = 60.0
 SAY_EVERY_S = 2.0
 NAMED_MAX = 20
 TO_BRING = "to-bring.txt"
+SET_ASIDE = "set-aside"
 AUDIT_KEY = "keys/audit.key"
 NEVER_COMPLETE = "the replicas never had a complete copy of a data directory"
 
@@ -67,7 +68,7 @@ async def restore_home(
     record = msgspec.structs.replace(record, tokens=(claim.token,))
     write_group(home, msgspec.structs.replace(record, unfinished=RESTORE))
     index, table = await _read(group, claim)
-    if aside := _set_aside(home):
+    if aside := set_aside(home):
         say(f"the files that this data directory had are in {home.root / aside}")
     files = {path: file for path, file in table.files.items() if _is_copied(path)}
     await _write_files(home, files, group, index, say)
@@ -129,9 +130,9 @@ def _require_keys(home: Home, table: FileTable) -> None:
         )
 
 
-def _set_aside(home: Home) -> str:
+def set_aside(home: Home) -> str:
     """Move away all that the replicas replace, and what was derived from it. Returns the folder, if there was anything."""
-    aside = f"set-aside/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.urandom(2).hex()}"
+    aside = f"{SET_ASIDE}/{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.urandom(2).hex()}"
     paths = list(_replaced(home.root, ""))
     for path in paths:
         _make_parents(home.root / aside / path)

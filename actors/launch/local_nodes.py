@@ -203,8 +203,12 @@ def _wait_until_ready(
     raise _failed(f"node {node.number} was not ready after {timeout_s:g} s", node)
 
 
+def log_tail(node: LocalNode) -> list[str]:
+    return (Path(node.folder) / "node.log").read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+
+
 def _failed(text: str, node: LocalNode) -> PlatformUnavailable:
-    lines = (Path(node.folder) / "node.log").read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+    lines = log_tail(node)
     return PlatformUnavailable("\n".join([text, *lines]), hint="run `aip doctor`", log_tail=lines)
 
 

@@ -46,7 +46,7 @@ class ManifestInvalid(AIPError):
     """,
 )
 def cluster() -> None:
-    """Write, check and launch clusters, with `ray up` or KubeRay: render, check, launch.
+    """Write, check and launch clusters, with `ray up` or Kubernetes: render, check, launch, pod.
 
     `ray up` starts machines on AWS or Google Cloud, or uses your own hosts.
     """
@@ -235,6 +235,49 @@ def launch(file: Path | None, yes: bool, **options: Any) -> None:
         session.say(f"      ray down -y {manifest}   ends the cluster")
 
     show_value(session, {"manifest": str(manifest), "token": str(folder / "token")}, show)
+
+
+@cluster.command(
+    "pod",
+    examples="""
+    aip cluster pod
+    aip cluster pod --port 8080 --slots 500
+    """,
+)
+@click.option(
+    "--lease",
+    envvar="AIP_LEASE",
+    required=True,
+    help="The name of the Lease, and of the Secret for keys (default: AIP_LEASE).",
+)
+@click.option("--name", envvar="AIP_POD", required=True, help="The name of this pod (default: AIP_POD).")
+@click.option("--ip", envvar="AIP_POD_IP", required=True, help="Its IPv4 address (default: AIP_POD_IP).")
+@click.option(
+    "--port", type=click.IntRange(1, 65_535), default=8000, show_default=True, help="The gateway's port."
+)
+@click.option(
+    "--slots",
+    type=click.IntRange(1),
+    default=2000,
+    show_default=True,
+    help="The number of agents that this pod takes.",
+)
+@click.option(
+    "--settings",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="/etc/aip",
+    show_default=True,
+    help="A folder whose aip.yaml, gateway.yaml and projects.json the head takes when they change.",
+)
+def pod(lease: str, name: str, ip: str, port: int, slots: int, settings: Path) -> None:
+    """Be one of three or more equal pods of Kubernetes that are one platform.
+
+    This is the command of configs/kubernetes/deployment.yaml. The pod that holds the Lease is the head, and the others are its
+    nodes. It logs to stderr, and ends in good order on SIGTERM.
+    """
+    from ..pod.supervisor import Pod, run
+
+    run(Pod(name, ip, port, lease, slots, current_session().home, settings))
 
 
 def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:

@@ -1,57 +1,57 @@
-# The architecture guide's Deployment: three replicas that answer at port 8000. Not run on Kubernetes; checked against its definitions.
+# The architecture guide's deployment: three equal pods that are one platform, and answer at port 8000 (docs/operate/kubernetes.md).
 #
-# Each replica is a platform of its own, with agents and runs of its own, and its state is lost with its pod. That suits
-# stateless agents. For one platform that grows and keeps its state, see configs/kuberay/.
+#   kubectl apply -f configs/kubernetes/deployment.yaml
 #
-# All replicas read projects, members, keys and the issuers of gateway.yaml from one secret. Create it on any machine:
-#
-#   export AIP_HOME=$PWD/access
-#   aip project create acme
-#   aip project key acme --for user:ada --role operator     # shows the key, once
-#   kubectl create secret generic aip-gateway --from-file=access/state/projects.json     # and --from-file=gateway.yaml
+# It is a StatefulSet, because each pod keeps a replica of the platform's state on a volume of its own.
 apiVersion: apps/v1
-kind: Deployment
+kind: StatefulSet
 metadata:
   name: agent-infrastructure
   labels: {app: aip}
 spec:
   replicas: 3
+  serviceName: agent-infrastructure
+  podManagementPolicy: Parallel # No pod is ready alone. A rollout still replaces one at a time.
+  minReadySeconds: 5
   selector:
     matchLabels: {app: aip}
-  strategy:
-    rollingUpdate: {maxUnavailable: 0, maxSurge: 1} # A rollout never reduces the number of ready replicas.
   template:
     metadata:
       labels: {app: aip}
     spec:
-      terminationGracePeriodSeconds: 60 # 5 s for Kubernetes to stop sending requests, the rest for `aip down`.
+      serviceAccountName: agent-infrastructure
+      terminationGracePeriodSeconds: 60
+      securityContext: {fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
+      affinity:
+        podAntiAffinity: # Replicas on one machine are lost together.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: aip}
       containers:
         - name: aip
-          image: aip:latest
-          command: [bash, -c]
-          args:
-            - |
-              mkdir -pm 700 $AIP_HOME/state
-              ln -sf /etc/aip/projects.json $AIP_HOME/state/ # A link, so that revoking a key in the secret takes effect here.
-              ln -sf /etc/aip/gateway.yaml $AIP_HOME/
-              trap 'sleep 5; aip down' TERM
-              aip up --idle-stop 365d && aip gateway up --host 0.0.0.0 --port 8000 || exit 1
-              sleep infinity & wait
+          image: aip:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [aip, cluster, pod]
+          env:
+            - {name: AIP_HOME, value: /var/lib/aip/home} # The replica is beside it, in home.nodes.
+            - {name: AIP_LEASE, value: agent-infrastructure}
+            - {name: AIP_POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: AIP_POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:
             - {name: http, containerPort: 8000}
-          startupProbe: # Ray and the actors take some ten seconds, on a busy machine a minute.
+          readinessProbe: # Whether the platform answers, and this pod's replica has caught up.
             httpGet: {path: /v1/ready, port: http}
             periodSeconds: 2
-            failureThreshold: 90
-          readinessProbe: # Whether the platform behind the gateway answers.
-            httpGet: {path: /v1/ready, port: http}
-            periodSeconds: 5
-          livenessProbe: # Whether the gateway itself does.
-            httpGet: {path: /v1/health, port: http}
+            timeoutSeconds: 5
+          livenessProbe: # A pod that waits for a head is alive, and the next head needs its replica.
+            tcpSocket: {port: http}
             periodSeconds: 10
-            failureThreshold: 6
+            failureThreshold: 12
           resources:
-            requests: {cpu: "1", memory: 2Gi}
+            requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 4Gi}
           securityContext:
             runAsNonRoot: true
@@ -62,14 +62,20 @@ spec:
             seccompProfile: {type: Unconfined}
             appArmorProfile: {type: Unconfined}
           volumeMounts:
-            - {name: home, mountPath: /var/lib/aip}
+            - {name: data, mountPath: /var/lib/aip}
             - {name: gateway, mountPath: /etc/aip, readOnly: true}
             - {name: shared-memory, mountPath: /dev/shm} # Ray's objects; a container's own 64 MiB are too few.
-      securityContext: {fsGroup: 1000}
       volumes:
-        - {name: home, emptyDir: {}}
-        - {name: gateway, secret: {secretName: aip-gateway, defaultMode: 0440}} # Hashes of keys; of a pod's own group.
+        - name: gateway # projects.json, gateway.yaml and aip.yaml.
+          secret: {secretName: aip-gateway, optional: true, defaultMode: 0440}
         - {name: shared-memory, emptyDir: {medium: Memory, sizeLimit: 1Gi}}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi} # The head has the state twice: its data directory, and its replica.
 ---
 apiVersion: v1
 kind: Service
@@ -78,6 +84,53 @@ metadata:
   labels: {app: aip}
 spec:
   selector: {app: aip}
-  sessionAffinity: ClientIP # Replicas share no state, so a client must stay with one.
   ports:
     - {name: http, port: 80, targetPort: http}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: aip}
+---
+# Its holder is the head.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+---
+# The head keeps the platform's keys and secrets in it, for its successor.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+rules:
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [agent-infrastructure], verbs: [get, update]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [agent-infrastructure], verbs: [get, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: agent-infrastructure
+  labels: {app: aip}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: agent-infrastructure}
+subjects:
+  - {kind: ServiceAccount, name: agent-infrastructure}

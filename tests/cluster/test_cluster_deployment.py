@@ -1,64 +1,83 @@
-"""The Deployment of configs/kubernetes: its pods, and access to all of them."""
+"""The manifest of configs/kubernetes, and the commands in its pods. `scripts/cluster/kubernetes` runs it."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
-import time
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from aip.actors.launch.drain import DRAIN_S, OTHER_STEPS_S
+from aip.actors.launch.volume import IN_POD
+from aip.cli.cluster import pod as command
 from aip.cluster import problems_of
-from aip.gateway.settings import load
-from aip.projects import KeyRefused, ProjectStore, Role
-from aip.projects.project import mint, proven
-from aip.settings import Home
+from aip.settings import VERSION
 
-FILE = Path(__file__).parents[2] / "configs" / "kubernetes" / "deployment.yaml"
-
-
-def pod() -> Any:
-    return next(yaml.safe_load_all(FILE.read_text()))["spec"]["template"]["spec"]
+CONFIGS = Path(__file__).parents[2] / "configs"
+TEXT = (CONFIGS / "kubernetes" / "deployment.yaml").read_text()
+KINDS: dict[str, Any] = {document["kind"]: document for document in yaml.safe_load_all(TEXT)}
+POD = KINDS["StatefulSet"]["spec"]["template"]["spec"]
+CONTAINER = POD["containers"][0]
 
 
 def test_kubernetes_takes_it_by_its_own_definitions() -> None:
-    assert problems_of(FILE.read_text()) == []
-    misspelt = (
-        FILE.read_text().replace("sessionAffinity", "sessionAfinity").replace("replicas: 3", "replicas: x")
-    )
+    assert problems_of(TEXT) == []
+    misspelt = TEXT.replace("resourceNames", "resourceName", 1).replace("replicas: 3", "replicas: x")
     assert [problem.partition(":")[0] for problem in problems_of(misspelt)] == [
-        "Deployment spec.replicas",
-        "Service spec",
+        "StatefulSet spec.replicas",
+        "Role rules.0",
     ]
 
 
-def test_one_secret_has_the_access_keys_of_all_pods(tmp_path: Path) -> None:
-    """As its comment has it made, mounted, and changed while pods run."""
-    mounted = next(one for one in pod()["containers"][0]["volumeMounts"] if one["name"] == "gateway")[
-        "mountPath"
-    ]
-    before, started, _ = pod()["containers"][0]["args"][0].partition("trap ")
-    assert started, "the home is furnished before anything starts"
-    source, secret = Home(tmp_path / "home"), tmp_path / "secret"
-    record, key = mint("default", Role.OPERATOR, "user:ada", time.time())
-    with ProjectStore(source).changed(lambda changes: None) as page:
-        page.add_key(record)
-    secret.mkdir()
-    secret.joinpath("projects.json").write_bytes((source.state / "projects.json").read_bytes())
+def test_it_runs_the_image_that_the_dockerfile_names() -> None:
+    assert CONTAINER["image"] == f"aip:{VERSION}"
+    assert f"-t aip:{VERSION} " in (CONFIGS / "Dockerfile").read_text()
 
-    homes = [Home(tmp_path / name) for name in ("pod-0", "pod-1")]
-    for home in homes:
-        environment = {**os.environ, "AIP_HOME": str(home.root)}
-        furnish = ["bash", "-ec", before.replace(mounted, str(secret))]
-        subprocess.run(furnish, env=environment, check=True)
-        assert proven(key, ProjectStore(home).page().keys, time.time()).person == "user:ada"
-        assert load(home).issuers == (), "without a gateway.yaml in the secret"
 
-    secret.joinpath("new").write_text('{"format": 1}')
-    secret.joinpath("new").rename(secret / "projects.json")
-    for home in homes:
-        with pytest.raises(KeyRefused):
-            proven(key, ProjectStore(home).page().keys, time.time())
+def test_a_pod_has_all_that_its_command_needs_and_no_further_rights() -> None:
+    environment = {one["name"]: one.get("value") for one in CONTAINER["env"]}
+    assert {option.envvar for option in command.params if option.required} <= environment.keys()
+    name = environment["AIP_LEASE"]
+    assert KINDS["Lease"]["metadata"]["name"] == KINDS["Secret"]["metadata"]["name"] == name
+    assert [
+        (*rule["resources"], *rule["resourceNames"], *rule["verbs"]) for rule in KINDS["Role"]["rules"]
+    ] == [(kind, name, "get", "update") for kind in ("leases", "secrets")]
+    volume = next(one["mountPath"] for one in CONTAINER["volumeMounts"] if one["name"] == "data")
+    assert Path(environment["AIP_HOME"]).parent == Path(volume), (
+        "the replica beside the home is on the volume"
+    )
+    assert POD["terminationGracePeriodSeconds"] > DRAIN_S + OTHER_STEPS_S
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        (
+            "project create acme",
+            "kubectl exec $(kubectl get lease one -o jsonpath={.spec.holderIdentity}) -- aip",
+        ),
+        ("up", "is not for this pod"),
+        ("cluster pod --name a --ip 10.0.0.1", "not a pod of Kubernetes"),
+        ("cluster pod --name a --ip fd00::1", "no IPv4 address"),
+        ("version", VERSION),
+    ],
+)
+def test_commands_that_would_go_astray_in_a_pod_are_refused(
+    tmp_path: Path, words: str, expected: str
+) -> None:
+    environment = {name: value for name, value in os.environ.items() if name != IN_POD}
+    done = subprocess.run(
+        [sys.executable, "-m", "aip.cli", *words.split(), "-o", "json"],
+        env=environment | {"AIP_HOME": str(tmp_path / "home"), "AIP_LEASE": "one", "AIP_CONTEXT": "local"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert expected in json.dumps(json.loads(done.stdout or done.stderr))
+    assert bool(done.returncode) == (words != "version")
+    assert not (tmp_path / "home").exists()

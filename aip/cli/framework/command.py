@@ -16,6 +16,7 @@ error names the command to type (`SUGGESTIONS`).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -205,6 +206,10 @@ class Command(click.Command):
             from .platforms import refuse_if_local_only
 
             refuse_if_local_only(ctx.command_path.split()[1:], context)
+        elif lease := os.environ.get("AIP_LEASE"):
+            from .in_pod import refuse_in_pod
+
+            refuse_in_pod(ctx.command_path.split()[1:], ctx.ensure_object(Session).home, lease)
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -203,6 +203,10 @@ def refuse_if_local_only(words: Sequence[str], context: str) -> None:
         )
 
 
+def needs_platform(words: Sequence[str]) -> bool:
+    return not _matches(words, WITHOUT_PLATFORM)
+
+
 def _matches(words: Sequence[str], commands: frozenset[str]) -> bool:
     return bool({" ".join(words[:count]) for count in (1, 2, 3)} & commands)
 

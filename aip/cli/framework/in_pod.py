@@ -1,0 +1,32 @@
+"""Refuses commands that would act on the wrong data directory in a pod of `aip cluster pod`, or beside its supervisor."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...errors import PlatformUnavailable, UsageError
+from ...settings import Home
+
+ANYWHERE = ("cluster", "doctor")
+OF_SUPERVISOR = ("up", "down", "dev", "gateway", "restore")
+
+
+def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
+    """Raises `UsageError`, and `PlatformUnavailable` in a pod that is not the head."""
+    from aip.actors.launch.running import find
+
+    from .platforms import needs_platform
+
+    command = " ".join(words)
+    if not words or words[0] in ANYWHERE or not needs_platform(words):
+        return
+    if words[0] in OF_SUPERVISOR:
+        raise UsageError(
+            f"`aip {command}` is not for this pod, which starts and ends the platform and its gateway itself",
+            hint="restart the pods instead: kubectl rollout restart statefulset -l app=aip",
+        )
+    if find(home) is None:
+        head = f"$(kubectl get lease {lease} -o jsonpath={{.spec.holderIdentity}})"
+        raise PlatformUnavailable(
+            "this pod is not the head of its platform", hint=f"kubectl exec {head} -- aip {command}"
+        )

@@ -1,0 +1,25 @@
+"""Equal pods of Kubernetes as one platform: `aip cluster pod` is the command of each.
+
+The holder of a Lease is the head, and runs the platform and its gateway. The other pods are its nodes. Three pods have a member
+of the Raft group on their volumes, and every pod forwards its port to the head's gateway.
+
+    state   until                                       then
+    node    the Lease has another holder                a node of that one
+            this pod takes the released or expired one  head: restore from a majority of the replicas, and start
+    head    the Lease has another holder                end the platform at once; node
+            the platform ends, or loses its majority    end it, release the Lease; node
+            SIGTERM                                     drain, release the Lease, exit
+
+The Lease only chooses who tries. Safety rests on the replicas: after a restore, no write of an earlier head is acknowledged
+(semantics C3). So a head keeps serving while the API server is away, when no other pod can take the Lease either.
+
+supervisor   the states above
+head         the process that starts the platform, and serves its gateway
+messages     between the two
+lease        the Lease, and the notes of the head in it
+node         the Ray node of a pod that is not the head
+keys         keys and secrets, which replicas never have, in a Secret
+mounted      settings and access keys from a folder that an operator mounts
+forwarder    the port of a pod
+api          the requests to Kubernetes
+"""
