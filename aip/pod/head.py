@@ -83,6 +83,7 @@ def run(start: Start) -> None:
         # These are made on first use otherwise, and might sign before the Secret has them.
         identity_key(home)
         issuing_key(home)
+        _progress("opening the gateway")
         _serve(start, platform, mounted)
 
 
