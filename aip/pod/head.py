@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import getpass
+import importlib
 import signal
 import sys
 import threading
@@ -45,6 +46,8 @@ from .mounted import MountedFiles
 
 REPORT_EVERY_S = 1.0
 ANSWER_WITHIN_S = 5.0
+# The gateway imports these only while it opens.
+LATE_IMPORTS = ("aip.protocols.mcp.server", "aip.protocols.a2a.server", "aip.protocols.acp.server")
 
 
 def report_of(group: Mapping[str, Any]) -> Report:
@@ -128,6 +131,8 @@ async def _gateway(platform: Platform, ip: str, listening: Future[None], ending:
 def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
+        for module in LATE_IMPORTS:
+            importlib.import_module(module)
         if start := sys.stdin.buffer.read():  # Empty if the supervisor has ended.
             run(msgspec.json.decode(start, type=Start))
     except KeyboardInterrupt:
