@@ -240,8 +240,7 @@ def launch(file: Path | None, yes: bool, **options: Any) -> None:
 @cluster.command(
     "pod",
     examples="""
-    aip cluster pod
-    aip cluster pod --port 8080 --slots 500
+    aip cluster pod --lease agent-infrastructure --name agent-infrastructure-0 --ip 10.244.0.4
     """,
 )
 @click.option(

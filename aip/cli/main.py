@@ -145,7 +145,7 @@ SECTIONS = {
         ),
         "cluster": Listed(
             "cluster:cluster",
-            "Write, check and launch clusters, with `ray up` or KubeRay: render, check, launch.",
+            "Write, check and launch clusters, with `ray up` or Kubernetes: render, check, launch, pod.",
         ),
         "consensus": Listed(
             "consensus:consensus",
