@@ -1,4 +1,4 @@
-"""The checks of `scripts/cluster/kubernetes` notice a loss. No test starts a cluster."""
+"""The checks of `scripts/cluster/kubernetes` notice a loss, and use the manifest's names. No test starts a cluster."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
 BOOKED = {"state": "done", "answer": "booked"}
@@ -23,6 +24,18 @@ def checks(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def broken(report: Any) -> list[str]:
     return [promise for promise, held in report.promises.items() if not held]
+
+
+def test_the_script_uses_the_names_of_the_manifest(checks: Any) -> None:
+    text = (ROOT / "configs" / "kubernetes" / "deployment.yaml").read_text()
+    kinds = {document["kind"]: document for document in yaml.safe_load_all(text)}
+    names = {kinds[kind]["metadata"]["name"] for kind in ("StatefulSet", "Service", "Lease")}
+    assert names == {checks.platform.NAME}
+    spec = kinds["StatefulSet"]["spec"]
+    assert spec["replicas"] == len(checks.platform.PODS)
+    assert spec["selector"]["matchLabels"] == {"app": "aip"}
+    assert [claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"]] == ["data"]
+    assert [container["name"] for container in spec["template"]["spec"]["containers"]] == ["aip"]
 
 
 @pytest.mark.parametrize(
