@@ -144,7 +144,7 @@ def stored_run(home: Home, run: str) -> Json:
             "critical_path": [],
             "version": -1,
         }
-    return {**view, "outputs": None, "version": -1}
+    return {**view, "version": -1}
 
 
 def last_view(home: Home, run: str) -> Json | None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from ..errors import NotFound
+from ..errors import AIPError, NotFound
 from ..runtime import codec
 from ..runtime.journal import open_copy
 from ..settings import DEFAULT_LIMITS
@@ -18,6 +19,7 @@ from .drawing import drawing
 from .parse import parse
 from .plan import Plan
 from .run import RunMachine
+from .run_lifecycle import RunState
 from .run_values import Load
 from .run_view import view
 from .task_detail import TaskValues, task_detail, task_of, task_values
@@ -32,9 +34,15 @@ def journaled_events(folder: Path, after: int = 0) -> Iterator[dict[str, Any]]:
 
 
 def journaled_view(folder: Path, artifacts: Path) -> dict[str, Any] | None:
-    """The view of the run in this folder; None before it was accepted."""
+    """The view of the run in this folder, with its outputs if it has succeeded; None before it was accepted."""
     machine = _machine(folder, artifacts)
-    return None if machine is None else view(machine)
+    if machine is None:
+        return None
+    outputs = None
+    if machine.run.state is RunState.SUCCEEDED:
+        with suppress(AIPError):  # A run whose artifacts are lost is still listed, and can be removed.
+            outputs = machine.outputs()
+    return {**view(machine), "outputs": outputs}
 
 
 def journaled_files(folder: Path, artifacts: Path) -> dict[str, str]:
