@@ -34,7 +34,7 @@ from aip.errors import (
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
-from aip.ids import key_of
+from aip.ids import is_well_known, key_of
 from aip.runtime import codec
 from aip.runtime.caller_log import LogReader
 from aip.runtime.calls import Listener
@@ -212,6 +212,7 @@ class ClientCell:
         """
         if self.gate.is_closed:
             timeout_s = await self.gate.admit(timeout_s)
+        await self._catch_up(target)
         fields |= self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = encode_answers(answers)
@@ -252,6 +253,7 @@ class ClientCell:
         `answers` may be encoded already.
         """
         timeout_s = await self.gate.admit(timeout_s)
+        await self._catch_up(target)
         fields |= self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
@@ -408,6 +410,12 @@ class ClientCell:
                 adopt(self._placement, self._cell, await self._join())
             except PlatformUnavailable:
                 continue  # The orchestrator restarts for longer than usual. Calls meanwhile end in an error.
+
+    async def _catch_up(self, target: str) -> None:
+        """Ask for the membership if it lacks the target's type: the push that has a new type may be late, or lost."""
+        kind = target.partition("/")[0]
+        if kind not in self._placement.membership.types and not is_well_known(kind):
+            adopt(self._placement, self._cell, await self._join())
 
     async def _membership(self, payload: bytes) -> bytes:
         adopt(self._placement, self._cell, payload)

@@ -4,21 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
-from processes_kit import POOL, Waiter, processes
+from processes_kit import POOL, Root, Waiter, processes
 
 from aip.actors.client_cell import ClientCell
 from aip.actors.platform_keys import credentials_of
+from aip.errors import NotFound
 from aip.governance.kill import Fence
+from aip.runtime.placement import Membership
 
 WAITER = f"waiter@{POOL}/live.1"
 
 
 @pytest.fixture
 async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ClientCell]:
+    async with joined(tmp_path, monkeypatch) as cell:
+        yield cell
+
+
+@asynccontextmanager
+async def joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ClientCell]:
     async with processes(tmp_path, 1, monkeypatch) as made:
         home = made.site.home
         cell = ClientCell(
@@ -64,3 +73,17 @@ async def test_a_stream_ends_at_the_agent_when_its_reader_leaves(client: ClientC
     async with asyncio.timeout(10):
         while "left early" not in Waiter.stopped:
             await asyncio.sleep(0.01)
+
+
+async def test_a_client_that_missed_a_push_finds_a_new_type(monkeypatch, tmp_path) -> None:
+    before, join = [msgspec.msgpack.encode(Membership(0, {}, {}))], Root._join
+
+    async def outdated_at_first(root: Root, name: str) -> bytes:
+        return before.pop() if before else await join(root, name)
+
+    monkeypatch.setattr(Root, "_join", outdated_at_first)
+    async with joined(tmp_path, monkeypatch) as client:
+        assert not client.placement.membership.types
+        assert await client.call(WAITER, "count", {"to": 2}, 10.0) == 2
+        with pytest.raises(NotFound):
+            await client.call(f"nobody@{POOL}/1", "count", {}, 10.0)
