@@ -68,7 +68,7 @@ def test_what_is_held_can_be_paid_once_and_in_part() -> None:
     do(books, books.hold(Entry("h", 1.0, ACME, BETA, 700, until=10.0)))
     with pytest.raises(NoFunds):
         books.hold(Entry("i", 1.0, ACME, BETA, 301, until=10.0))
-    with pytest.raises(UsageError, match="more than the 700 held"):
+    with pytest.raises(UsageError, match="more than the 700 reserved"):
         books.post("h", 701, 2.0)
     assert do(books, books.post("h", 200, 2.0)) == 1
     assert do(books, books.post("h", 200, 3.0)) == 0
