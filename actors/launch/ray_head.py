@@ -175,18 +175,15 @@ def is_free(port: int) -> bool:
 def head_environment(
     home: Home, platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
+    environment = _environment(platform, options, inherited)
     # With glibc's default, a heap for each of Ray's threads, the orchestrator grows three times as fast (`leftovers.py`).
-    one_heap = {"MALLOC_ARENA_MAX": "1"}
-    return (
-        one_heap
-        | _environment(platform, options, inherited)
-        | {
-            "RAY_START_HOOK": "aip.actors.launch.ray_head.trim_head",
-            "AIP_HOME": str(home.root),
-            "AIP_INTERPRETER": sys.executable,  # For `aip` in a Ray job, whose PATH is that of the caller.
-            worker.FORK_SERVER: fork_server_socket(platform.temp_dir),
-        }
-    )
+    environment.setdefault("MALLOC_ARENA_MAX", "1")
+    return environment | {
+        "RAY_START_HOOK": "aip.actors.launch.ray_head.trim_head",
+        "AIP_HOME": str(home.root),
+        "AIP_INTERPRETER": sys.executable,  # For `aip` in a Ray job, whose PATH is that of the caller.
+        worker.FORK_SERVER: fork_server_socket(platform.temp_dir),
+    }
 
 
 def node_environment(

@@ -85,7 +85,7 @@ Script = Entry | Callable[[dict[str, Any]], Entry]
 
 class Server:
     def __init__(self, script: list[Script]) -> None:
-        self._script = script
+        self.script = script
         self._lock = threading.Lock()
         self.requests: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
@@ -100,7 +100,7 @@ class Server:
 
     def next(self, body: dict[str, Any], headers: dict[str, str]) -> Entry:
         with self._lock:
-            entry = self._script[min(len(self.requests), len(self._script) - 1)]
+            entry = self.script[min(len(self.requests), len(self.script) - 1)]
             self.requests.append(body)
             self.headers.append(headers)
         return entry(body) if callable(entry) else entry

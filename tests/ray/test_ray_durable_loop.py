@@ -20,7 +20,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from ray_kit import kill9, pids, until
 from rewording_model import MODEL_CALLS, TOOLS, rewording, step_of
-from scripted_server import USAGE, Reply, scripted
+from scripted_server import USAGE, Reply, Server, scripted
 
 from aip.actors.launch import launcher, processes
 from aip.client import Platform, connect
@@ -35,9 +35,9 @@ STEPS = ("model 0", "order", "model 1", "ticket", "model 2", "approval", "refund
 VICTIMS = ("cell", "model", "run", "shard", "ray")  # `model` is the cell of the model's agent.
 AGENTS = {
     "LLMAgent": "loop_agents:Support",
-    "pydantic-ai": "loop_frameworks:pydantic_support",
-    "openai-agents": "loop_frameworks:openai_support",
-    "langgraph": "loop_frameworks:graph_support",
+    "pydantic-ai": "loop_pydantic:support",
+    "openai-agents": "loop_openai:support",
+    "langgraph": "loop_graph:support",
 }
 OUTPUT_TOKENS = 50
 PLAN = """
@@ -111,13 +111,21 @@ def own() -> Iterator[Target]:
         shutil.rmtree(home.root, ignore_errors=True)
 
 
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    """One address for all cases: a plan with another one is new code, which is inspected and imported again."""
+    with scripted() as server:
+        server.http.handle_error = lambda *_: None  # A killed client reads no answer.
+        yield server
+
+
 @pytest.fixture(autouse=True)
 def no_plans_module_before_the_sdks(monkeypatch):
     """Tests of the examples put folders with an agents.py on the path, which `submit` hands on."""
     monkeypatch.setattr(sys, "path", [one for one in sys.path if not (Path(one) / "agents.py").is_file()])
 
 
-def prove(target: Target, folder: Path, agent: str, kills: dict[str, str]) -> None:
+def prove(target: Target, server: Server, folder: Path, agent: str, kills: dict[str, str]) -> None:
     """Run the loop to its end with these kills, and check what the server has counted."""
     outside, approved = Outside(kills), []
     shutil.copytree(Path(__file__).parent / "agents_loop", folder, dirs_exist_ok=True)
@@ -135,12 +143,11 @@ def prove(target: Target, folder: Path, agent: str, kills: dict[str, str]) -> No
             approved.append(gate["question"])
         return view if view["state"] in ("succeeded", "failed") else None
 
-    with scripted(outside) as server:
-        server.http.handle_error = lambda *_: None  # A killed client reads no answer.
-        plan = PLAN.format(url=server.url, agent=AGENTS[agent], output_tokens=OUTPUT_TOKENS)
-        (folder / "plan.yaml").write_text(plan)
-        run = target.platform.submit(folder / "plan.yaml", {})
-        view = until(ended, 500)
+    server.script[:] = [outside]
+    plan = PLAN.format(url=server.url, agent=AGENTS[agent], output_tokens=OUTPUT_TOKENS)
+    (folder / "plan.yaml").write_text(plan)
+    run = target.platform.submit(folder / "plan.yaml", {})
+    view = until(ended, 500)
     assert not outside.kills, view["error"]
 
     (refund,) = [request for step, request in outside.steps if step == "refund"]
@@ -176,8 +183,14 @@ def reservation(request: dict[str, Any]) -> int:
     return most.tokens
 
 
-def test_a_loop_whose_shard_cell_and_run_are_killed_pays_the_approved_refund_once(platform, tmp_path):
-    prove(Target(platform), tmp_path, "LLMAgent", {"order": "shard", "model 2": "cell", "model 3": "run"})
+def test_a_loop_whose_shard_cell_and_run_are_killed_pays_the_approved_refund_once(platform, server, tmp_path):
+    prove(
+        Target(platform),
+        server,
+        tmp_path,
+        "LLMAgent",
+        {"order": "shard", "model 2": "cell", "model 3": "run"},
+    )
 
 
 @pytest.mark.nightly
@@ -185,5 +198,5 @@ def test_a_loop_whose_shard_cell_and_run_are_killed_pays_the_approved_refund_onc
 @pytest.mark.parametrize("victim", VICTIMS)
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("agent", AGENTS)
-def test_a_kill_at_any_step_repeats_that_step_at_most(own, tmp_path, agent, step, victim):
-    prove(own, tmp_path, agent, {step: victim})
+def test_a_kill_at_any_step_repeats_that_step_at_most(own, server, tmp_path, agent, step, victim):
+    prove(own, server, tmp_path, agent, {step: victim})
