@@ -4,7 +4,8 @@ A process removes its page and socket when it leaves in good order, and a succes
 never come again, so without this each killed process would stay in every report of its node as a silent one.
 
 Ray never frees its record of an actor in the process that has started it (`HandleActorStateNotification` in its
-`actor_manager.cc`). These small records lie between large freed blocks, which the C library then neither reuses nor returns.
+`actor_manager.cc`). These small records lie between large freed blocks, which the C library does not return by itself. Only a
+restart frees the records, so the orchestrator makes one at `limits.ended_processes_max`.
 """
 
 from __future__ import annotations

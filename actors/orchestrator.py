@@ -117,6 +117,7 @@ class Orchestrator(Process):
         self.consensus: ConsensusGroup | None = None
         self._opening: asyncio.Lock | None = None
         self._drained: asyncio.Task[Drained] | None = None
+        self._ended_children = 0
         # After a restart by Ray, no other process calls `open`.
         threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
@@ -374,6 +375,7 @@ class Orchestrator(Process):
         if name == "audit":
             self.readiness.audit_log_changed()
         if living is None:
+            self._ended_children += 1
             self.quotas.cell_left(name)
         if self.consensus is not None:
             self.consensus.child_changed(name, is_alive=living is not None)
@@ -972,6 +974,16 @@ class Orchestrator(Process):
                     self._stop_platform()
                     return
                 self._used_at = now
+            is_busy = bool(self._accepting) or self._naming.locked() or self._drained is not None
+            if self._ended_children >= self.site.limits.ended_processes_max and not is_busy:
+                await self._restart()
+
+    async def _restart(self) -> None:
+        """Exit, to free Ray's records of ended actors. Ray starts the next orchestrator, which adopts all children."""
+        self.feed.note("process.recycled", self.name, {"ended_processes": self._ended_children})
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.feed.flush(), WATCH_EVERY_S)
+        os._exit(1)
 
     def _make_room(self, now: float) -> None:
         """End idle cells where other work waits for their slots: within a project's quota, and on nodes of each kind."""

@@ -19,6 +19,7 @@
 #  idle_pool_s: 120                       # Processes that have no agents this long end. [1 to 31622400]
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
+#  ended_processes_max: 10000             # The orchestrator restarts after so many, to free Ray's records. [1 to 1000000000]
 
 # Signers who may lower a kill order, and conditions that issue one automatically. Changes apply within a second.
 #kill:

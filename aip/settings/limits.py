@@ -90,6 +90,10 @@ class LimitSettings(Section):
             description="A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it.",
         ),
     ] = BY_DEFAULT.idle_stop_s
+    ended_processes_max: Annotated[
+        int,
+        Field(ge=1, le=10**9, description="The orchestrator restarts after so many, to free Ray's records."),
+    ] = BY_DEFAULT.ended_processes_max
 
     @model_validator(mode="after")
     def _a_warning_comes_first(self) -> Self:

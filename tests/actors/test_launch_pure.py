@@ -162,6 +162,12 @@ def test_the_head_inherits_no_ray_setting_of_the_caller(home: Home) -> None:
     assert environment["PATH"] == "/bin"
 
 
+def test_the_head_has_one_heap_unless_the_caller_says_otherwise(home: Home) -> None:
+    for inherited, heaps in (({}, "1"), ({"MALLOC_ARENA_MAX": "4"}, "4")):
+        environment = ray_head.head_environment(home, a_platform(home), ray_head.LaunchOptions(), inherited)
+        assert environment["MALLOC_ARENA_MAX"] == heaps
+
+
 def test_a_driver_gets_the_token_but_not_the_mark_of_the_platform(home: Home) -> None:
     environment = connect_environment(a_platform(home))
     assert environment["RAY_AUTH_TOKEN_PATH"].endswith("/token")
