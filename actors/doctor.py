@@ -301,7 +301,7 @@ def _disk(facts: Facts) -> Finding:
 
 def _growth(facts: Facts) -> Finding:
     if not facts.parts:
-        return Finding("growth", Status.OK, "the home holds no data yet")
+        return Finding("growth", Status.OK, "the data directory is still empty")
     sizes = "; ".join(
         f"{part.name} {size(part.size_bytes)}, +{size(part.bytes_a_day)} a day"
         + (f", kept {part.kept_days:g} days" if part.kept_days else "")

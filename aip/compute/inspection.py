@@ -80,10 +80,8 @@ def _inspected(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]
     found = _run(folder, entries)
     broken = {entry: answer["error"] for entry, answer in found.items() if "error" in answer}
     if broken:
-        problems = [
-            f"{entry}: {error['message'].removeprefix(f'{entry}: ')}"
-            for entry, error in sorted(broken.items())
-        ]
+        said = {entry: error["message"] for entry, error in sorted(broken.items())}
+        problems = [text if text.startswith(entry) else f"{entry}: {text}" for entry, text in said.items()]
         first = next(iter(broken.values()))
         where = {"location": first["location"]} if "location" in first else {}
         raise PlanInvalid("; ".join(problems), hint=first["hint"], entries=broken, **where)

@@ -99,8 +99,9 @@ def test_manifests_come_from_another_process_and_are_kept(folder, tmp_path):
 )
 def test_code_that_cannot_be_imported_says_why(folder, source, says):
     (folder / "agents.py").write_text(source)
-    with pytest.raises(PlanInvalid, match=says):
+    with pytest.raises(PlanInvalid, match=says) as raised:
         inspect_code(folder, ["agents:Greeter"])
+    assert "agents:Greeter: agents:Greeter" not in raised.value.message
 
 
 def test_signing_keys_of_people_stay_out_and_those_of_agents_do_not(folder, tmp_path_factory):
