@@ -1,5 +1,5 @@
 """`scripts/test`: the checks and the tests, in parts, of which two for each core run at a time. `--all` adds the parts in `SLOW`;
-`--nightly` runs those in `NIGHTLY` instead.
+`--nightly` runs those in `NIGHTLY` instead, one for each core.
 
 Parts begin in the order of `PARTS`. Their progress is printed as it comes, the rest of a part's output at its end. If the checks
 fail, the tests stop. A failed test with the mark `load_sensitive` (`tests/load_sensitive.py`) runs once more, alone, and then its
@@ -23,7 +23,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-AT_ONCE = 2 * max(2, len(os.sched_getaffinity(0)))  # The parts with many processes wait half of their time.
+CORES = max(2, len(os.sched_getaffinity(0)))
+AT_ONCE = 2 * CORES  # The parts with many processes wait half of their time.
 TESTS_FAILED = 1  # pytest's exit code. Any other than 0 means that it stopped early.
 INTERRUPTED = 130
 PROGRESS = re.compile(r"^(\S+|)\s*\[ *\d+%\]$|^check: ")
@@ -99,24 +100,24 @@ PARTS = (
 THOROUGH = ("--hypothesis-profile=search",)
 KILLS = "tests/ray/test_ray_durable_loop.py"
 NIGHTLY = (
-    Part("kills", ("-m", "nightly", KILLS, "-k", "LLMAgent or pydantic"), options=THOROUGH),
-    Part("more kills", ("-m", "nightly", KILLS, "-k", "not LLMAgent and not pydantic"), options=THOROUGH),
     Part("platforms", ("-m", "nightly", *(one for one in RAY if one != KILLS)), options=THOROUGH),
-    Part("without Ray", ("-m", "nightly", "tests", "--ignore=tests/ray"), computes=True, options=THOROUGH),
+    Part("kills", ("-m", "nightly", KILLS), options=THOROUGH),
+    Part("without Ray", ("-m", "nightly", "tests", "--ignore=tests/ray"), options=THOROUGH),
 )
 
 
 class Runner:
     """Runs parts in threads. `stop` ends those that run, and no further one begins."""
 
-    def __init__(self, parts: Sequence[Part]) -> None:
+    def __init__(self, parts: Sequence[Part], at_once: int) -> None:
+        self._at_once = at_once
         self.parts = list(parts)
         self.stopped = False
         self._waiting = deque(parts)
         self._lock = threading.Lock()
 
     def run(self) -> None:
-        threads = [threading.Thread(target=self._work, daemon=True) for _ in range(AT_ONCE)]
+        threads = [threading.Thread(target=self._work, daemon=True) for _ in range(self._at_once)]
         for thread in threads:
             thread.start()
         try:
@@ -220,9 +221,9 @@ def summary(parts: Sequence[Part]) -> list[str]:
     ]
 
 
-def run(parts: Sequence[Part], *notes: str) -> int:
+def run(parts: Sequence[Part], *notes: str, at_once: int = AT_ONCE) -> int:
     """Run the parts, and print the notes before the last lines. Returns the exit code."""
-    runner = Runner(parts)
+    runner = Runner(parts, at_once)
     try:
         runner.run()
         if runner.stopped:
@@ -241,7 +242,7 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     if "--nightly" in sys.argv:
-        return run(NIGHTLY)
+        return run(NIGHTLY, at_once=CORES)  # These have several nodes or platforms each, and hardly wait.
     if "--all" in sys.argv:
         return run((CHECKS, *SLOW, *(one for one in PARTS if one is not CHECKS)))
     return run(PARTS, "test: those marked slow were left out; `scripts/test --all` runs them too")

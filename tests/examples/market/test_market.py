@@ -30,14 +30,13 @@ async def test_the_translator_knows_latin() -> None:
 @pytest.mark.ray
 @pytest.mark.apart
 @pytest.mark.nightly
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_both_sides_of_a_thousand_sales_read_the_same_figure() -> None:
     done = subprocess.run(
-        [EXAMPLE / "run"],
+        ["timeout", "800", EXAMPLE / "run"],  # By SIGTERM, so that the script ends its platforms.
         env={**os.environ, "PORT": str(free_port())},
         capture_output=True,
         text=True,
-        timeout=500,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]

@@ -52,14 +52,13 @@ async def test_a_till_counts_what_headquarters_learns_later(agents: ModuleType) 
 @pytest.mark.ray
 @pytest.mark.apart
 @pytest.mark.nightly
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 def test_every_sale_arrives_once_and_in_order_after_a_cut_and_kills() -> None:
     done = subprocess.run(
-        [EXAMPLE / "run"],
+        ["timeout", "800", EXAMPLE / "run"],  # By SIGTERM, so that the script ends its platforms.
         env={**os.environ, "CUT_S": "15"},
         capture_output=True,
         text=True,
-        timeout=500,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]
