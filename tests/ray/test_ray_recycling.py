@@ -23,7 +23,7 @@ def test_the_orchestrator_is_recycled_between_runs_that_are_each_done_once(tmp_p
     (home.root / "aip.yaml").write_text("limits: {ended_processes_max: 2}")
     try:
         with connect(home, start=True, idle_stop_s=0) as platform:
-            before = until(lambda: KEPT <= (found := pids(platform)).keys() and found)
+            before = until(lambda: (found := pids(platform)).keys() >= KEPT and found)
             lines = []
             for _ in range(5):
                 *_, view = platform.watch(platform.submit(HELLO, {"names": ["Ada"]}))
