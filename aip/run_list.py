@@ -93,6 +93,20 @@ class RunList:
         ended = Counter({state: runs for state, (runs, _) in totals.items()})
         return dict(Counter(row["state"] for row in rows) + ended)
 
+    def beginning_with(self, beginning: str, limit: int) -> list[Json]:
+        """The newest runs whose ids begin so."""
+        with self._catalog() as catalog:
+            if catalog is not None:
+                return self._some(catalog.beginning_with(beginning, limit))
+        return [row for row in self._all(None) if _id(row).startswith(beginning)][:limit]
+
+    def of_plan(self, plan: str, limit: int) -> list[str]:
+        """The ids of the newest runs of plans with this name."""
+        with self._catalog() as catalog:
+            if catalog is not None:
+                return catalog.of_plan(plan, limit)
+        return [_id(row) for row in self._all(None) if row["plan"] == plan][:limit]
+
     def named(self, typed: str) -> str:
         """The run with this id, or the beginning of its id, or `last`. Raises as `run_named` does."""
         if self._home is not None and RUN.match(typed) and (self._home.runs / typed).is_dir():

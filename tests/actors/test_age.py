@@ -84,6 +84,8 @@ def operations(old: Aging) -> dict[str, Callable[[], Awaitable[Any] | Any]]:
         "unknown kill target": lambda: similar_names(home, "plan:unknown", time.time()),
         "approvals": lambda: listed().unfinished(),
         "status": lambda: listed().counts(),
+        "completion": lambda: listed().beginning_with("r-", 5),
+        "runs of a plan": lambda: listed().of_plan("another plan", 5),
         "last": lambda: listed().named("last"),
     }
 
@@ -161,6 +163,8 @@ async def test_the_catalog_answers_as_the_folders_do_also_after_changes_by_hand(
                     for project in (None, "", "acme", "none")
                 ),
                 *map(listed.named, ("last", runs[3], runs[3][:14], runs[3][2:14])),
+                *(listed.beginning_with(typed, 3) for typed in ("r-", runs[3][:14], "zz")),
+                listed.of_plan(StoredRuns(home).run(runs[1])["plan"], 3),
             ]
 
         await old.keeper.catch_up()

@@ -75,11 +75,6 @@ def find_run(typed: str, runs: RunReader) -> str:
     return run_list(runs).named(typed)
 
 
-def newest_first(runs: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Ids begin with the time, so this needs no clock."""
-    return sorted(runs, key=lambda run: str(run["run"]), reverse=True)
-
-
 class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
     """`RUN` or `RUN/TASK`. `with_task`: whether the task is required (True), allowed (None) or refused (False)."""
 
@@ -118,10 +113,12 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
                 CompletionItem(f"{run}/{name}", help=str(view["tasks"][name].get("state", "")))
                 for name in names[:COMPLETIONS_MAX]
             ]
-        runs = known.runs()
-        matching = [one for one in newest_first(runs) if str(one["run"]).startswith(incomplete)]
-        items = [CompletionItem(str(one["run"]), help=_run_help(one)) for one in matching[:COMPLETIONS_MAX]]
-        if runs and LAST.startswith(incomplete):
+        from ...run_list import run_list
+
+        runs = run_list(known)
+        matching = runs.beginning_with(incomplete, COMPLETIONS_MAX)
+        items = [CompletionItem(str(one["run"]), help=_run_help(one)) for one in matching]
+        if LAST.startswith(incomplete) and runs.beginning_with("", 1):
             items.append(CompletionItem(LAST, help="the newest run"))
         return items
 

@@ -103,12 +103,11 @@ def history(session: Session, plan: Plan) -> Measured:
     """Measurements of earlier runs of plans with this name. A run that cannot be read is skipped with a message."""
     from ...orchestration.planner import measure as measured_of
     from ...orchestration.planner.history import RUNS_MAX
+    from ...run_list import run_list
 
     known = session.client.stored_runs(session.home)
-    stored = sorted(known.runs(), key=lambda run: str(run["run"]))
-    names = [str(run["run"]) for run in stored if run["plan"] == plan.name][-RUNS_MAX:]
     runs = []
-    for name in names:
+    for name in reversed(run_list(known).of_plan(plan.name, RUNS_MAX)):
         try:
             runs.append((plan_of_run(known, name), list(known.events(name))))
         except AIPError as error:
