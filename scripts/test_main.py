@@ -97,7 +97,7 @@ PARTS = (
     Part("commands", COMMANDS, computes=True),
 )
 
-THOROUGH = ("--hypothesis-profile=search",)
+THOROUGH = ("--hypothesis-profile=search", "--timeout=900")  # These tests are nightly because they are long.
 KILLS = "tests/ray/test_ray_durable_loop.py"
 NIGHTLY = (
     Part("platforms", ("-m", "nightly", *(one for one in RAY if one != KILLS)), options=THOROUGH),
