@@ -1,4 +1,4 @@
-"""The Ray actors of AIP, a module each. Their package is `aip.actors`, so that a program may have an `actors.py` of its own."""
+"""The Ray actors of AIP, a folder each. Their package is `aip.actors`, so that a program may have an `actors.py` of its own."""
 
 import importlib
 import sys

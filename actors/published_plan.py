@@ -47,17 +47,17 @@ from aip.errors import (
     UsageError,
     UserError,
 )
+from aip.formats.json_schema import violations
 from aip.ids import RUN, council_of, new_id, plain_type
-from aip.json_schema import violations
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import Role
 from aip.protocols.mcp.long_runs import WAIT, Wait
 from aip.settings import DEFAULT_LIMITS, Home
 
-from .launch.running import find, sockets_of
-from .peers import Peers
-from .runs.spec import RunSpec, Submitter, read_spec, renamed
+from .ipc.peers import Peers
+from .records.run_spec import RunSpec, Submitter, read_spec, renamed
+from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
 
 ROOT = "orchestrator"

@@ -46,9 +46,9 @@ from aip.compute.sandbox import (
     remove_leftovers,
 )
 from aip.errors import DeadlineExceeded, Unavailable, UnknownCapability
-from aip.terms import PLAIN, Approval, Terms
+from aip.runtime.terms import PLAIN, Approval, Terms
 
-from .pool import SANDBOXED, SANDBOXED_REENTRANT
+from .records.pool import SANDBOXED, SANDBOXED_REENTRANT
 
 LOSSES_MAX = 5  # Within the window; more is a crash loop, in which each start costs 0.2 s.
 LOSS_WINDOW_S = 60.0

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from .message import Message
     from .models import LLMAgent
     from .orchestrator import Orchestrator
-    from .terms import Approval
+    from .runtime.terms import Approval
 
 __version__ = VERSION
 former_names.install()
@@ -41,7 +41,7 @@ __all__ = [
 _MODULES = {
     "AIPError": "errors",
     "AgentFailed": "errors",
-    "Approval": "terms",
+    "Approval": "runtime.terms",
     "LLMAgent": "models",
     "Message": "message",
     "Orchestrator": "orchestrator",

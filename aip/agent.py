@@ -48,8 +48,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeVar, overlo
 from .errors import AgentFailed, InvalidPayload, UnknownCapability, UsageError
 from .ids import check_capability, memory_address
 from .message import MESSAGE_FIELD, Message, text_message
-from .terms import PLAIN, Terms, seconds_of, timer_of
-from .terms import Approval as Approval  # Authors import it with the other classes.
+from .runtime.terms import PLAIN, Terms, seconds_of, timer_of
+from .runtime.terms import Approval as Approval  # Authors import it with the other classes.
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta
@@ -325,7 +325,7 @@ class Context:
         before you act, or give effects a key. Questions that are asked at the same time (`asyncio.gather`) are put together.
         Callers can answer in advance under the question's `name`. Raises `InputDeclined` if nobody answers.
         """
-        from .json_schema import SchemaUnusable, UntrustedSchema
+        from .formats.json_schema import SchemaUnusable, UntrustedSchema
         from .runtime.question import Question, form, with_defaults
 
         adapter = None
@@ -909,7 +909,7 @@ def _offered_as(
             f"{where}: a resource cannot stream its answer", hint="return it whole instead of yielding parts"
         )
     try:
-        from .uri_template import UriTemplate  # Few agents have resources.
+        from .formats.uri_template import UriTemplate  # Few agents have resources.
 
         variables = UriTemplate.parse(mark.resource).variables
     except UsageError as error:

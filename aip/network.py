@@ -155,7 +155,7 @@ async def _read(url: str, most: int) -> bytes:
 
 def _open_gateway(home: Home, host: str, port: int, public: str = "") -> str:
     """Open the gateway there, beside the places where it is open, with one more public type. Returns its URL."""
-    from aip.actors import gateway as serving
+    from aip.actors.serving import deployment as serving
 
     from .gateway.listen import Endpoint
     from .gateway.settings import APP, load

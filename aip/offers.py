@@ -15,15 +15,15 @@ from typing import Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from aip.actors.client_cell import buy, price_of
-from aip.actors.launch.running import find, sockets_of
-from aip.actors.peers import Peers
-from aip.actors.sales import DEPTH, PriceTooHigh
+from aip.actors.bank.sales import DEPTH, PriceTooHigh
+from aip.actors.clients.client_cell import buy, price_of
+from aip.actors.ipc.peers import Peers
+from aip.actors.records.running import find, sockets_of
 
 from .agent import Agent, Context
-from .amounts import dollars
 from .economy.bank import USD_MICRO_MAX
 from .errors import InvalidPayload
+from .formats.amounts import dollars
 from .ids import project_of
 from .orchestration.plan import BID, USD_MICRO
 from .projects import DEFAULT

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 from typing_extensions import TypedDict
 
-from aip.actors.runs.spec import ownership, read_spec
+from aip.actors.records.run_spec import ownership, read_spec
 
 from .agent import Agent, Context, capability
 from .errors import InvalidPayload, NotFound, UsageError

@@ -23,9 +23,9 @@ from pathlib import Path
 from .at_rest import check_successor, held, opened, sealed, sealing_of
 from .at_rest.sealing import OVERHEAD_BYTES
 from .errors import Denied, NotFound, UsageError
-from .private_file import write_private
 from .settings import Home
 from .system import other_spelling
+from .system.private_file import write_private
 
 PREFIX = "secret:"
 # Where a cell on another node asks for secrets by name, because the home is on the control node. Raises `NotFound`.

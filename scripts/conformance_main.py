@@ -37,8 +37,8 @@ from rich.console import Console
 from rich.table import Table
 
 from aip import client
-from aip.actors import gateway
 from aip.actors.launch.ray_head import free_port
+from aip.actors.serving import deployment as gateway
 from aip.gateway import settings
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import Offer, mint

@@ -19,8 +19,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.client.local import StoredRuns
 from aip.errors import ErrorRecord
 from aip.gateway.app import application
@@ -34,12 +34,12 @@ from aip.orchestration.run import RunMachine
 from aip.orchestration.run_view import view
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.sign_in import new_code
-from aip.run_index import RunIndex
 from aip.runtime import codec
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
+from aip.stored_runs.index import RunIndex
 
 Json = dict[str, Any]
 # What an attempt takes in seconds, its answer or error, and what it spends in micro-dollars.

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.backoff import ASKED_JITTER, Backoff, asked_pause_s
+from aip.runtime.backoff import ASKED_JITTER, Backoff, asked_pause_s
 
 
 @pytest.mark.parametrize(

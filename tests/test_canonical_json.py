@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.canonical_json import (
+from aip.formats.canonical_json import (
     DEPTH_MAX,
     INTEGER_MAX,
     NotCanonical,

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.errors import NotFound
+from aip.formats.spelling import PUBLISHED_CHARS_MAX, identity, normal_name, shortened
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import KillOrder, KillOrders, check_target, operations
 from aip.ids import capability_name
-from aip.model_tools import Reference, chosen
 from aip.runtime.credential import Claims, Credential
 from aip.runtime.envelope import Envelope
+from aip.runtime.model_tools import Reference, chosen
 from aip.settings import Home
-from aip.spelling import PUBLISHED_CHARS_MAX, identity, normal_name, shortened
 
 NAMES = st.from_regex(r"[A-Za-z0-9_./-]{1,128}", fullmatch=True)
 LONG = "summarise_the_quarterly_reports.of_every_branch_office"

@@ -1,4 +1,4 @@
-"""What differs between Linux and macOS stays in `aip/system.py`, and both of its ways give the same answers."""
+"""What differs between Linux and macOS stays in `aip/system/__init__.py`, and both of its ways give the same answers."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ import psutil
 import pytest
 
 from aip import secret, system
-from aip.actors import gateway
-from aip.actors.launch import keys, processes, replicas
+from aip.actors.launch import keys, replicas
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import PlatformRecord
+from aip.actors.records import processes
+from aip.actors.records.platform import PlatformRecord
+from aip.actors.serving import deployment as gateway
 from aip.compute.attestation.evidence import ask_kernel
 from aip.compute.sandbox import Demand, HostFeatures, require_image
 from aip.errors import Unavailable, UsageError
@@ -41,7 +42,7 @@ LINUX_ONLY = re.compile(
     r"|[\"']/(proc|sys|dev/shm)[/\"']"
 )
 ALLOWED = {
-    "aip/system.py": "the portable functions",
+    "aip/system/__init__.py": "the portable functions",
     "aip/compute/sandbox/": "refused elsewhere",
     "aip/compute/attestation/evidence.py": "refused elsewhere",
     "aip/consensus/watcher.py": "replicas are refused elsewhere",
@@ -77,7 +78,7 @@ def test_calls_that_only_linux_has_stay_in_their_modules() -> None:
         for name, path in sources.items()
         if not name.startswith((*ALLOWED, "aip/actors/")) and (words := linux_only(path.read_text()))
     }
-    assert not found, "use the functions of aip/system.py, such as sync_file, or add one there"
+    assert not found, "use the functions of aip/system/__init__.py, such as sync_file, or add one there"
 
 
 def test_the_search_finds_calls_imports_and_paths_but_no_prose() -> None:

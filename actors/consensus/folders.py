@@ -20,7 +20,7 @@ from aip.consensus.requests import member_id, member_name
 from aip.errors import Unavailable
 from aip.runtime.disk import DiskStorage
 
-from ..nodes.paths import lasting_folder
+from ..ipc.paths import lasting_folder
 
 PREFIX = "replica-"
 TASK_WITHIN_S = 30.0  # It starts a process.

@@ -28,12 +28,12 @@ from aip.runtime.supervision import ChildSpec, ChildState, Restart
 from aip.settings.file import SettingsInvalid
 from aip.telemetry.metrics import Measure
 
+from ..base.process import Process
+from ..base.supervisor import Branch, Child
+from ..ipc.paths import CONTROL
+from ..ipc.peers import REPLICATOR
+from ..ipc.platform_keys import platform_key
 from ..nodes.cluster import ClusterNodes, is_ordinary
-from ..nodes.paths import CONTROL
-from ..peers import REPLICATOR
-from ..platform_keys import platform_key
-from ..process import Process
-from ..supervisor import Branch, Child
 from .folders import MemberFolders, on_node, pinned_to
 from .member import MemberProcess, MemberTransport, group_key
 from .replicator import ReplicatorProcess

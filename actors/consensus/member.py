@@ -31,11 +31,11 @@ from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, 
 from aip.runtime.disk import DiskStorage
 from aip.runtime.ports import CellLost, NotSent
 
-from ..link import Endpoint
+from ..base.process import Process, log_as_json
+from ..ipc.link import Endpoint
+from ..ipc.paths import NodePaths
+from ..ipc.peers import NAMESPACE, Peers
 from ..nodes.admission import JoiningNode, signed_data
-from ..nodes.paths import NodePaths
-from ..peers import NAMESPACE, Peers
-from ..process import Process, log_as_json
 from .folders import MemberFolders
 
 ANSWER, ERROR = (

@@ -18,8 +18,8 @@ from aip.consensus.watcher import HomeWatcher
 from aip.errors import ErrorRecord, PlatformUnavailable, to_record
 from aip.telemetry.metrics import Measure
 
-from ..platform_keys import platform_key
-from ..process import Process, rpc
+from ..base.process import Process, rpc
+from ..ipc.platform_keys import platform_key
 from .member import MemberTransport, group_key, running_members
 
 AGAIN_S = 2.0

@@ -22,18 +22,16 @@ from aip.compute.bundle import make_readable
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Claim, File, FileTable
 from aip.consensus.home_files import Treatment, treatment_of
-from aip.consensus.settings import GroupRecord, write_group
+from aip.consensus.settings import RESTORE, GroupRecord, write_group
 from aip.errors import Corrupt, NoMajority, NotFound, UsageError
 from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.segments import log_path, verifier_path
 from aip.governance.audit.signed_log import verifiers
 from aip.governance.audit.signed_note import KEY_BYTES, Signer, signer_of
 from aip.governance.session_labels import SessionLabels
-from aip.private_file import append_private, sync_folder, write_private
 from aip.settings import GROUP_RECORD, Home
 from aip.system import sync_file
-
-from ..launch.replicas import RESTORE
+from aip.system.private_file import append_private, sync_folder, write_private
 
 MAJORITY_WITHIN_S = 60.0
 SAY_EVERY_S = 2.0

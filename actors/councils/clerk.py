@@ -24,9 +24,9 @@ from aip.runtime.peer_identity import VISITOR
 from aip.runtime.supervision import ChildSpec
 from aip.stored_runs import last_view
 
-from ..process import Process, rpc
-from ..runs.resting import ask_run
-from ..supervisor import Branch, Child
+from ..base.process import Process, rpc
+from ..base.supervisor import Branch, Child
+from ..clients.run import ask_run
 from .client import CouncilClient
 from .replica import NO_ANSWER, CouncilReplica, check_sender, replica_name
 

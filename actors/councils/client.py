@@ -9,13 +9,13 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, TypeVar
 
-from aip.backoff import Backoff
 from aip.council.agenda import OPEN_MAX, Agenda, Item, Question, Vote
 from aip.council.messages import Kind, Signer, decode, digest_of, encode
 from aip.council.proofs import Decision, Outcome
 from aip.errors import Denied, NotFound, PlatformUnavailable, UsageError
+from aip.runtime.backoff import Backoff
 
-from ..peers import Peers
+from ..ipc.peers import Peers
 from .replica import NO_ANSWER, Position, replica_name
 
 ANSWER_S = 1.0  # A replica that takes longer is left out of this round.

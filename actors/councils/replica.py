@@ -25,8 +25,8 @@ from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 
-from ..nodes.paths import NodePaths
-from ..process import Process, rpc
+from ..base.process import Process, rpc
+from ..ipc.paths import NodePaths
 
 ROOT = "orchestrator"
 TICK_S = 0.5

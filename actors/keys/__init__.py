@@ -4,6 +4,5 @@ files.py       the public records in a home, and the list of its keys
 holders.py     the holder in a node agent
 keeper.py      the coordinator in the audit log's process: signs, deals, and replaces lost holders
 client.py      requests to the keeper, and the issuing key as its users see it
-unsealing.py   gets the key of a home from its nodes, before the platform starts
 recovery.py    deals recovery shares, and brings keys back with them
 """

@@ -18,8 +18,8 @@ from aip.threshold import frost
 from aip.threshold.groups import ED25519
 from aip.threshold.records import KeyRecord
 
-from ..launch.running import find, sockets_of
-from ..peers import Peers
+from ..ipc.peers import Peers
+from ..records.running import find, sockets_of
 
 ANSWER_WITHIN_S = 60.0
 CHANGE_WITHIN_S = 600.0  # Each holder that falls silent costs a minute.

@@ -15,11 +15,12 @@ import msgspec
 
 from aip import at_rest
 from aip.errors import Corrupt, UsageError
-from aip.private_file import sync_folder, write_private
 from aip.settings import RECOVERY_RECORD, SHARED_KEYS, Home
+from aip.system.private_file import sync_folder, write_private
 from aip.threshold.records import KeyRecord, Recovery, name_of, read_json
 
-from ..platform_keys import IDENTITY_FILE, KEY_FILE, whole_issuer_files
+from ..ipc.platform_keys import IDENTITY_FILE, KEY_FILE
+from .issuing import whole_issuer_files
 
 ISSUING, HOME = SHARED_KEYS
 USES = {

@@ -13,7 +13,7 @@ import msgspec
 from aip.errors import Unavailable
 from aip.threshold.holder import Holder, HolderFolder
 
-from ..nodes.paths import SHARES, lasting_folder
+from ..ipc.paths import SHARES, lasting_folder
 
 STEP_WITHIN_S = 60.0  # Of a dealing: with BLS and many holders one takes seconds.
 REASONS_MAX = 10  # In one error.

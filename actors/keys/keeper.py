@@ -31,21 +31,21 @@ from aip.governance.audit.signed_note import COSIGNATURE, Checkpoint, Signer, Ve
 from aip.identity import credential
 from aip.identity.did import did_of
 from aip.identity.proof import Signable
-from aip.private_file import shred
 from aip.runtime.ports import CellLost, NotSent
+from aip.system.private_file import shred
 from aip.threshold import requests
 from aip.threshold.coordinator import DISPUTE, Coordinator
 from aip.threshold.dealing import Fault
 from aip.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord, encode, name_of
 from aip.threshold.requests import Entry, LogProof, Request
 
-from ..nodes.paths import CONTROL
-from ..platform_keys import issuing_key, whole_issuer_files, whole_issuing_key
-from ..process import Process
+from ..base.process import Process
+from ..ipc.paths import CONTROL
 from . import files
 from .client import SpreadKey, secret_of
 from .files import ISSUING, Json
 from .holders import STEP_WITHIN_S, too_few_nodes
+from .issuing import issuing_key, whole_issuer_files, whole_issuing_key
 
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
 AGENTS_WITHIN_S = 30.0  # For node agents to start.

@@ -7,20 +7,22 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from aip import at_rest, sealed_box, text_file
+from aip import at_rest
 from aip.at_rest.conversion import open_files
+from aip.crypto import sealed_box
 from aip.errors import Corrupt, NotFound, UsageError
-from aip.private_file import write_private
+from aip.formats import text_file
 from aip.runtime.disk import convert_journals
 from aip.settings import RECOVERY_RECORD, Home
+from aip.system.private_file import write_private
 from aip.threshold import recovery
 from aip.threshold.records import Recovery
 from aip.threshold.recovery import BadShare, PersonShare
 from aip.threshold.requests import UNSEALING
 
-from ..platform_keys import RECOVERED_FILE
 from . import files
 from .files import HOME, ISSUING, RecoveryRecord
+from .issuing import RECOVERED_FILE
 
 SHARE_BYTES_MAX = 2**20  # A share may be in a long mail.
 

@@ -15,9 +15,10 @@ from pathlib import Path
 from aip.errors import PlatformUnavailable
 from aip.settings import RECOVERY_RECORD, Home
 
-from ..nodes.paths import NodePaths
-from . import launcher, ray_head, record, worker
-from .running import sockets_of
+from ..ipc.paths import NodePaths
+from ..records import platform as record
+from ..records.running import sockets_of
+from . import launcher, ray_head, worker
 
 BOOT_TIMEOUT_S = 120.0
 MODULE = "aip.actors.launch.boot"
@@ -73,8 +74,8 @@ def join_ray(home: Home, platform: record.PlatformRecord) -> NodePaths:
     """Connect this process to the platform's Ray, as a driver. Exits if that Ray has the platform of another home."""
     import ray
 
-    from ..orchestrator import NAME
-    from ..peers import NAMESPACE
+    from ..ipc.peers import NAMESPACE
+    from ..root.orchestrator import NAME
 
     path = ray_head.import_path("") if platform.is_guest else ""  # Our own head sets it for all processes.
     ray.init(
@@ -102,8 +103,8 @@ def join_ray(home: Home, platform: record.PlatformRecord) -> NodePaths:
 def _start(home: Home, platform: record.PlatformRecord, idle_stop_s: float) -> None:
     import ray
 
-    from ..orchestrator import NAME, Orchestrator
-    from ..process import spawn
+    from ..base.process import spawn
+    from ..root.orchestrator import NAME, Orchestrator
 
     site = join_ray(home, platform)
     root = spawn(Orchestrator, site, NAME, 0, idle_stop_s, max_restarts=-1, get_if_exists=True)

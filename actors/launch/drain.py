@@ -7,8 +7,8 @@ from contextlib import closing, suppress
 
 from aip.errors import AIPError
 
-from .record import PlatformRecord
-from .running import sockets_of
+from ..records.platform import PlatformRecord
+from ..records.running import sockets_of
 
 DRAIN_S = 20.0  # For work in progress. With the other steps and Ray's own end that fits into the minute that a pod has.
 OTHER_STEPS_S = 25.0
@@ -41,7 +41,7 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
 
     from aip.runtime.ports import CellLost, NotSent
 
-    from ..peers import Peers
+    from ..ipc.peers import Peers
 
     async def ask() -> bytes:
         with closing(Peers(sockets_of(platform))) as peers:

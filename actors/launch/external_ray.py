@@ -33,11 +33,18 @@ from aip.errors import PlatformUnavailable, UsageError
 from aip.settings import Home
 from aip.system import all_processes, process_errors
 
-from . import record
-from .processes import Stopped, end, owned_processes, signal_all, wait_until_gone
+from ..records import platform as record
+from ..records.platform import (
+    LOOPBACK,
+    TLS_SETTINGS,
+    PlatformRecord,
+    connect_environment,
+    write_private,
+    write_record,
+)
+from ..records.processes import Stopped, end, owned_processes, signal_all, wait_until_gone
+from ..records.running import head_is_alive
 from .ray_head import temp_root
-from .record import LOOPBACK, TLS_SETTINGS, PlatformRecord, connect_environment, write_private, write_record
-from .running import head_is_alive
 
 AUTO = "auto"
 END_TIMEOUT_S = 60.0
@@ -198,7 +205,7 @@ def end_all_actors() -> list[str]:
     """End the actors of this driver's namespace, and first the orchestrator, which restarts them. Returns their names."""
     import ray
 
-    from ..orchestrator import NAME
+    from ..root.orchestrator import NAME
 
     ended: list[str] = []
     deadline_s = time.monotonic() + END_TIMEOUT_S / 2
@@ -219,8 +226,8 @@ def main() -> None:
     """`python -m aip.actors.launch.external_ray ADDRESS` ends all actors."""
     import ray
 
-    from ..nodes import autoscaler_hints
-    from ..peers import NAMESPACE
+    from ..ipc.peers import NAMESPACE
+    from ..root import autoscaler_hints
 
     ray.init(address=sys.argv[1], namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     ended = end_all_actors()

@@ -45,7 +45,7 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 # Modules that most processes need. The others of actors import libraries that a cell does not need, and of which the code of a
 # plan may bring another version.
-ACTORS = ("cell", "runs.run", "audit_log", "registry", "nodes.agent", "checkpoint_shard")
+ACTORS = ("cell.process", "runs.run", "audit.process", "registry.process", "nodes.agent", "shard.process")
 POLICY_ENGINES = ("regopy", "regorus")
 # Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
 LATE_IMPORTS = (
@@ -147,8 +147,8 @@ def _run(connection: socket.socket) -> NoReturn:
 
 def _drain(home: Home) -> None:
     """Have the agents finish and stop, as `aip down` does."""
+    from ..records.running import find
     from .drain import DRAIN_S, drain, was_asked
-    from .running import find
 
     if (platform := find(home)) is not None and platform.pid == os.getpid() and not was_asked(platform):
         drain(platform, DRAIN_S, print)

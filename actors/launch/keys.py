@@ -12,10 +12,10 @@ from aip.errors import UsageError
 from aip.settings import RECOVERY_RECORD, Home
 from aip.system import require_linux
 
-from ..nodes.paths import SHARES, last_node_with
+from ..ipc.paths import SHARES, last_node_with
+from ..records.platform import PlatformRecord
 from . import step
 from .ray_head import LaunchOptions, Progress
-from .record import PlatformRecord
 from .volume import undo_fs_group
 
 
@@ -59,7 +59,7 @@ def before_ray(home: Home, *, may_restore: bool) -> None:
 def after_ray(home: Home, platform: PlatformRecord, on_progress: Progress) -> None:
     """Get the key of the home from its nodes, if they hold it."""
     if needs_nodes(home):
-        step.run(home, platform, "aip.actors.keys.unsealing", [folder_of(home)], on_progress)
+        step.run(home, platform, "aip.actors.launch.unsealing", [folder_of(home)], on_progress)
         seal(home)
 
 

@@ -24,9 +24,9 @@ Limits
     running   complete           running, with the record's id stop -> absent; kill -9, reboot -> stale
     stale     any                ended, or a foreign process   start -> starting; stop -> absent
 
-`processes.py` defines which processes belong to a platform, `ray_head.py` which parts of Ray are left out, and `local_nodes.py`
-how further nodes start, by hand or by Ray's autoscaler (`nodes_max`). With `LaunchOptions.address` the platform joins a running
-Ray instead (`external_ray.py`).
+`records/processes.py` defines which processes belong to a platform, `ray_head.py` which parts of Ray are left out, and
+`local_nodes.py` how further nodes start, by hand or by Ray's autoscaler (`nodes_max`). With `LaunchOptions.address` the platform
+joins a running Ray instead (`external_ray.py`).
 """
 
 from __future__ import annotations
@@ -48,21 +48,8 @@ from aip.errors import AIPError, PlatformUnavailable
 from aip.governance.kill.nodes import NodeReports
 from aip.settings import Home
 
-from . import external_ray, local_nodes
-from .drain import DRAIN_S, drain, mark_as_asked
-from .processes import Stopped, end
-from .ray_head import (
-    LaunchOptions,
-    Progress,
-    free_port,
-    head_command,
-    head_environment,
-    temp_root,
-    wait_until_ready,
-)
-from .record import (
+from ..records.platform import (
     LOOPBACK,
-    MARKER,
     LocalNode,
     PlatformRecord,
     head_log_path,
@@ -74,8 +61,20 @@ from .record import (
     write_private,
     write_record,
 )
-from .running import find as find  # Callers that start or end platforms find it here.
-from .running import head_is_alive
+from ..records.processes import Stopped, end
+from ..records.running import find as find  # Callers that start or end platforms find it here.
+from ..records.running import head_is_alive
+from . import external_ray, local_nodes
+from .drain import DRAIN_S, drain, mark_as_asked
+from .ray_head import (
+    LaunchOptions,
+    Progress,
+    free_port,
+    head_command,
+    head_environment,
+    temp_root,
+    wait_until_ready,
+)
 
 
 def silent(_: str) -> None:
@@ -150,7 +149,7 @@ def stop(
         elif find(home) is not None:
             drain(record, drain_s, on_progress)
         if drain_s is not None and home.is_replicated and find(home) is not None:
-            from .replicas import send_rest
+            from ..clients.replicas import send_rest
 
             send_rest(record, on_progress)
         if record.is_guest:
@@ -233,33 +232,6 @@ def _forget_processes(home: Home) -> None:
     """Forget the nodes and processes of an ended platform, which `aip kill` would call unreachable in the next one."""
     NodeReports(home.state / "kill").clear()
     shutil.rmtree(home.platform / "health", ignore_errors=True)
-
-
-def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
-    """End the platform from one of its own processes. Returns at once; another process ends it."""
-    environment = {
-        key: value for key, value in os.environ.items() if key != MARKER and not key.startswith("RAY_")
-    }
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "aip.actors.launch.launcher",
-        "--stop",
-        str(home.root),
-        "--grace",
-        str(grace_s),
-    ]
-    with subprocess.Popen(  # noqa: S603  # our own interpreter and module
-        command,
-        env=environment,
-        cwd="/",
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    ) as first:
-        first.wait()  # It forks and ends at once; the remaining process is no descendant of ours.
 
 
 def _prepare(home: Home, limits: dict[str, float], options: LaunchOptions) -> PlatformRecord:

@@ -8,8 +8,9 @@ and to the platform it is a node like any other, and it can fail like one (`kill
     <temp_dir>/2      ...
 
 The number of a node is the name of its folder, which is made atomically: two programs that add nodes at once get two numbers.
-`processes.py` reads the sessions of all nodes from these folders, so that a node ends with its platform, whichever program
-started it. A node has no AIP_HOME: that folder belongs to the head, and a node on another machine would not have it either.
+`records/processes.py` reads the sessions of all nodes from these folders, so that a node ends with its platform, whichever
+program started it. A node has no AIP_HOME: that folder belongs to the head, and a node on another machine would not have it
+either.
 
 Sources: `ray start` of Ray 2.61 (scripts.py, node.py, services.py).
 """
@@ -30,23 +31,22 @@ from typing import Any
 
 from aip.errors import NotFound, PlatformUnavailable
 
-from ..nodes.paths import NODE_ROOT
-from .processes import KILL_WAIT_S, SWEEPS_MAX, of_node, signal_all, wait_until_gone
+from ..ipc.paths import NODE_ROOT
+from ..records.platform import LOOPBACK, POLL_S, LocalNode, PlatformRecord, autoscaler_file, nodes_of
+from ..records.processes import KILL_WAIT_S, SWEEPS_MAX, of_node, signal_all, wait_until_gone
+from ..records.running import leader_is_alive
 from .ray_head import (
     LOG_TAIL_LINES,
     NODES_MAX,
     LaunchOptions,
     Progress,
     agent_ports,
-    autoscaler_file,
     fork_server_socket,
     node_environment,
     own_address,
     prepare_node,
     ray_start_command,
 )
-from .record import LOOPBACK, POLL_S, LocalNode, PlatformRecord, nodes_of
-from .running import leader_is_alive
 from .worker import FORK_SERVER
 
 NOTES = "notes.json"

@@ -24,11 +24,11 @@ from ray.autoscaler.tags import (
     TAG_RAY_USER_NODE_TYPE,
 )
 
+from ..records.platform import LOOPBACK, LocalNode, PlatformRecord, nodes_of
+from ..records.running import leader_is_alive
 from . import local_nodes
 from .local_nodes import HEAD, instance_settings
 from .ray_head import LaunchOptions, session_port
-from .record import LOOPBACK, LocalNode, PlatformRecord, nodes_of
-from .running import leader_is_alive
 
 END_GRACE_S = 5.0  # Ray has drained the node before, so that little is left to end.
 HEAD_TAGS = {

@@ -29,9 +29,17 @@ from aip.errors import PlatformUnavailable
 from aip.settings import Home
 from aip.system import SOCKET_PATH_BYTES_MAX, ephemeral_port_min, usable_cpus
 
-from ..nodes.paths import NODE_NUMBER
+from ..ipc.paths import NODE_NUMBER
+from ..records.platform import (
+    LOOPBACK,
+    MARKER,
+    POLL_S,
+    PORT_FILE,
+    PlatformRecord,
+    autoscaler_file,
+    connect_environment,
+)
 from . import worker
-from .record import LOOPBACK, MARKER, POLL_S, PORT_FILE, PlatformRecord, connect_environment
 
 SESSION_EXAMPLE = "session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"  # With the largest pid.
 HEAD_SLOTS = 100_000  # At 5 KB each, half a gigabyte of agents; more need a second node.
@@ -126,11 +134,6 @@ def ray_start_command() -> list[str]:
     return [sys.executable, "-P", "-m", "aip.actors.launch.fork_server", "start"]
 
 
-def autoscaler_file(platform: PlatformRecord) -> str:
-    """The autoscaler's configuration, which `local_nodes.py` writes before the head starts."""
-    return os.path.join(platform.temp_dir, "autoscaler.json")
-
-
 def head_command(platform: PlatformRecord, options: LaunchOptions) -> list[str]:
     command = [*ray_start_command(), "--head", "--block"]
     command += [f"--autoscaling-config={autoscaler_file(platform)}" if options.nodes_max else "--no-monitor"]
@@ -176,7 +179,7 @@ def head_environment(
     home: Home, platform: PlatformRecord, options: LaunchOptions, inherited: Mapping[str, str]
 ) -> dict[str, str]:
     environment = _environment(platform, options, inherited)
-    # With glibc's default, a heap for each of Ray's threads, the orchestrator grows three times as fast (`leftovers.py`).
+    # With glibc's default, a heap for each of Ray's threads, the orchestrator grows three times as fast (`root/leftovers.py`).
     environment.setdefault("MALLOC_ARENA_MAX", "1")
     return environment | {
         "RAY_START_HOOK": "aip.actors.launch.ray_head.trim_head",

@@ -5,31 +5,29 @@ The number is that of `aip up --replicas`, else that of aip.yaml, else the one t
 
 from __future__ import annotations
 
-import asyncio
-import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 
 import msgspec
 
-from aip.consensus.settings import SIZES, folder_of, group_of, settings_of, write_group
-from aip.errors import AIPError, ErrorRecord, NoMajority, UsageError, from_record
-from aip.runtime.ports import CellLost, NotSent
+from aip.consensus.settings import (
+    FOUND,
+    RESTORE,
+    RESTORE_IF_LOST,
+    SIZES,
+    TAKE_OVER,
+    folder_of,
+    group_of,
+    settings_of,
+    write_group,
+)
+from aip.errors import UsageError
 from aip.settings import GROUP_RECORD, Home
 from aip.system import require_linux
 
-from ..nodes.paths import last_node_with, lasting_folders
-from ..peers import REPLICATOR, Peers
+from ..ipc.paths import last_node_with, lasting_folders
+from ..records.platform import PlatformRecord
 from . import step
 from .ray_head import LaunchOptions, Progress
-from .record import PlatformRecord
-from .running import find, sockets_of
-
-FOUND, RESTORE, RESTORE_IF_LOST, TAKE_OVER = "found", "restore", "restore-if-lost", "take-over"
-MAJORITY_WITHIN_S = 60.0  # Without any progress.
-LOOK_EVERY_S = 2.0
-END_WITHIN_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +108,7 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
     if formation.mode:
         on_progress("looking for replicas on the nodes")
         arguments = [formation.mode, formation.replicas, formation.folder]
-        step.run(home, platform, "aip.actors.consensus.formation", arguments, on_progress)
+        step.run(home, platform, "aip.actors.launch.formation", arguments, on_progress)
     elif known is not None and formation.replicas == 1:
         (home.root / GROUP_RECORD).unlink()
         where = lasting_folders(str(home.root), formation.folder)
@@ -119,67 +117,3 @@ def form(home: Home, platform: PlatformRecord, formation: Formation, on_progress
         write_group(
             home, msgspec.structs.replace(known, replicas=formation.replicas, folder=formation.folder)
         )
-
-
-def await_majority(
-    home: Home, patience_s: float = MAJORITY_WITHIN_S, on_progress: Progress = lambda _: None
-) -> None:
-    """Wait until a majority has all files, if a platform with replicas runs. Raises `NoMajority`, or the replicator's error."""
-    platform = find(home) if home.is_replicated else None
-    if platform is not None:
-        with ThreadPoolExecutor(1) as thread:  # The caller's thread may have an event loop.
-            thread.submit(asyncio.run, _flush(platform, patience_s, on_progress)).result()
-
-
-async def _flush(platform: PlatformRecord, patience_s: float, on_progress: Progress) -> None:
-    peers = Peers(sockets_of(platform))
-    flushed = asyncio.ensure_future(peers.flush_replicas())
-    deadline, sent_mib = time.monotonic() + patience_s, 0
-    try:
-        while not (await asyncio.wait([flushed], timeout=LOOK_EVERY_S))[0]:
-            with suppress(NotSent, CellLost, TimeoutError):
-                answer = await asyncio.wait_for(peers.request(REPLICATOR, "progress"), LOOK_EVERY_S)
-                progress = msgspec.msgpack.decode(answer)
-                if progress["error"] is not None:
-                    raise from_record(msgspec.convert(progress["error"], ErrorRecord))
-                if progress["sent_bytes"] >> 20 > sent_mib:
-                    deadline, sent_mib = time.monotonic() + patience_s, progress["sent_bytes"] >> 20
-                    on_progress(f"the replicas have received {sent_mib} MiB")
-            if time.monotonic() > deadline:
-                raise NoMajority(f"no majority of the replicas has answered within {patience_s:g} s")
-    finally:
-        flushed.cancel()
-        peers.close()
-
-
-def is_confirmed(home: Home, within_s: float) -> bool:
-    """Whether a majority has all files after at most this long. False while no platform runs."""
-
-    async def flush(platform: PlatformRecord) -> None:
-        with closing(Peers(sockets_of(platform))) as peers:
-            await asyncio.wait_for(peers.request(REPLICATOR, "flush"), within_s)
-
-    if (platform := find(home)) is None:
-        return False
-    try:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(asyncio.run, flush(platform)).result()
-    except (AIPError, NotSent, CellLost, OSError):
-        return False
-    return True
-
-
-def send_rest(platform: PlatformRecord, on_progress: Progress) -> None:
-    """Have the audit log signed and the last changes replicated, before a platform ends."""
-
-    async def send() -> None:
-        with closing(Peers(sockets_of(platform))) as peers:
-            async with asyncio.timeout(END_WITHIN_S):
-                await peers.request("audit", "checkpoint")
-                await peers.request(REPLICATOR, "flush")
-
-    try:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(asyncio.run, send()).result()
-    except (AIPError, NotSent, CellLost, TimeoutError):
-        on_progress("the replicas may lack the last changes: they get them at the next start")

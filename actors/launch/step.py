@@ -20,10 +20,10 @@ import msgspec
 from aip.errors import AIPError, ErrorRecord, PlatformUnavailable, from_record, to_record
 from aip.settings import Home
 
-from ..nodes.paths import NodePaths
+from ..ipc.paths import NodePaths
+from ..records.platform import PlatformRecord, driver_environment
+from ..records.running import find
 from .ray_head import LOG_TAIL_LINES, Progress
-from .record import PlatformRecord, driver_environment
-from .running import find
 
 NODES_WITHIN_S = 600.0  # A cloud takes minutes to start machines.
 

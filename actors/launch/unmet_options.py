@@ -6,8 +6,8 @@ import os
 
 from aip.errors import UsageError
 
-from .ray_head import LaunchOptions, autoscaler_file
-from .record import PlatformRecord, nodes_of
+from ..records.platform import PlatformRecord, autoscaler_file, nodes_of
+from .ray_head import LaunchOptions
 
 
 def refuse_unmet(running: PlatformRecord, options: LaunchOptions, has_other_idle_stop: bool) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 import os
 
-from aip import sealed_box
+from aip.crypto import sealed_box
 from aip.errors import Denied
 
 PUBLIC_BYTES = sealed_box.KEY_BYTES

@@ -17,14 +17,14 @@ checkpoints.
     does not answer                            none of these                          SIGKILL after `loop_fatal_s`, as always
 
 SIGKILL also ends a stopped process. A process that survives it (an uninterruptible wait, or a Ray that lost it) is reported to
-the audit log and the orchestrator, which then uses `ray.kill` (`kill_enforcement.py`).
+the audit log and the orchestrator, which then uses `ray.kill` (`kill/enforcement.py`).
 
-The agent of the control node relays for clients (`peers.py`), and serves policies and code (`sync.py`) and secrets (`secrets.py`)
-to the other nodes. The agent of another node is its first process. It receives the platform's key from the orchestrator
-(`admission.py`), makes the node's folder, learns the platform's time (`clock.py`), renews the lease without which no effect
-begins there, and synchronises files.
+The agent of the control node relays for clients (`ipc/peers.py`), and serves policies and code (`sync.py`) and secrets
+(`secrets.py`) to the other nodes. The agent of another node is its first process. It receives the platform's key from the
+orchestrator (`admission.py`), makes the node's folder, learns the platform's time (`base/clock.py`), renews the lease without
+which no effect begins there, and synchronises files.
 
-Every node agent is a witness of the audit log (`audit_witnesses.py`), since it is another process than the log and outlives it.
+Every node agent is a witness of the audit log (`witnesses.py`), since it is another process than the log and outlives it.
 It also holds its node's shares of keys, if there are any (`keys/holders.py`).
 """
 
@@ -55,20 +55,20 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.system import resident_bytes
 from aip.telemetry.metrics import Measure
 
-from ..audit_witnesses import serve_witness
-from ..health import Health, read_all
-from ..label_sync import METHOD as LABELS
-from ..membership import decode
-from ..metrics import MetricsCollector, keep_scraping
-from ..peers import NotOpen, relay
-from ..platform_keys import forget_key, link_key, link_key_of, store_key
-from ..process import AUDIT_LOG, Process, rpc
+from ..base.clock import ClockSync
+from ..base.metrics import MetricsCollector, keep_scraping
+from ..base.process import AUDIT_LOG, Process, rpc
+from ..ipc.label_sync import METHOD as LABELS
+from ..ipc.paths import CONTROL, NodePaths
+from ..ipc.peers import NotOpen, relay
+from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
+from ..records.health import Health, read_all
+from ..records.membership import decode
 from . import secrets
 from .admission import JoiningNode, signed_data
-from .clock import ClockSync
-from .paths import CONTROL, NodePaths
 from .ray_logs import keep_trimming
 from .sync import NodeSyncClient, NodeSyncServer, SyncRequest
+from .witnesses import serve_witness
 
 if TYPE_CHECKING:
     from ..keys.holders import NodeHolder

@@ -34,12 +34,12 @@ from aip.compute.attestation.settings import rules_of
 from aip.errors import AIPError, Unavailable
 from aip.runtime.supervision import ChildSpec, ChildState, Restart
 
-from ..platform_keys import platform_key
-from ..process import ADMITTED_WITHIN_S
-from ..supervisor import Branch, Child
+from ..base.process import ADMITTED_WITHIN_S
+from ..base.supervisor import Branch, Child
+from ..ipc.paths import CONTROL, NodePaths, node_name
+from ..ipc.platform_keys import platform_key
 from .admission import CHALLENGE_BYTES, seal_for_node, signed_data
 from .agent import NodeAgent
-from .paths import CONTROL, NodePaths, node_name
 
 if TYPE_CHECKING:
     from aip.compute.attestation.claims import Claims

@@ -19,9 +19,9 @@ from aip.runtime.peer_identity import PEER, PeerIdentity, PeerProver
 from aip.runtime.ports import CellLost, Clock, NotSent
 from aip.settings import Home
 
-from ..peers import NONCE_BYTES, by_name
+from ..ipc.paths import CONTROL
+from ..ipc.peers import NONCE_BYTES, by_name
 from .admission import JoiningNode, seal_for_node
-from .paths import CONTROL
 
 METHOD = "secret"
 WAIT_S = 10.0  # For a control node whose agent is being restarted.

@@ -36,13 +36,13 @@ from aip.errors import AIPError, NotFound, UsageError
 from aip.governance.policy import rollout
 from aip.governance.policy.rollout import VERSIONS
 from aip.ids import KEY
-from aip.private_file import write_private
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
 from aip.stored_runs import OLD_LOG_FILE
+from aip.system.private_file import write_private
 
-from ..runs.log import LOG_BYTES_MAX, log_path
-from .paths import CONTROL
+from ..base.run_log import LOG_BYTES_MAX, log_path
+from ..ipc.paths import CONTROL
 
 PIECE_BYTES_MAX = 2**20  # Per file and exchange; the rest follows with the next.
 PIECES_MAX = 64

@@ -10,8 +10,8 @@ from collections.abc import Collection
 
 from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore, Collected
-from aip.run_catalog import CatalogWriter
 from aip.settings import Home
+from aip.stored_runs.catalog import CatalogWriter
 
 # A run holds an artifact right after it has stored it, which may be one that another run has just released.
 GRACE_S = 60.0

@@ -1,4 +1,4 @@
-"""Keeps the catalog of runs (`aip/run_catalog.py`) in step with their files.
+"""Keeps the catalog of runs (`aip/stored_runs/catalog.py`) in step with their files.
 
     a run is accepted or continues    it is entered as open, before its process starts
     it ends                           it is filed; then its idempotency key leaves the orchestrator's journal
@@ -26,14 +26,14 @@ from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
-from aip.run_catalog import CatalogWriter, Entry, Progress
 from aip.runtime.journal import DiskFull
 from aip.settings import Home
 from aip.stored_runs import USD, has_begun, stored_run
+from aip.stored_runs.catalog import CatalogWriter, Entry, Progress
 
-from ..declarations import Declarations, Kind
-from ..pool import PoolSpec
-from ..runs.spec import RunSpec, folder, read_spec, write_spec
+from ..records.declarations import Declarations, Kind
+from ..records.pool import PoolSpec
+from ..records.run_spec import RunSpec, folder, read_spec, write_spec
 
 T = TypeVar("T")
 

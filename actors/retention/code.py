@@ -27,13 +27,13 @@ import msgspec
 from aip.at_rest import held
 from aip.governance.kill.fence import Lineage
 from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
-from aip.private_file import sync_folder
 from aip.runtime.succession import Upgrade
 from aip.settings import Home
+from aip.system.private_file import sync_folder
 
-from ..declarations import Kind
-from ..deployed_types import TypeRecord
-from ..pool import PoolSpec, run_of
+from ..records.declarations import Kind
+from ..records.deployed_types import TypeRecord
+from ..records.pool import PoolSpec, run_of
 from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
 from .removal import SHARD, Root, used_by_messages
 

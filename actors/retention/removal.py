@@ -27,13 +27,13 @@ import msgspec
 from aip.errors import UsageError
 from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
-from aip.private_file import sync_folder
-from aip.run_index import INDEX_FILE
 from aip.settings import Home
 from aip.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown_run
+from aip.stored_runs.index import INDEX_FILE
+from aip.system.private_file import sync_folder
 
-from ..declarations import Declarations, Kind, Removal
-from ..runs.spec import folder
+from ..records.declarations import Declarations, Kind, Removal
+from ..records.run_spec import folder
 from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
 
 SHARD, BROKER = "checkpoint-0", "broker"

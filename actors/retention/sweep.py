@@ -12,8 +12,8 @@ from aip.errors import AIPError
 from aip.governance.session_labels import SessionLabels
 from aip.ids import RUN
 from aip.orchestration.artifact import ArtifactStore, Collected
-from aip.run_catalog import Ended
 from aip.settings.retention import RetentionSettings, load
+from aip.stored_runs.catalog import Ended
 
 from .artifacts import sweep_artifacts
 from .catalog import BATCH_RUNS, DAY_S, CatalogKeeper

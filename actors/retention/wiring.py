@@ -17,12 +17,11 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
 from aip.settings.retention import write_defaults
 
-from ..background_sealing import seal_earlier_files
-from ..broker_approvals import only_clients
-from ..declarations import Declarations, Kind
-from ..pool import Pool
-from ..process import Process
-from ..supervisor import Branch
+from ..base.process import Process, only_clients
+from ..base.supervisor import Branch
+from ..records.declarations import Declarations, Kind
+from ..records.pool import Pool
+from .background_sealing import seal_earlier_files
 from .catalog import CatalogKeeper
 from .code import CodeRemover
 from .removal import Remover, Root

@@ -18,8 +18,8 @@ from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import TaskState
 from aip.projects import DEFAULT
 
-from ..process import Process
-from .resting import ROOT
+from ..base.process import Process
+from ..clients.run import ROOT
 
 ASK_AGAIN_S = 1.0
 

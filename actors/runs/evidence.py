@@ -20,7 +20,7 @@ from aip.runtime.journal import journal_files, open_copy
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
 
-from .spec import Addresses, folder, read_spec, submitter_of
+from ..records.run_spec import Addresses, folder, read_spec, submitter_of
 
 FILE_BYTES_MAX = 64 * 2**20  # Of a journal: more than 100,000 attempts, which take seconds to read.
 

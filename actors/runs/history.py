@@ -18,10 +18,10 @@ from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
 from aip.orchestration.planner import measure, weights
-from aip.run_catalog import reading
 from aip.runtime import journal
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
+from aip.stored_runs.catalog import reading
 
 RUNS_MAX = 3  # The newest count most, and a thousand steps take about 30 ms to read.
 LOOKED_AT_MAX = 50  # Runs of other plans in between.

@@ -25,7 +25,7 @@ from aip.runtime.credential import (
 )
 from aip.settings import Home
 
-from .spec import RunSpec, submitter_of
+from ..records.run_spec import RunSpec, submitter_of
 
 Members = Callable[[], Mapping[str, Sequence[str]]]  # Persons with their roles in the active policy.
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 from aip.errors import AIPError
 from aip.runtime.disk_space import is_no_room, typed
 
-from ..membership import ReadyGate
+from ..clients.ready_gate import ReadyGate
 
 T = TypeVar("T")
 

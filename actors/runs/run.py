@@ -23,7 +23,6 @@ from typing import Any
 
 import msgspec
 
-from aip.amounts import unit_name
 from aip.at_rest import remove_file, write_file
 from aip.errors import (
     AIPError,
@@ -38,6 +37,7 @@ from aip.errors import (
     plain,
     to_record,
 )
+from aip.formats.amounts import unit_name
 from aip.governance.kill import ENDING, KillOrder
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.ids import record_name
@@ -72,24 +72,28 @@ from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
 from aip.telemetry.metrics import Measure
 
-from ..cell import REGISTRY, ROOT, SHARD, RegistryResolver, Waker
-from ..local_policy import LocalPolicy
-from ..membership import ReadyGate, adopt, decode
-from ..nodes.paths import NodePaths
-from ..peers import PeerTransport
-from ..principal import PrincipalCheck
-from ..process import Process, rpc
-from ..reputation_records import CHANGE_EVERY_S
+from ..base.process import Process, rpc
+from ..base.run_log import RunLogs, begin_new_log, log_path
+from ..base.waker import Waker
+from ..clients.checkpoints import SHARD
+from ..clients.ready_gate import ReadyGate
+from ..clients.registry import CHANGE_EVERY_S
+from ..clients.resolver import REGISTRY, RegistryResolver
+from ..clients.run import ROOT
+from ..guard.local_policy import LocalPolicy
+from ..guard.principal import PrincipalCheck
+from ..ipc.paths import NodePaths
+from ..ipc.peers import PeerTransport
+from ..records.membership import adopt, decode
+from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
 from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .history import measured_weights
-from .log import RunLogs, begin_new_log, log_path
 from .people import RunPeople
 from .room import across_full_disk
 from .service import NoCheckpoints, passed_labels, service_types
 from .service_update import successions
-from .spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .spending import KILL_SWITCH, SpendReporter, WatchedUnits
 from .sub_run import LentBudgets, answer, child_id, child_spec, outcome, within_budget
 

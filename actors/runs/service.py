@@ -46,8 +46,8 @@ from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.ports import Activated, EffectGrant
 from aip.runtime.turn import CURRENT
 
-from ..pool import SERVICE, PoolSpec
-from .spec import PoolUse, RunSpec
+from ..records.pool import SERVICE, PoolSpec
+from ..records.run_spec import PoolUse, RunSpec
 
 # Versions that a call follows. Updates may come faster than an agent starts, while a person saves a file again and again.
 MOVES_MAX = 100

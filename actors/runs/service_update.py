@@ -21,7 +21,7 @@ import msgspec
 from aip.ids import is_well_known
 from aip.settings import Home
 
-from .spec import RunSpec, address_of, renamed
+from ..records.run_spec import RunSpec, address_of, renamed
 
 # Of each agent. The checkpoint shard knows all older ones; these are for updates that it has missed.
 VERSIONS_KEPT = 3

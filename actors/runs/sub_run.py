@@ -18,7 +18,6 @@ from typing import Any
 
 import msgspec
 
-from aip.amounts import unit_name
 from aip.at_rest import read_file
 from aip.errors import (
     AgentFailed,
@@ -30,6 +29,7 @@ from aip.errors import (
     NotFound,
     from_record,
 )
+from aip.formats.amounts import unit_name
 from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.plan import OnExceeded, Plan
 from aip.orchestration.run_lifecycle import ENDED
@@ -41,8 +41,8 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
 
-from ..peers import Peers
-from .spec import RunSpec, folder, renamed
+from ..ipc.peers import Peers
+from ..records.run_spec import RunSpec, folder, renamed
 
 ROOT = "orchestrator"
 LOOK_S = 10.0  # Per request to a child, which answers at once after a change.

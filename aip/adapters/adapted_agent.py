@@ -28,10 +28,10 @@ import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..agent import Agent, Context, capability
-from ..amounts import money_limit, per_million
 from ..errors import UsageError
-from ..model_tools import Reference, offered
+from ..formats.amounts import money_limit, per_million
 from ..runtime.chat_history import alternating, without_chat
+from ..runtime.model_tools import Reference, offered
 from ..runtime.tool_list import ToolList
 from .errors import Table, Unpriced, translated
 from .turn_limits import TurnLimits

@@ -30,9 +30,9 @@ from typing import Any, NoReturn, TypeVar
 from ..agent import Context, turn_of
 from ..errors import AIPError, InvalidPayload, UsageError
 from ..ids import capability_name
-from ..model_tools import Pictures, Tool, digest, error_text
 from ..runtime import codec
 from ..runtime.chat_history import Exchange
+from ..runtime.model_tools import Pictures, Tool, digest, error_text
 from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.tool_list import ends_the_ask
 from ..runtime.turn import CURRENT

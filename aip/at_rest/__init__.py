@@ -31,8 +31,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from ..errors import Corrupt, Denied, Unavailable
-from ..private_file import write_private
 from ..settings import Home
+from ..system.private_file import write_private
 from .sealing import Cipher, HomeKeyNeeded, Seal, is_sealed
 
 RECORD = "keys/at_rest.json"

@@ -18,10 +18,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from ..errors import Denied, UsageError
-from ..private_file import is_draft, is_exposed, name_of_draft, shred, sync_folder, write_private
 from ..secret import file_of
 from ..settings import Home
 from ..system import sync_file
+from ..system.private_file import is_draft, is_exposed, name_of_draft, shred, sync_folder, write_private
 from . import NODES, Sealing, another_key, held, place_of, record_path, seal_of, seal_under, sealing_of
 from .lines import bound_to, has_sealed, line_opener, sealed_lines
 from .places import REST, SECRETS, STAMP_KEY, Patterns

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..errors import Corrupt
-from ..private_file import append_whole
+from ..system.private_file import append_whole
 from . import cipher_at, opener_at
 from .sealing import Cipher
 

@@ -8,9 +8,9 @@ import shutil
 from pathlib import Path
 
 from ..errors import Unavailable
-from ..private_file import write_private
 from ..settings import Home
 from ..system import SHARED_MEMORY
+from ..system.private_file import write_private
 
 
 def keep(home: Home, key: str) -> None:

@@ -9,13 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from ..actors.launch.record import refuse_half_restored
-from ..actors.launch.replicas import RESTORE
+from aip.actors.records.platform import refuse_half_restored
+from aip.consensus.settings import RESTORE
+
 from ..at_rest import NODES, sealing_of
 from ..consensus.settings import group_of
 from ..errors import NotFound, Unavailable, UsageError
-from ..private_file import private_file
 from ..settings import VERSION, Home
+from ..system.private_file import private_file
 from .archive import FORMAT, ArchiveWriter, Contents, Head
 from .contents import Kind, is_copied, kind_of
 from .report import Report, audit_problems, disk_errors

@@ -22,9 +22,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
-from ..actors.consensus.restore import AUDIT_KEY, TO_BRING, audit_signer
-from ..actors.launch.record import RESTORING, locked
-from ..actors.launch.running import find
+from aip.actors.consensus.restore import AUDIT_KEY, TO_BRING, audit_signer
+from aip.actors.records.platform import RESTORING, locked
+from aip.actors.records.running import find
+
 from ..at_rest.sealing import HomeKeyNeeded
 from ..compute.bundle import make_readable
 from ..consensus.settings import folder_of
@@ -32,10 +33,10 @@ from ..errors import AIPError, NotFound, UsageError
 from ..governance.audit.log_writer import LogWriter
 from ..governance.audit.segments import is_log, log_path
 from ..governance.session_labels import SessionLabels
-from ..private_file import sync_folder, write_private
 from ..runtime.journal import DiskFull
 from ..settings import GROUP_RECORD, Home
 from ..system import sync_file
+from ..system.private_file import sync_folder, write_private
 from .archive import ArchiveReader, Contents, Member
 from .contents import Kind, kind_of
 from .create import keys_elsewhere

@@ -318,7 +318,7 @@ def manifest_of_class(session: Session, target: str) -> Mapping[str, Any]:
 
 def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
     """An agent's type, with `capabilities` as in a manifest: its newest version, or the one in the address. Empty if unknown."""
-    from aip.actors.name_resolution import resolve
+    from aip.actors.records.name_resolution import resolve
 
     types = platform.types(schemas=True)
     try:

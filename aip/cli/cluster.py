@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from ..errors import AIPError, NotFound, UsageError
-from ..private_file import write_private
+from ..system.private_file import write_private
 from .framework.command import CommandGroup
 from .framework.output import show_value
 from .framework.session import Session, current_session

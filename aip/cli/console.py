@@ -70,7 +70,7 @@ def console(address: RunAddress | None, port: int | None, chat: str, no_browser:
 
 def gateway_url(session: Session) -> str:
     """The address of the open gateway as a browser on this machine reaches it; "" where none is open."""
-    from aip.actors import gateway as serving
+    from aip.actors.serving import deployment as serving
 
     declared = serving.read(session.home)
     if declared is None or not declared.places:

@@ -126,7 +126,7 @@ def _key_for(session: Session, place: Place, credential: str) -> str:
     """The key that a gateway gives an agent of this home for a credential."""
     from pathlib import Path
 
-    from aip.actors.issuer import issuer_of
+    from aip.actors.serving.issuer import issuer_of
 
     from ..client import RemotePlatform
     from .identity import read_file

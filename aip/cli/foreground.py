@@ -31,11 +31,11 @@ import psutil
 
 from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
-from aip.actors.launch.processes import Stopped, is_alive, owned_processes
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import PlatformRecord, locked, read_record
-from aip.actors.launch.running import find
 from aip.actors.launch.unmet_options import refuse_unmet
+from aip.actors.records.platform import PlatformRecord, locked, read_record
+from aip.actors.records.processes import Stopped, is_alive, owned_processes
+from aip.actors.records.running import find
 
 from ..client import Platform, connect
 from ..errors import AIPError, PlatformUnavailable, UsageError

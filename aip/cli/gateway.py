@@ -126,7 +126,7 @@ def down() -> None:
 @gateway.command("status", examples="aip gateway status -o json")
 def status() -> None:
     """Show the gateway's addresses and the state of its replicas. Exit code 7 if it is closed."""
-    from aip.actors import gateway as serving
+    from aip.actors.serving import deployment as serving
 
     session = current_session()
     declared = serving.read(session.home)

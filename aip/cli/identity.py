@@ -95,7 +95,7 @@ def issue(
     out: Path | None,
 ) -> None:
     """Issue a credential about an agent, signed by this platform. It is recorded in the audit log first."""
-    from aip.actors.issuer import issuer_of
+    from aip.actors.serving.issuer import issuer_of
 
     from ..identity.credential import MAY, Kind
 
@@ -194,7 +194,7 @@ def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
 @click.option("--out", type=PATH, help="Write the new status list, for receivers that cannot fetch it.")
 def revoke(path: Path, out: Path | None) -> None:
     """Revoke a credential of this platform, now. It is recorded in the audit log first."""
-    from aip.actors.issuer import issuer_of
+    from aip.actors.serving.issuer import issuer_of
 
     session = current_session()
     document, issuer = read_file(path), issuer_of(session.home, session.clock)
@@ -212,7 +212,7 @@ def status_list(path: Path, out: Path | None) -> None:
 
     They pass it to `aip identity verify --status`. It does not expire, and shows no later revocation.
     """
-    from aip.actors.issuer import issuer_of
+    from aip.actors.serving.issuer import issuer_of
 
     session = current_session()
     _write(session, issuer_of(session.home, session.clock).status_list_of(read_file(path)), out)
@@ -263,11 +263,11 @@ def _trusted(session: Session, named: tuple[str, ...]) -> Issuers:
 
 def _own_issuer(session: Session) -> Any:
     """This home as an issuer; None if it never issued anything. Nothing is made by asking."""
-    from aip.actors.platform_keys import is_spread, whole_issuer_files
+    from aip.actors.keys.issuing import is_spread, whole_issuer_files
 
     if not whole_issuer_files(session.home) and not is_spread(session.home):
         return None
-    from aip.actors.issuer import issuer_of
+    from aip.actors.serving.issuer import issuer_of
 
     return issuer_of(session.home, session.clock)
 

@@ -89,7 +89,7 @@ def _plan_name(folder: Path, kind: str) -> str:
 
 
 def _model(session: Session, given: str | None) -> str:
-    from ..model_providers import PROVIDERS, provider_in
+    from ..providers.names import PROVIDERS, provider_in
 
     if given is None:
         return next((one for one in MODELS if not _needed(session, one)), MODELS[0])
@@ -105,7 +105,7 @@ def _needed(session: Session, model: str) -> str:
     """One line on what the model needs before it answers; "" if its key is set."""
     from .. import secret
     from ..errors import NotFound
-    from ..model_providers import PROVIDERS, how_to_get_a_model, how_to_serve
+    from ..providers.names import PROVIDERS, how_to_get_a_model, how_to_serve
 
     provider, _, name = model.partition(":")
     if not (key := PROVIDERS[provider].key):

@@ -59,7 +59,7 @@ def keys() -> None:
 def list_() -> None:
     """List the keys of this data directory, with the purpose, holders and age of each."""
     from aip.actors.keys import client, files
-    from aip.actors.launch.running import find
+    from aip.actors.records.running import find
 
     session = current_session()
     is_running = bool(session.home.shared_keys) and find(session.home) is not None
@@ -107,7 +107,7 @@ def replace(holders: int | None, without: tuple[str, ...], yes: bool) -> None:
 
     The platform gets a new DID, and its credentials must be issued again. Prints the old key's endorsement of the new one.
     """
-    from aip.actors.issuer import Issuer
+    from aip.actors.serving.issuer import Issuer
 
     session = current_session()
     if not yes and (valid := sum(1 for _ in Issuer(session.home, clock=session.clock).valid())):
@@ -144,7 +144,7 @@ def _deal(
 def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
     """Give people recovery shares, which together restore the key for encryption at rest and the keys that nodes hold."""
     from aip.actors.keys.recovery import deal_shares
-    from aip.actors.launch.running import find
+    from aip.actors.records.running import find
 
     from ..threshold.records import Recovery
 
@@ -210,7 +210,7 @@ def _record_recovery(session: Session, recovery_id: str, names: list[str]) -> No
 
 
 def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
-    from aip.actors.issuer import Change
+    from aip.actors.serving.issuer import Change
 
     from .audit.log import recorder
 
@@ -253,7 +253,7 @@ def open_() -> None:
 def _stopped(home: Home) -> Iterator[None]:
     """Keep a platform from starting. Raises `UsageError` if one runs."""
     from aip.actors.launch import launcher
-    from aip.actors.launch.record import locked
+    from aip.actors.records.platform import locked
 
     with locked(home):
         if launcher.find(home) is not None:

@@ -18,7 +18,7 @@ from .framework.output import show_value
 from .framework.session import Session, current_session
 
 if TYPE_CHECKING:
-    from aip.actors.guarded_server import GuardCell
+    from aip.actors.serving.guarded_server import GuardCell
 
     from ..client.local_agents import LocalAgents
 
@@ -209,7 +209,7 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
 
     def open_cell() -> GuardCell:
         # Half a second of imports, while the server starts and the client has its first answers.
-        from aip.actors.guarded_server import GuardCell
+        from aip.actors.serving.guarded_server import GuardCell
 
         return GuardCell(session.home, name, budget, relay.exchange)
 

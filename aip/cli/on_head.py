@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from aip.actors.launch.external_ray import AUTO
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import versions_here
+from aip.actors.records.platform import versions_here
 
 from ..client.view_patches import ViewPatches
 from ..errors import AIPError, PlatformUnavailable

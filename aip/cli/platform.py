@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..amounts import dollars
 from ..errors import AIPError
+from ..formats.amounts import dollars
 from .framework import text
 from .framework.arguments import DURATION, NODES
 from .framework.command import Command
@@ -20,7 +20,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, current_session, memory_bytes, platform_cost
 
 if TYPE_CHECKING:
-    from aip.actors.launch.processes import Stopped
+    from aip.actors.records.processes import Stopped
 
     from ..gateway.opening import Opening
     from ..telemetry.metrics import Measure
@@ -118,7 +118,7 @@ def up(
     With --foreground it lives as long as this command, and never ends from idleness. A gateway that was open opens again.
     """
     from aip.actors.launch.ray_head import LaunchOptions
-    from aip.actors.launch.running import find
+    from aip.actors.records.running import find
 
     if address and (dashboard or any(nodes)):
         raise click.UsageError("--address joins an existing Ray, so --nodes and --dashboard have no effect")
@@ -444,7 +444,7 @@ def doctor() -> None:
 
     Prints a hint for each problem. Exit code 1 if one of them prevents a platform from running.
     """
-    from aip.actors.doctor import doctor as examine
+    from aip.cli.doctor import doctor as examine
 
     session = current_session()
     findings = [asdict(finding) for finding in examine(session.home)]

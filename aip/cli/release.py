@@ -82,8 +82,8 @@ def release() -> None:
 )
 def key(path: Path, passphrase: bool) -> None:
     """Create a key that signs releases (Ed25519), and write the public key beside it."""
+    from ..crypto.key_pair import create
     from ..deployment.releases import require_tuf
-    from ..key_pair import create
 
     require_tuf()
     from ..deployment.releases.keys import label, public_key

@@ -213,7 +213,7 @@ def submit_job(session: Session, address: str, plan: Path, submission: Json, fol
 def start_job(address: str, token: str, plan: Path, submission: Json) -> Job:
     """Start the Ray job that submits the plan. Raises `PlatformUnavailable`, or `UsageError` if the folder is too large."""
     from aip.actors.launch.ray_job import Job
-    from aip.actors.launch.record import versions_here
+    from aip.actors.records.platform import versions_here
 
     from ..compute.bundle import digest_of, files_to_copy
     from . import on_head
@@ -374,7 +374,7 @@ class Chaos:
 
     def _find_processes(self) -> list[tuple[str, int]]:
         """A cell of the run's code and the run's own process, as soon as both exist; none if the run ends first."""
-        from aip.actors.runs.spec import read_spec
+        from aip.actors.records.run_spec import read_spec
 
         run_process = f"run-{self._run}"
         pools = [use.spec.pool for use in read_spec(self._session.home, self._run).pools]

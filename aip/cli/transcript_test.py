@@ -98,7 +98,7 @@ def save_test(id: str, name: str, entry: str, into: Path) -> None:
 
 def _of_plan(session: Session, saved: Json) -> tuple[str, dict[str, Any]]:
     """The class and the configuration of the agent, if it is of a run on this machine."""
-    from aip.actors.runs.spec import read_spec
+    from aip.actors.records.run_spec import read_spec
 
     if not saved["run"] or session.place[1] is not None:
         return "", {}

@@ -128,7 +128,7 @@ def _approver_check(home: Home, by: str, role: str) -> Callable[[str, Sequence[s
             return True
         if not any(one.startswith("role:") for one in approvers):
             return False
-        from aip.actors.platform_keys import credentials_of
+        from aip.actors.ipc.platform_keys import credentials_of
         from aip.actors.runs.people import roles_of
 
         from ..governance.policy import rollout

@@ -1,4 +1,4 @@
-"""The requests of one person's chat to the broker (`actors/broker_chat.py`), for the gateway and for `Platform.chat`."""
+"""The requests of one person's chat to the broker (`actors/broker/chat.py`), for the gateway and for `Platform.chat`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from aip.actors.deployed_types import TypeRecord, current_types
+from aip.actors.records.deployed_types import TypeRecord, current_types
 
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..ids import new_id
@@ -18,7 +18,7 @@ from ..runtime import codec
 from .chat import LISTED, TURNS, ChatAPI, Json, Maps
 
 if TYPE_CHECKING:
-    from aip.actors.client_cell import ClientCell
+    from aip.actors.clients.client_cell import ClientCell
 
 
 class Answer(msgspec.Struct, forbid_unknown_fields=True):

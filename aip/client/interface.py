@@ -6,7 +6,7 @@
     TranscriptSource  transcripts       the same, and `aip.runtime.transcript_reader`
     RunWatcher      runs at work         every platform, and `aip submit --address` for the run of a Ray job
     PlatformAPI     a running platform   `local.Platform`, `remote.RemotePlatform`
-    KillSwitch      kill orders          `aip.actors.kill_service.KillService`, which works on files, and `remote.RemotePlatform`
+    KillSwitch      kill orders          `aip.actors.kill.service.KillService`, which works on files, and `remote.RemotePlatform`
 
 The command line and the gateway are written against these interfaces.
 """

@@ -35,15 +35,15 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 import msgspec
 
-from aip.actors.launch.record import PlatformRecord, check_client_version
-from aip.actors.launch.running import find, sockets_of
-from aip.actors.peers import Peers
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.ipc.peers import Peers
+from aip.actors.records.platform import PlatformRecord, check_client_version
+from aip.actors.records.running import find, sockets_of
 
 from ..errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from ..governance.kill import Fence, KillOrder, Level
 from ..ids import is_channel, project_of
 from ..orchestration.run_lifecycle import ENDED
-from ..runtime.ports import CellLost, NotSent
 from ..settings import Home
 from ..stored_runs import (
     has_begun,
@@ -58,17 +58,20 @@ from ..stored_runs import (
 from .interface import OnQuestion, PlatformAPI, Sent, TaskReader, answering, answering_parts
 
 if TYPE_CHECKING:
-    from aip.actors.bank_client import BankClient
-    from aip.actors.client_cell import ClientCell
+    from aip.actors.clients.bank import BankClient
+    from aip.actors.clients.broker import BrokerClient
+    from aip.actors.clients.client_cell import ClientCell
+    from aip.actors.clients.registry import RegistryClient
+    from aip.actors.clients.shard import ShardClient
     from aip.actors.launch.ray_head import LaunchOptions
-    from aip.actors.runs.spec import RunSpec
+    from aip.actors.records.run_spec import RunSpec
 
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
-    from ..run_index import RunIndex
-    from ..run_list import RunList
     from ..runtime.credential import Claims
     from ..runtime.transcript_reader import TranscriptReader
+    from ..stored_runs.index import RunIndex
+    from ..stored_runs.listing import RunList
     from ..telemetry.metrics import Measure
     from .chat import ChatAPI
 
@@ -122,7 +125,7 @@ def connect(
         say("starting the actors")
         boot.boot(home, record, idle_stop_s)
         if start and home.is_replicated:
-            from aip.actors.launch.replicas import await_majority
+            from aip.actors.clients.replicas import await_majority
 
             say("waiting for a majority of the replicas")
             try:
@@ -150,6 +153,26 @@ def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
         raise
 
 
+class _ProgramPeers(Peers):
+    """A program's connections: it waits neither for a process that hangs, nor for a platform that has ended."""
+
+    def __init__(self, home: Home, sockets: Path) -> None:
+        super().__init__(sockets)
+        self._home = home
+
+    async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
+        try:
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                return await super().request(name, method, payload)
+        except TimeoutError:
+            raise PlatformUnavailable(f"{name} received {method} and did not answer in time") from None
+
+    def _give_up(self, name: str, timeout_s: float, is_late: bool) -> PlatformUnavailable | None:
+        if is_late or find(self._home) is None:
+            return PlatformUnavailable(f"{name} of the platform in {self._home.root} does not answer")
+        return None
+
+
 class Platform(PlatformAPI):
     """The running platform of this machine. Use it as a context manager, or `close()` it; the platform itself stays up."""
 
@@ -161,7 +184,8 @@ class Platform(PlatformAPI):
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="aip-client", daemon=True)
         self._thread.start()
-        self._peers = Peers(self._sockets)
+        self.peers: Peers = _ProgramPeers(home, self._sockets)
+        self.orchestrator = OrchestratorClient(self.peers)
         self._cell: ClientCell | None = None
         self._joining = asyncio.Lock()
 
@@ -175,7 +199,7 @@ class Platform(PlatformAPI):
 
     def close(self) -> None:
         if self._loop.is_running():
-            self._wait(self._leave())
+            self.get(self._leave())
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(5.0)
             self._loop.close()
@@ -188,40 +212,41 @@ class Platform(PlatformAPI):
         for task in waiting:
             task.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
-        self._peers.close()
+        self.peers.close()
 
     # Requests -------------------------------------------------------------------------------------------------------
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+    def get(self, request: Coroutine[Any, Any, T]) -> T:
+        """Wait for a request of one of the clients below: `platform.get(platform.broker.cancel(id))`."""
+        future = asyncio.run_coroutine_threadsafe(request, self._loop)
         try:
             return future.result()
         except BaseException:
             future.cancel()
             raise
 
-    async def _ask(
-        self, name: str, method: str, arguments: Mapping[str, Any], timeout_s: float = LINE_TIMEOUT_S
-    ) -> Any:
-        """Send a request to an actor, and retry while its supervisor restarts it."""
-        deadline = time.monotonic() + timeout_s
-        while True:
-            try:
-                async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                    answer = await self._peers.request(name, method, _encode(arguments))
-                return msgspec.msgpack.decode(answer or b"\xc0")
-            except TimeoutError:
-                raise PlatformUnavailable(f"{name} received {method} and did not answer in time") from None
-            except (NotSent, CellLost) as error:
-                if time.monotonic() > deadline or find(self.home) is None:
-                    raise PlatformUnavailable(
-                        f"{name} of the platform in {self.home.root} does not answer"
-                    ) from error
-            await asyncio.sleep(0.1)
+    @cached_property
+    def broker(self) -> BrokerClient:
+        from aip.actors.clients.broker import BrokerClient
+
+        return BrokerClient(self.peers)
+
+    @cached_property
+    def registry(self) -> RegistryClient:
+        from aip.actors.clients.registry import RegistryClient
+
+        return RegistryClient(self.peers)
+
+    @cached_property
+    def shard(self) -> ShardClient:
+        from aip.actors.clients.shard import ShardClient
+
+        return ShardClient(self.peers)
 
     def ask(self, name: str, method: str, timeout_s: float = LINE_TIMEOUT_S, /, **arguments: Any) -> Any:
-        """Call a method of one of the platform's own actors."""
-        return self._wait(self._ask(name, method, arguments, timeout_s))
+        """Call a method of one of the platform's own actors by name, unchecked. For earlier programs: AIP uses `get`."""
+        answer = self.get(self.peers.request_with_retry(name, method, _encode(arguments), timeout_s))
+        return msgspec.msgpack.decode(answer or b"\xc0")
 
     def answers(self) -> bool:
         """Whether the orchestrator responds."""
@@ -234,7 +259,7 @@ class Platform(PlatformAPI):
     # State ----------------------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        from aip.actors.launch.processes import process_costs
+        from aip.actors.records.processes import process_costs
 
         from ..governance.kill.nodes import NodeReports, node_states
 
@@ -283,7 +308,7 @@ class Platform(PlatformAPI):
         )
 
     def card(self, address: str) -> dict[str, Any]:
-        from aip.actors.issuer import issuer_of
+        from aip.actors.serving.issuer import issuer_of
 
         return issuer_of(self.home).card(address)
 
@@ -317,7 +342,7 @@ class Platform(PlatformAPI):
     def _each_node(self) -> Iterator[tuple[str, dict[str, Any]]]:
         supervisors = self.ask("orchestrator", "status")["tree"]["children"]
         names = [node["name"] for one in supervisors if one["name"] == "nodes" for node in one["children"]]
-        reports = self._wait(self._reports_of(names))
+        reports = self.get(self._reports_of(names))
         return ((name, report) for name, report in zip(names, reports, strict=True) if report is not None)
 
     async def _reports_of(self, nodes: list[str]) -> list[Any]:
@@ -326,7 +351,9 @@ class Platform(PlatformAPI):
         async def one(name: str) -> Any:
             try:
                 async with asyncio.timeout(NODE_TIMEOUT_S):
-                    return await self._ask(name, "metrics", {}, NODE_TIMEOUT_S)
+                    return msgspec.msgpack.decode(
+                        await self.peers.request_with_retry(name, "metrics", b"", NODE_TIMEOUT_S)
+                    )
             except (TimeoutError, PlatformUnavailable):
                 return None
 
@@ -427,7 +454,7 @@ class Platform(PlatformAPI):
 
     def _slots_of(self, run_id: str) -> dict[str, Any] | None:
         """What a run waits for or pays on nodes of a kind; None for most runs."""
-        from aip.actors.runs.spec import ownership
+        from aip.actors.records.run_spec import ownership
 
         if not ownership(self.home, run_id).demand.kinds:
             return None
@@ -440,7 +467,7 @@ class Platform(PlatformAPI):
 
     def _ask_run(self, run_id: str, method: str, /, **arguments: Any) -> dict[str, Any] | None:
         """The answer of the run's own process; None if it has no process."""
-        if not self._peers.socket(f"run-{run_id}").exists():
+        if not self.peers.socket(f"run-{run_id}").exists():
             return None
         try:
             answer: dict[str, Any] = self.ask(f"run-{run_id}", method, 0.0, **arguments)
@@ -454,8 +481,8 @@ class Platform(PlatformAPI):
 
     @property
     def _run_list(self) -> RunList:
-        """Pages and counts of runs, which do not read them all. Others get it by `aip.run_list.run_list`."""
-        from ..run_list import RunList
+        """Pages and counts of runs, which do not read them all. Others get it by `aip.stored_runs.listing.run_list`."""
+        from ..stored_runs.listing import RunList
 
         return RunList(self.runs, self.home, lambda runs: self._run_index.rows_of(runs, self._short_views()))
 
@@ -465,7 +492,7 @@ class Platform(PlatformAPI):
 
     @cached_property
     def _run_index(self) -> RunIndex:
-        from ..run_index import RunIndex
+        from ..stored_runs.index import RunIndex
 
         return RunIndex(self.home, keeps=True)
 
@@ -527,8 +554,8 @@ class Platform(PlatformAPI):
             time.sleep(CHANGES_PAUSE_S)
 
     def _is_queued(self, run_id: str) -> bool:
-        """Whether a run without a process may be waiting for slots (`actors/runs/queue.py`)."""
-        from aip.actors.runs.spec import ownership
+        """Whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
+        from aip.actors.records.run_spec import ownership
 
         return bool(ownership(self.home, run_id).demand.slots)
 
@@ -756,7 +783,7 @@ class Platform(PlatformAPI):
             target = self.deploy(Path.cwd(), target)
 
         def once(key: str, given: Mapping[str, Any]) -> Any:
-            return self._wait(
+            return self.get(
                 self._call(self._full(target), capability, arguments or {}, timeout_s, key, given)
             )
 
@@ -781,7 +808,7 @@ class Platform(PlatformAPI):
             address = self._full(target)
             tenant = project_of(address)
             fields: dict[str, Any] = {"person": _owner_in(tenant), "tenant": tenant, "idempotency_key": key}
-            cell = self._wait(self._joined())
+            cell = self.get(self._joined())
             return self._each(
                 cell.stream(address, capability, arguments or {}, timeout_s, answers=given, **fields)
             )
@@ -799,11 +826,11 @@ class Platform(PlatformAPI):
                 await parts.aclose()
 
         try:
-            while taken := self._wait(take()):
+            while taken := self.get(take()):
                 yield taken[0]
         finally:
             if self._loop.is_running():
-                self._wait(close())
+                self.get(close())
 
     async def _call(
         self,
@@ -828,8 +855,8 @@ class Platform(PlatformAPI):
 
     async def _joined(self) -> ClientCell:
         """The cell with which this client sends messages, from the first one on."""
-        from aip.actors.client_cell import ClientCell
-        from aip.actors.platform_keys import credentials_of
+        from aip.actors.clients.client_cell import ClientCell
+        from aip.actors.ipc.platform_keys import credentials_of
 
         async with self._joining:  # Several threads may make the first call.
             if self._cell is None:
@@ -851,7 +878,7 @@ class Platform(PlatformAPI):
     def chat(self) -> ChatAPI:
         from .chat_client import LocalChat
 
-        return LocalChat(self._wait(self._joined()), whoami(), self._wait, self._each)
+        return LocalChat(self.get(self._joined()), whoami(), self.get, self._each)
 
     def send(
         self,
@@ -904,7 +931,7 @@ class Platform(PlatformAPI):
         async def send() -> list[str | AIPError]:
             return await (await self._joined()).send_all(given)
 
-        return self._wait(send())
+        return self.get(send())
 
     def messages(self, state: str = "") -> list[dict[str, Any]]:
         found: list[dict[str, Any]] = self._ask_broker("messages", state=state)
@@ -982,13 +1009,13 @@ class Platform(PlatformAPI):
         async def pay() -> dict[str, Any]:
             return await self._bank.transfer(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
 
-        return self._wait(pay())
+        return self.get(pay())
 
     @cached_property
     def _bank(self) -> BankClient:
-        from aip.actors.bank_client import BankClient
+        from aip.actors.clients.bank import BankClient
 
-        return BankClient(self._peers)
+        return BankClient(self.peers)
 
     def councils(self) -> list[dict[str, Any]]:
         from ..council.store import CouncilStore
@@ -1081,7 +1108,7 @@ class Platform(PlatformAPI):
 
     def _named(self, name: str) -> str:
         """The newest version of a type, or of one of its standing agents."""
-        from aip.actors.name_resolution import resolve
+        from aip.actors.records.name_resolution import resolve
 
         return name if "@" in name else resolve(name, self.types())
 
@@ -1090,7 +1117,7 @@ class Platform(PlatformAPI):
         kind, _, key = address.partition("/")
         if "@" in kind or not key:
             return address
-        from aip.actors.name_resolution import resolve
+        from aip.actors.records.name_resolution import resolve
 
         return resolve(address, self.types())
 
@@ -1129,14 +1156,14 @@ class StoredRuns(TaskReader):
         self._home = home
 
     def runs(self) -> list[dict[str, Any]]:
-        from ..run_index import RunIndex
+        from ..stored_runs.index import RunIndex
 
         return RunIndex(self._home).rows()
 
     @property
     def _run_list(self) -> RunList:
-        from ..run_index import RunIndex
-        from ..run_list import RunList
+        from ..stored_runs.index import RunIndex
+        from ..stored_runs.listing import RunList
 
         return RunList(self.runs, self._home, RunIndex(self._home).rows_of)
 
@@ -1153,7 +1180,7 @@ class StoredRuns(TaskReader):
         return stored_files(self._home, run_id)
 
     def task(self, run_id: str, task: str, unit: int | None = None) -> dict[str, Any]:
-        from ..stored_task import stored_task
+        from .stored_task import stored_task
 
         return stored_task(self._home, run_id, task, unit)
 

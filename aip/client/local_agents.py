@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from aip.actors.client_cell import ClientCell
-from aip.actors.deployed_types import TypeRecord, current_types, deployed_types
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.launch import launcher
 from aip.actors.launch.detached import start_detached
-from aip.actors.launch.record import PlatformRecord, check_client_version
-from aip.actors.launch.running import sockets_of
-from aip.actors.platform_keys import credentials_of
-from aip.actors.resource_updates import Updates
+from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
+from aip.actors.records.platform import PlatformRecord, check_client_version
+from aip.actors.records.running import sockets_of
+from aip.actors.registry.resource_updates import Updates
 
 from ..compute.inspection import find_entries
 from ..errors import AIPError, PlatformUnavailable, UsageError
@@ -41,7 +41,7 @@ from ..runtime.credential import OWNER_ROLE, Claims
 from ..settings import Home
 
 if TYPE_CHECKING:
-    from aip.actors.pool import PoolSpec
+    from aip.actors.records.pool import PoolSpec
 
     from ..protocols.mcp.questions import Answers
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from ..private_file import write_private
+from ..system.private_file import write_private
 
 DAYS = 825  # The longest validity that common libraries accept in a server's certificate.
 AUTHORITY, AUTHORITY_KEY = "ca.crt", "ca.key"

@@ -25,8 +25,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
+from ..crypto.key_pair import PRIVATE_HEAD
 from ..errors import InvalidPayload, UsageError
-from ..key_pair import PRIVATE_HEAD
 from ..settings import DEFAULT_LIMITS, Home, Limits
 
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import ErrorRecord, PlanInvalid, UsageError, from_record, to_record
-from ..private_file import write_private
+from ..system.private_file import write_private
 
 FILES_MAX = 1_000  # Files in which `find_entries` looks for agents.
 # Of manifests. The same code has other ones after a change of `aip.agent.manifest`, so caches of earlier versions are not used.

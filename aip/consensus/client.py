@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import msgspec
 
-from ..backoff import Backoff
 from ..errors import AIPError
+from ..runtime.backoff import Backoff
 from .file_table import File, FileTable, checksum_of
 from .messages import NOBODY
 from .requests import (

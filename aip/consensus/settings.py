@@ -9,13 +9,14 @@ import msgspec
 from pydantic import AfterValidator, Field
 
 from ..errors import Corrupt
-from ..private_file import write_private
 from ..settings import GROUP_RECORD, Home
 from ..settings.file import Section, section
+from ..system.private_file import write_private
 from .file_table import Claim
 
 NAME = "consensus"
 SIZES = (1, 3, 5)
+FOUND, RESTORE, RESTORE_IF_LOST, TAKE_OVER = "found", "restore", "restore-if-lost", "take-over"
 
 
 def _size(replicas: int) -> int:

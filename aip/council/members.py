@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 
-from ..canonical_json import canonical
+from ..formats.canonical_json import canonical
 
 SIZES = (4, 7)  # 3f + 1 members, of which f may lie.
 CLERK = "aip:clerk"  # The platform as the sender of questions. No project has such a name.

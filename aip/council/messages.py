@@ -30,8 +30,8 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from ..canonical_json import INTEGER_MAX
 from ..errors import Refused
+from ..formats.canonical_json import INTEGER_MAX
 from .members import Council
 
 T = TypeVar("T")

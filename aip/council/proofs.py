@@ -6,7 +6,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from ..canonical_json import NotCanonical, canonical
+from ..formats.canonical_json import NotCanonical, canonical
 from .agenda import Item, Question, Vote
 from .members import Council, Name
 from .messages import BINDING, Kind, Message, NotProven, Number, Signature, digest_of, require

@@ -16,8 +16,8 @@ import msgspec
 from ..at_rest import held, read_file, remove_file, write_file
 from ..errors import Corrupt, Denied, NotFound, Unavailable, UsageError
 from ..ids import PROJECT
-from ..private_file import is_exposed, sync_folder, write_private
 from ..settings import Home
+from ..system.private_file import is_exposed, sync_folder, write_private
 from .members import CLERK, Council, Member
 from .messages import NotProven, Signer
 from .proofs import read_council

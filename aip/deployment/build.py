@@ -35,22 +35,22 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, Submitter, address_of, keys_of
-from aip.actors.well_known import well_known_pool
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter, address_of, keys_of
+from aip.actors.root.well_known import well_known_pool
 
-from ..amounts import dollars
 from ..compute.bundle import digest_of, files_of, pack
 from ..compute.inspection import inspect_code, remembered
 from ..errors import NotFound, PlanInvalid, UsageError
+from ..formats.amounts import dollars
 from ..ids import OWN_CODE, WELL_KNOWN, council_of, new_id
 from ..orchestration.egress import is_egress
 from ..orchestration.parse import Problem, agents, check, parse, resolve_inputs
 from ..orchestration.parse.check import unclear_conditions, unknown_connectors
 from ..orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position, Restart, TaskSpec
-from ..private_file import write_private
 from ..projects import Demand
 from ..settings import DEFAULT_LIMITS, Home
+from ..system.private_file import write_private
 from .demand import demand_of
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
-from aip.actors.runs.spec import PoolUse
+from aip.actors.records.run_spec import PoolUse
 
 from ..orchestration.plan import Plan
 from ..projects import Demand, SlotBid

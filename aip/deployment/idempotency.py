@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from aip.actors.runs.spec import RunSpec, read_spec
+from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ..compute.bundle import files_of
 from ..errors import NotFound, UserError

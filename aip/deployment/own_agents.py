@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import RunSpec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import RunSpec
 
 from ..ids import OWN_CODE, base_type, is_well_known, project_of_pool, type_of
 

@@ -7,15 +7,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from aip.actors.project_quotas import runs_of, spent_by_calls, tally_of
-from aip.actors.runs.spec import folder
+from aip.actors.records.run_spec import folder
+from aip.actors.root.project_quotas import runs_of, spent_by_calls, tally_of
 
 from ..memory.store import folders, size_of
 from ..messaging.messages import folder as messages
 from ..orchestration.artifact import ArtifactStore
 from ..projects import DEFAULT, Use
-from ..run_catalog import reading
 from ..settings import Home
+from ..stored_runs.catalog import reading
 
 MEMORIES_PER_S = 200  # Measured at most, on average: a few percent of a core.
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.deployed_types import TypeRecord
 from aip.actors.published_plan import templates
-from aip.actors.runs.spec import folder, write_spec
+from aip.actors.records.deployed_types import TypeRecord
+from aip.actors.records.run_spec import folder, write_spec
 
 from ..errors import NotFound, UsageError
 from ..ids import OWN_CODE, capability_name, plain_type, project_of

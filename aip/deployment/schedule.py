@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.runs.spec import RunSpec
+from aip.actors.records.run_spec import RunSpec
 
 from ..errors import UsageError
 from ..orchestration.parse import parse

@@ -32,13 +32,13 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from aip.actors.pool import PoolSpec, is_sandboxed
+from aip.actors.records.pool import PoolSpec, is_sandboxed
+from aip.actors.records.run_spec import RunSpec, read_spec, renamed
 from aip.actors.runs.service_update import updated
-from aip.actors.runs.spec import RunSpec, read_spec, renamed
 
 from ..errors import NotFound, PlatformUnavailable, UsageError
+from ..formats.json_schema import same
 from ..ids import base_type, project_of, project_of_pool
-from ..json_schema import same
 from ..orchestration.graph import edges, order
 from ..orchestration.parse import Problem, parse
 from ..orchestration.parse.document import read

@@ -27,8 +27,8 @@ from pathlib import Path
 
 import msgspec
 
-from ..amounts import dollars
 from ..errors import NotFound, Refused, UsageError
+from ..formats.amounts import dollars
 from ..runtime.journal_format import FIRST, Record
 from ..settings import Home
 

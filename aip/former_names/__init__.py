@@ -13,26 +13,89 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
 
-# Former name -> today's; each stands for what lies below it too. The first that fits counts.
+# Modules that have kept their name in another package: (former package, today's) -> modules.
+_MOVED = {
+    ("aip", "aip.client"): "stored_task",
+    ("aip", "aip.crypto"): "key_pair sealed_box",
+    ("aip", "aip.formats"): "amounts canonical_json json_schema pattern spelling text_file uri_template",
+    ("aip", "aip.runtime"): "backoff model_tools notifications terms",
+    ("aip", "aip.system"): "extras private_file",
+    ("aip.actors", "aip.actors.bank"): "paid_calls sales slot_payments stakes",
+    ("aip.actors", "aip.actors.base"): "metrics process supervisor",
+    ("aip.actors", "aip.actors.broker"): "kept_effects webhooks",
+    ("aip.actors", "aip.actors.cell"): "watchdog",
+    ("aip.actors", "aip.actors.clients"): "client_cell waiting_calls",
+    ("aip.actors", "aip.actors.guard"): "central_opa local_policy principal",
+    ("aip.actors", "aip.actors.ipc"): "label_sync link peers platform_keys",
+    ("aip.actors", "aip.actors.kill"): "headquarters",
+    (
+        "aip.actors",
+        "aip.actors.records",
+    ): "declarations deployed_types health live_settings membership name_resolution pool",
+    (
+        "aip.actors",
+        "aip.actors.registry",
+    ): "agent_directory reputation_records resource_updates seen_signatures",
+    ("aip.actors", "aip.actors.retention"): "background_sealing",
+    ("aip.actors", "aip.actors.root"): "leftovers orchestrator project_quotas readiness schedules well_known",
+    ("aip.actors", "aip.actors.serving"): "guarded_server issuer shared_port",
+    ("aip.actors", "aip.actors.shard"): "model_charges step_store trial_watch",
+    ("aip.actors", "aip.cli"): "doctor",
+    ("aip.actors.consensus", "aip.actors.launch"): "formation",
+    ("aip.actors.keys", "aip.actors.launch"): "unsealing",
+    ("aip.actors.launch", "aip.actors.records"): "processes running",
+    ("aip.actors.nodes", "aip.actors.base"): "clock",
+    ("aip.actors.nodes", "aip.actors.ipc"): "paths",
+    ("aip.actors.nodes", "aip.actors.root"): "autoscaler_hints capacity colocation",
+    ("aip.actors.runs", "aip.actors.root"): "slot_markets",
+}
+# Former name -> today's; each stands for what lies below it too.
 MODULES = {
-    "aip.actors.process_node": "aip.actors.launch.local_nodes",
-    "actors.process_node": "aip.actors.launch.local_nodes",
-    "aip.actors.stamping": "aip.actors.effects_client",
-    "actors.stamping": "aip.actors.effects_client",
     "actors": "aip.actors",
+    "aip.actors.audit_log": "aip.actors.audit.process",
+    "aip.actors.audit_witnesses": "aip.actors.nodes.witnesses",
+    "aip.actors.bank_client": "aip.actors.clients.bank",
+    "aip.actors.broker_approvals": "aip.actors.broker.approvals",
+    "aip.actors.broker_chat": "aip.actors.broker.chat",
+    "aip.actors.broker_client": "aip.actors.clients.broker",
+    "aip.actors.broker_expiry": "aip.actors.broker.expiry",
+    "aip.actors.broker_guard": "aip.actors.broker.guard",
+    "aip.actors.broker_requests": "aip.actors.broker.requests",
+    "aip.actors.checkpoint_shard": "aip.actors.shard.process",
+    "aip.actors.effect_gateway": "aip.actors.effects.process",
+    "aip.actors.effects_client": "aip.actors.clients.effects",
+    "aip.actors.gateway": "aip.actors.serving.deployment",
+    "aip.actors.kill_enforcement": "aip.actors.kill.enforcement",
+    "aip.actors.kill_report": "aip.actors.kill.report",
+    "aip.actors.kill_service": "aip.actors.kill.service",
+    "aip.actors.kill_switch": "aip.actors.kill.process",
+    "aip.actors.launch.record": "aip.actors.records.platform",
+    "aip.actors.process_node": "aip.actors.launch.local_nodes",
+    "aip.actors.runs.log": "aip.actors.base.run_log",
+    "aip.actors.runs.queue": "aip.actors.root.run_queue",
+    "aip.actors.runs.resting": "aip.actors.clients.run",
+    "aip.actors.runs.spec": "aip.actors.records.run_spec",
+    "aip.actors.stamping": "aip.actors.clients.effects",
+    "aip.adapters.own_model": "aip.adapters.adapted_agent",
+    "aip.governance.notify.delivery": "aip.runtime.notifications",
+    "aip.model_catalogue": "aip.providers.catalogue",
+    "aip.model_providers": "aip.providers.names",
     "aip.place": "aip.client.interface",
     "aip.remote": "aip.client.remote",
-    "aip.adapters.own_model": "aip.adapters.adapted_agent",
-    "aip.governance.notify.delivery": "aip.notifications",
+    "aip.run_catalog": "aip.stored_runs.catalog",
+    "aip.run_index": "aip.stored_runs.index",
+    "aip.run_list": "aip.stored_runs.listing",
+    "aip.testing_transcripts": "aip.testing.transcripts",
+    **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
 }
 
 
 def current(name: str) -> str:
     """Today's name of a module, or of a class as `module:Class`."""
-    for former, now in MODULES.items():
-        if name == former or name.startswith((f"{former}.", f"{former}:")):
-            return now + name[len(former) :]
-    return name
+    former = name.partition(":")[0]
+    while former and former not in MODULES:
+        former = former.rpartition(".")[0]
+    return current(MODULES[former] + name[len(former) :]) if former else name
 
 
 class _Alias:

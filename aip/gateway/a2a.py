@@ -38,8 +38,8 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aip.actors.client_cell import sender_of
-from aip.actors.name_resolution import unknown
+from aip.actors.clients.client_cell import sender_of
+from aip.actors.records.name_resolution import unknown
 
 from ..errors import NotFound
 from ..ids import base_type
@@ -54,7 +54,7 @@ from .problem import MediaType, WrongMethod, problem_response
 from .service import allowed
 
 if TYPE_CHECKING:
-    from aip.actors.deployed_types import TypeRecord
+    from aip.actors.records.deployed_types import TypeRecord
 
     from .service import Service
 

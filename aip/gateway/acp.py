@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aip.actors.client_cell import sender_of
+from aip.actors.clients.client_cell import sender_of
 
 from ..errors import (
     AIPError,
@@ -128,7 +128,9 @@ class CallersRuns:
                 self._caller, target, capability, arguments, self._service.limits.call_s, id
             )
             if manifest["capabilities"].get(capability, {}).get("kind") == "stream":
-                from aip.actors.broker import joined  # Only this case needs the broker's modules here.
+                from aip.actors.broker.process import (
+                    joined,  # Only this case needs the broker's modules here.
+                )
 
                 ended["answer"] = joined(ended["answer"])  # As in the other modes.
         except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.

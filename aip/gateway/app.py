@@ -42,7 +42,7 @@ DOCUMENTS_PER_S = 1.0  # Of one address: people and clients read them now and th
 
 
 def replica(home: Home, places: Sequence[Mapping[str, Any]], public: Sequence[str]) -> FastAPI:
-    """The app that `aip.actors.gateway` builds in each replica."""
+    """The app that `aip.actors.serving.deployment` builds in each replica."""
     return application(home, [Endpoint(**one) for one in places], public=public)
 
 

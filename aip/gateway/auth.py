@@ -46,7 +46,7 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aip.actors.runs.spec import Submitter
+from aip.actors.records.run_spec import Submitter
 
 from ..errors import AIPError, Denied, PlatformUnavailable, UsageError
 from ..projects import DEFAULT, KeyRefused, Project, ProjectStore, QuotaExceeded, Role

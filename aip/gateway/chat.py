@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING
 
-from aip.actors.deployed_types import TypeRecord
+from aip.actors.records.deployed_types import TypeRecord
 
 from ..client.chat import LISTED, TURNS, Json, Maps
 from ..client.chat_client import ChatClient, chat_agents

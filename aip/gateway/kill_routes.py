@@ -14,7 +14,7 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from aip.actors.kill_service import KillService
+from aip.actors.kill.service import KillService
 
 from ..client.interface import KillSwitch
 from ..governance.kill.reset import DOCUMENT_BYTES_MAX as RESET_BYTES_MAX

@@ -1,7 +1,7 @@
 """The sockets of a replica of the gateway, shared with the other replicas of this machine.
 
-Each replica opens the same port (`actors/shared_port.py`), and the kernel distributes the connections. Nothing stands between a
-client and the app, no proxy has to be trusted, and TLS ends where the keys are checked. Only TLS 1.3 is accepted. With
+Each replica opens the same port (`actors/serving/shared_port.py`), and the kernel distributes the connections. Nothing stands
+between a client and the app, no proxy has to be trusted, and TLS ends where the keys are checked. Only TLS 1.3 is accepted. With
 `client_ca` a connection without a certificate of that authority is refused before a byte of HTTP is read; `auth.py` reads the
 name in it.
 
@@ -23,7 +23,7 @@ import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
-from aip.actors import shared_port
+from aip.actors.serving import shared_port
 
 from ..settings import Home
 

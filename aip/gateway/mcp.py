@@ -30,8 +30,8 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aip.actors.name_resolution import unknown
-from aip.actors.platform_keys import request_state_key
+from aip.actors.ipc.platform_keys import request_state_key
+from aip.actors.records.name_resolution import unknown
 
 from ..errors import UsageError, to_record
 from ..ids import ANY

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from fastapi import FastAPI
 from starlette.types import Receive, Scope, Send
 
-from aip.actors.launch.running import find
+from aip.actors.records.running import find
 
 from ..client import Platform
 from ..errors import AIPError, PlatformUnavailable

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import msgspec
 
-from aip.actors import gateway as serving
+from aip.actors.serving import deployment as serving
 
 from ..errors import Corrupt, UsageError
-from ..private_file import sync_folder, write_private
 from ..settings import GATEWAY_RECORD, Home
+from ..system.private_file import sync_folder, write_private
 from .listen import Endpoint
 from .settings import APP, load
 

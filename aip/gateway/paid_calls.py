@@ -1,6 +1,7 @@
 """Calls that anonymous clients pay for: `POST /v1/offers/PROJECT/NAME` without a key, by x402 (`aip.protocols.x402`).
 
-Here are the terms, and whether a payment fits them. `aip.actors.paid_calls` has it verified and settled, and calls the agent.
+Here are the terms, and whether a payment fits them. `aip.actors.bank.paid_calls` has it verified and settled, and calls the
+agent.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from ..amounts import dollars
 from ..errors import AIPError, NotFound
+from ..formats.amounts import dollars
 from ..projects.project import ANYONE
 from ..protocols.x402.errors import FacilitatorFailed, PaymentMalformed, PaymentNeeded, SettlementInDoubt
 from ..protocols.x402.payment import REQUIRED, RESPONSE, SIGNATURE, Payment, Terms, read, required, response

@@ -13,8 +13,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from aip.actors.issuer import LIST_PATH
-from aip.actors.platform_keys import identity_key, issuing_key
+from aip.actors.ipc.platform_keys import identity_key
+from aip.actors.keys.issuing import issuing_key
+from aip.actors.serving.issuer import LIST_PATH
 
 from ..errors import NotFound, UsageError
 from ..governance.audit_export.formats import csv_row, formula_safe

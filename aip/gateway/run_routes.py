@@ -15,8 +15,8 @@ from ..client.view_patches import ViewPatches
 from ..errors import AIPError
 from ..projects import Role
 from ..projects.quota import USD
-from ..run_index import RunFilter
 from ..settings import DEFAULT_LIMITS
+from ..stored_runs.index import RunFilter
 from .auth import Caller, NotAllowed
 from .openapi import Operation, Parameter
 from .requests import (

@@ -25,19 +25,20 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from aip.actors.client_cell import AUDIT_LOG, ClientCell
-from aip.actors.deployed_types import TypeRecord, current_types
-from aip.actors.issuer import Issuer
-from aip.actors.launch.running import sockets_of
-from aip.actors.name_resolution import resolve_type, unknown
-from aip.actors.platform_keys import credentials_of
-from aip.actors.principal import names_of
-from aip.actors.resource_updates import Updates
-from aip.actors.runs.spec import RunSpec, ownership
+from aip.actors.clients.client_cell import AUDIT_LOG, ClientCell
+from aip.actors.guard.principal import names_of
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.deployed_types import TypeRecord, current_types
+from aip.actors.records.name_resolution import resolve_type, unknown
+from aip.actors.records.run_spec import RunSpec, ownership
+from aip.actors.records.running import sockets_of
+from aip.actors.registry.resource_updates import Updates
+from aip.actors.serving.issuer import Issuer
 
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
+from ..client.stored_task import stored_drawing, stored_values
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
 from ..deployment.idempotency import first_run
@@ -51,15 +52,14 @@ from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
 from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
-from ..run_index import RunFilter
-from ..run_list import run_list
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
 from ..runtime.conversations import conversation_key
 from ..runtime.credential import Claims, Credential, attributes_of
 from ..settings import VERSION, Home
 from ..stored_runs import last_logs
-from ..stored_task import stored_drawing, stored_values
+from ..stored_runs.index import RunFilter
+from ..stored_runs.listing import run_list
 from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
 from .chat import Chat

@@ -9,7 +9,7 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from aip.actors.runs.spec import RunSpec, read_spec
+from aip.actors.records.run_spec import RunSpec, read_spec
 
 from ..errors import NotFound
 from ..orchestration.run_lifecycle import ENDED

@@ -3,8 +3,9 @@
     Signature-Input, Signature, Content-Digest       → the DID is named in gateway.yaml, its key signed this request
     Authentication-Info: access_token="aip_…"        ← an ordinary key for `KEY_S`, with which the request itself goes on, too
 
-A signature counts once, at any replica: the registry remembers it (`aip.actors.seen_signatures`). Some clients sign every
-request, so a replica gives the same key to a DID as long as it is good. Public paths are answered whatever the signature is.
+A signature counts once, at any replica: the registry remembers it (`aip.actors.registry.seen_signatures`). Some clients sign
+every request, so a replica gives the same key to a DID as long as it is good. Public paths are answered whatever the signature
+is.
 
 **Whose keys.** The DID is looked up in gateway.yaml first, so that no stranger makes the gateway read anything. The keys of a
 `did:key` are in its name. The document of a `did:wba` or `did:web` is read from its host, at a public address or one in the

@@ -13,7 +13,7 @@ label again costs nothing. Labels of conversations never expire, since an agent 
 as on a full disk, the file is read instead.
 
 Other nodes receive facts through `count`, `since` and `merge`: a node asks the sender for the facts that it lacks before it
-accepts a message (`actors/label_sync.py`), so data never arrives before its labels.
+accepts a message (`actors/ipc/label_sync.py`), so data never arrives before its labels.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING, BinaryIO
 import msgspec
 
 from ..errors import Corrupt
-from ..private_file import append_whole, write_private
 from ..system import allocate, sync_data
+from ..system.private_file import append_whole, write_private
 
 if TYPE_CHECKING:
     from .label_index import LabelIndex, Mark

@@ -44,11 +44,11 @@ from typing import Any
 
 import msgspec
 
-from .. import notifications
-from ..backoff import Backoff, asked_in
 from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
 from ..ids import QUEUE, new_id
+from ..runtime import notifications
 from ..runtime.approval import Grant
+from ..runtime.backoff import Backoff, asked_in
 from ..runtime.journal_format import Form, Lift, Record
 from ..settings import Home
 from . import topics, webhooks

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ..errors import from_record
+from ..results.messages import MessageRow, MessageView
 from ..runtime import codec
 from ..runtime.approval import Asked
 from ..runtime.question import questions_in
@@ -17,8 +18,7 @@ from .webhooks import Webhook
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
 
-def listed(message: Message, progress: Progress) -> dict[str, Any]:
-    """A message as lists show it."""
+def listed(message: Message, progress: Progress) -> MessageRow:
     return {
         "message": message.id,
         "state": str(progress.state),
@@ -36,8 +36,7 @@ def listed(message: Message, progress: Progress) -> dict[str, Any]:
     }
 
 
-def whole(message: Message, progress: Progress) -> dict[str, Any]:
-    """A message with its content and its outcome."""
+def whole(message: Message, progress: Progress) -> MessageView:
     return {
         **listed(message, progress),
         "arguments": codec.decode(message.payload),

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from ..errors import UsageError
-from ..notifications import Notification, NotificationQueue, Queued, decode_record, encode_record
-from ..notifications import Record as QueueRecord
 from ..runtime.journal_format import Record
+from ..runtime.notifications import Notification, NotificationQueue, Queued, decode_record, encode_record
+from ..runtime.notifications import Record as QueueRecord
 
 WEBHOOKS_MAX = 10  # Of one message: each gets all its changes.
 

@@ -1,7 +1,7 @@
 """`ModelConfig`: a model in a plan, which is an endpoint and its prices.
 
     models:
-      judge: anthropic:claude-sonnet-5-5               # `aip/model_providers.py`
+      judge: anthropic:claude-sonnet-5-5               # `aip/providers/names.py`
       writer:
         base_url: https://api.example.com/v1
         model: small-1
@@ -23,8 +23,8 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from .. import secret
 from ..errors import UsageError
-from ..model_catalogue import with_listed
-from ..model_providers import with_defaults
+from ..providers.catalogue import with_listed
+from ..providers.names import with_defaults
 from . import extra_settings
 from .prices import Prices as Prices
 

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from .. import secret
-from ..backoff import retry_after_s
-from ..model_providers import how_to_serve
+from ..providers.names import how_to_serve
+from ..runtime.backoff import retry_after_s
 from . import cloud, embeddings
 from .api_key import REFUSED, ApiKey
 from .chat import ANSWER_BYTES_MAX, Answer, Request

@@ -28,9 +28,9 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ..amounts import HeldBudget, Reserve, figure, money_limit, unit_name
-from ..backoff import Backoff, asked_pause_s
 from ..errors import DeadlineExceeded, Refused
+from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
+from ..runtime.backoff import Backoff, asked_pause_s
 from . import embeddings, meter, structured_output
 from .chat import Answer, Request, answer_error
 from .config import ModelConfig

@@ -68,7 +68,8 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 from ..agent import Agent, Context, capability, turn_of
 from ..errors import AgentFailed, AIPError, InvalidPayload, Refused, UsageError
 from ..ids import levels_below, name_in_plan, plain_type
-from ..model_tools import (
+from ..runtime.chat_history import History, alternating, without_chat
+from ..runtime.model_tools import (
     ENDS_THE_TURN,
     ERROR_CHARS_MAX,
     Found,
@@ -80,7 +81,6 @@ from ..model_tools import (
     offered,
     result_text,
 )
-from ..runtime.chat_history import History, alternating, without_chat
 from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.tool_list import ToolList, ends_the_ask
 from ..runtime.turn_keys import Scope

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ..amounts import per_million
 from ..errors import InvalidPayload
+from ..formats.amounts import per_million
 from .chat import Request
 from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import InvalidPayload
-from ..json_schema import SchemaUnusable, UntrustedSchema
+from ..formats.json_schema import SchemaUnusable, UntrustedSchema
 
 if TYPE_CHECKING:
     from .chat import Request

@@ -37,9 +37,9 @@ from enum import StrEnum
 from random import Random
 from typing import Protocol
 
-from ..backoff import Backoff
 from ..errors import AIPError, CircuitOpen, UsageError
 from ..ids import type_of
+from ..runtime.backoff import Backoff
 
 WINDOW_CALLS_MAX = 10_000  # One byte for each call; a larger window would react too late.
 WINDOW_S_MAX = 3_600  # Four numbers for each second, which the first call after a long silence has to clear.

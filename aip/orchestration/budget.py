@@ -36,8 +36,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from ..amounts import figure, unit_name
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
+from ..formats.amounts import figure, unit_name
 
 ACCOUNTS_MAX = 250_000  # Twice the items of the largest `for_each`.
 RESERVATIONS_MAX = 250_000

@@ -24,8 +24,8 @@ from types import ModuleType
 from typing import Any
 
 from ..errors import UserError
-from ..json_schema import VALUE_DEPTH_MAX
-from ..text_file import nearest
+from ..formats.json_schema import VALUE_DEPTH_MAX
+from ..formats.text_file import nearest
 
 EXPRESSION_CHARS_MAX = 4_000  # Longer logic belongs in an agent, where it can be tested.
 NESTING_MAX = 32  # The library takes 96; a person reads less.

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..errors import AIPError, Denied, ErrorRecord, InvalidPayload, Refused, UsageError
+from ..formats.json_schema import UntrustedSchema
 from ..ids import council_of
-from ..json_schema import UntrustedSchema
 from ..runtime import codec
 from ..runtime.approval import COMMENT_CHARS_MAX, Asked, asked
 from ..runtime.question import asked_by_agent

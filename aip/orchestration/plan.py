@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Any
 
-from ..backoff import Backoff
+from ..runtime.backoff import Backoff
 from .expression import Template
 
 BID = "bid"  # The capability of every agent that takes part in auctions.

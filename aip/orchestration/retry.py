@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import random
 
-from ..backoff import asked_in, asked_pause_s
 from ..errors import (
     AgentFailed,
     AgentLost,
@@ -37,6 +36,7 @@ from ..errors import (
     Refused,
     UserError,
 )
+from ..runtime.backoff import asked_in, asked_pause_s
 from .plan import Retry
 
 RETRY_AFTER_S_MAX = 86_400.0  # The longest limits of endpoints are those of requests per day.

@@ -75,7 +75,6 @@ from typing import Any
 
 import msgspec
 
-from ..amounts import figure, unit_name
 from ..errors import (
     AgentLost,
     AIPError,
@@ -91,6 +90,7 @@ from ..errors import (
     UsageError,
     to_record,
 )
+from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.approval import Asked, label
 from ..settings import DEFAULT_LIMITS, Limits

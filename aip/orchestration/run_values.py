@@ -28,7 +28,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ..errors import AgentFailed, AIPError, Corrupt, InvalidPayload, UserError
-from ..json_schema import Violation, json_pointer, violations
+from ..formats.json_schema import Violation, json_pointer, violations
 from ..runtime import codec
 from ..settings import Limits
 from . import vote

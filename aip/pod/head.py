@@ -25,10 +25,11 @@ from typing import Any
 
 import msgspec
 
-from aip.actors import gateway as serving
+from aip.actors.ipc.platform_keys import identity_key
+from aip.actors.keys.issuing import issuing_key
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.platform_keys import identity_key, issuing_key
+from aip.actors.serving import deployment as serving
 
 from ..client import Platform, connect
 from ..cluster import node as cluster_node

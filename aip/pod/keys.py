@@ -21,8 +21,8 @@ from aip.actors.launch.volume import private_files
 
 from ..consensus.home_files import Treatment, treatment_of
 from ..errors import Corrupt, PlatformUnavailable
-from ..private_file import shred, write_private
 from ..settings import Home
+from ..system.private_file import shred, write_private
 from .api import SECRETS, Api, Json
 
 FILES, TOKEN = "files", "ray-token"  # The keys of the Secret's data.

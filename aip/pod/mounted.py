@@ -15,12 +15,12 @@ import msgspec
 
 from ..errors import AIPError
 from ..gateway import settings as gateway_settings
-from ..private_file import write_private
 from ..projects import ProjectStore
 from ..projects.project_store import FILE_NAME as PROJECTS
 from ..projects.project_store import Record
 from ..settings import Home
 from ..settings.file import check
+from ..system.private_file import write_private
 
 COPIED = "mounted.json"  # In `state`: by file, the SHA-256 of the content that was copied last.
 SETTINGS: dict[str, Callable[[Home], object]] = {"aip.yaml": check, "gateway.yaml": gateway_settings.load}

@@ -7,10 +7,11 @@ import tempfile
 import time
 import uuid
 
-from aip.actors.launch import local_nodes, processes
+from aip.actors.ipc.paths import NODE_NUMBER, node_name
+from aip.actors.launch import local_nodes
 from aip.actors.launch.ray_head import LaunchOptions, temp_root
-from aip.actors.launch.record import PlatformRecord, nodes_of, write_private
-from aip.actors.nodes.paths import NODE_NUMBER, node_name
+from aip.actors.records import processes
+from aip.actors.records.platform import PlatformRecord, nodes_of, write_private
 
 from ..cluster.node import PORT, SILENCE
 from ..settings import Home

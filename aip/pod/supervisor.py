@@ -21,10 +21,10 @@ from pathlib import Path
 import msgspec
 
 from aip.actors.consensus.restore import SET_ASIDE, set_aside
+from aip.actors.ipc.paths import CONTROL, lasting_folders
 from aip.actors.launch import launcher
 from aip.actors.launch.drain import DRAIN_S
-from aip.actors.launch.record import version_difference, versions_here
-from aip.actors.nodes.paths import CONTROL, lasting_folders
+from aip.actors.records.platform import version_difference, versions_here
 
 from ..cluster.node import PORT as RAY_PORT
 from ..consensus.settings import group_of

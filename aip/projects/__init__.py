@@ -1,6 +1,6 @@
 """Projects: the tenants of a platform, with their members, access keys, quotas, and shares of scarce slots.
 
-Plain Python: `actors/project_quotas.py` reads runs and hands them in.
+Plain Python: `actors/root/project_quotas.py` reads runs and hands them in.
 """
 
 from .fair_scheduler import FairScheduler, RunQueued

@@ -106,7 +106,7 @@ class Offer(msgspec.Struct, frozen=True):
     to: tuple[str, ...] = ()  # The projects that may buy it; none: all of this platform.
     anyone: bool = False  # Strangers may buy it, too: they pay over HTTP 402 (`aip.protocols.x402`).
     stake: int = (
-        0  # In micro-dollars: what the seller has put up for broken promises (`aip/actors/stakes.py`).
+        0  # In micro-dollars: what the seller has put up for broken promises (`aip/actors/bank/stakes.py`).
     )
     within_s: float = 0.0  # An answer after it breaks the promise; 0: only one that breaks its schema does.
 

@@ -31,8 +31,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import Corrupt, NotFound, UsageError
-from ..private_file import write_private
 from ..settings import Home
+from ..system.private_file import write_private
 from .project import ANYONE, DEFAULT, MEMBERS_MAX, OFFERS_MAX, USES_MAX, AccessKey, Offer, Project, check_name
 
 FILE_NAME = "projects.json"
@@ -103,7 +103,9 @@ class Page(msgspec.Struct):
         self.keys[key.id] = key
 
 
-_decode_page = msgspec.json.Decoder(Page).decode  # Made with the module: see `aip/actors/runs/spec.py`.
+_decode_page = msgspec.json.Decoder(
+    Page
+).decode  # Made with the module: see `aip/actors/records/run_spec.py`.
 
 
 class ProjectStore:

@@ -27,8 +27,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ..amounts import dollars, figure
 from ..errors import BudgetExceeded
+from ..formats.amounts import dollars, figure
 
 USD = "usd_micro"
 DAY_S = 86_400

@@ -151,7 +151,7 @@ class AgentType:
             except AttributeError as error:
                 raise UserError(f"{self.entry}: {error}") from error
             except Exception as error:
-                from ..extras import hint_for
+                from ..system.extras import hint_for
 
                 raise UserError(
                     f"{self.entry} cannot be imported: {type(error).__name__}: {error}",

@@ -178,7 +178,7 @@ def _hint(error: BaseException, code_root: str) -> str:
         if isinstance(raised, FileNotFoundError) and (hint := _beside_the_plan(raised, code_root)):
             return hint
     if isinstance(error, ImportError):
-        from ..extras import hint_for
+        from ..system.extras import hint_for
 
         return hint_for(error)
     return ""

@@ -28,7 +28,7 @@ from ..ids import name_in_plan, plain_type
 from .envelope import OWN, Envelope
 
 if TYPE_CHECKING:
-    from ..terms import Approval
+    from .terms import Approval
 
 APPROVED = "approved"  # The label. Only a run and the broker write it, as the last one.
 DIGEST_CHARS = 40  # 160 bits in hex: an attempt may carry dozens.

@@ -1,7 +1,7 @@
 """Keep what an agent's code starts itself within its turn: threads, worker pools, tasks, programs.
 
-The context variable `CURRENT` holds the turn at work; logs and prints are attributed by it (`actors/runs/log.py`). Python hands
-it on to tasks, and to nothing else:
+The context variable `CURRENT` holds the turn at work; logs and prints are attributed by it (`actors/base/run_log.py`). Python
+hands it on to tasks, and to nothing else:
 
     threading.Thread                            begins with an empty context (before Python 3.14)
     ThreadPoolExecutor, ProcessPoolExecutor,    a worker keeps the context of its first customer

@@ -6,7 +6,7 @@
     memory/user:ada+1f0c…                  its own memory
 
 The key names the owner, so the address alone decides and nothing is stored. The guard refuses messages to such an agent that are
-sent for anybody else (`actors/principal.py`), and the gateway shows it to nobody else (`aip/gateway/privacy.py`).
+sent for anybody else (`actors/guard/principal.py`), and the gateway shows it to nobody else (`aip/gateway/privacy.py`).
 """
 
 from __future__ import annotations

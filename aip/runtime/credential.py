@@ -34,7 +34,7 @@ from typing import Any
 import msgspec
 
 from ..errors import Denied, UsageError
-from ..spelling import identity, normal_name
+from ..formats.spelling import identity, normal_name
 from .envelope import Envelope
 
 CREDENTIAL_BYTES_MAX = 16 * 2**10  # Travels with every message that the call causes.

@@ -17,9 +17,9 @@ from pathlib import Path
 from ..at_rest import sealed_home_of
 from ..at_rest.places import JOURNALS
 from ..errors import AIPError
-from ..private_file import cut_file
 from ..settings import Home
 from ..system import NO_ROOM, sync_data, sync_file
+from ..system.private_file import cut_file
 from . import sealed_journal
 from .sealed_journal import SealedFile
 

@@ -9,9 +9,9 @@ Removing data needs room too, for its records in the journal and the audit log. 
     full     less, when a cure is asked for        more is removed (`make_room`), for `aip gc`, `aip run rm`, `aip up`, `aip down`
     room     the missing part, and a quarter more  whole again
 
-New work is refused from the first step until the last (`actors/readiness.py`), so it cannot use the reserve up. Another program
-that goes on writing can. The reserve is many files, since a disk may run out of inodes first. It holds no room on a file system
-that compresses zeros, such as ZFS.
+New work is refused from the first step until the last (`actors/root/readiness.py`), so it cannot use the reserve up. Another
+program that goes on writing can. The reserve is many files, since a disk may run out of inodes first. It holds no room on a file
+system that compresses zeros, such as ZFS.
 """
 
 from __future__ import annotations

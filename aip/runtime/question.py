@@ -139,7 +139,7 @@ def form(schema: Mapping[str, Any]) -> dict[str, Any]:
     """
     if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
         raise UsageError(f"the schema of a question is too large: the limit is {SCHEMA_BYTES_MAX} bytes")
-    from ..json_schema import resolved  # Every client imports this module, and few agents ask.
+    from ..formats.json_schema import resolved  # Every client imports this module, and few agents ask.
 
     whole = resolved(schema, schema)
     if not isinstance(whole, Mapping) or whole.get("type") != "object":
@@ -162,7 +162,7 @@ def with_defaults(fields: Mapping[str, Any], answer: Any) -> Any:
 
 
 def _field(name: str, schema: Any, root: Any) -> dict[str, Any]:
-    from ..json_schema import resolved
+    from ..formats.json_schema import resolved
 
     given = schema if isinstance(schema, Mapping) else {}
     found = resolved(schema, root)

@@ -16,9 +16,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 
-from ..backoff import Backoff
 from ..errors import AIPError, MailboxFull, Undelivered, to_record
 from ..settings import Limits
+from .backoff import Backoff
 from .calls import OpenCalls, agent_lost, not_begun
 from .envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken
 from .executor import Tasks

@@ -60,8 +60,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from ..backoff import Backoff
 from ..errors import UsageError
+from .backoff import Backoff
 
 CHILDREN_MAX = 2_000  # A step looks at every child; a tree that needs more wants one more level.
 REASON_CHARS_MAX = 2_000  # A traceback's last lines; more belongs in the log.

@@ -1,8 +1,8 @@
 """Run a supervisor: carry out the commands of `supervision.Supervisor` on real processes, and report to it what happened.
 
-The processes are behind a port, `ChildProcesses`: Ray actors on a platform (`aip/actors/supervisor.py`), simulated ones in the
-simulator. A child that already lives is adopted rather than started, so that a new runner takes over the children of an earlier
-one.
+The processes are behind a port, `ChildProcesses`: Ray actors on a platform (`aip/actors/base/supervisor.py`), simulated ones in
+the simulator. A child that already lives is adopted rather than started, so that a new runner takes over the children of an
+earlier one.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from typing import Any
 
 from ..agent import Context, turn_of
 from ..errors import AIPError, CircuitOpen, DeadlineExceeded
-from ..model_tools import Found, Reference, chosen
+from .model_tools import Found, Reference, chosen
 from .recorder import ENDS_THE_ATTEMPT, SERVER_LOST
 
 SERVERS = "tools."

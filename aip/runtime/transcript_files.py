@@ -21,7 +21,7 @@ import msgspec
 
 from ..at_rest import cipher_at, held, read_file, remove_file
 from ..errors import Corrupt, FromLater, UsageError
-from ..private_file import append_private, sync_folder
+from ..system.private_file import append_private, sync_folder
 from . import transcript_lifetime as lifetime
 from .step_log import Log
 from .transcript_index import TranscriptIndex, make_folder

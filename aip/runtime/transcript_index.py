@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..ids import name_in_plan, person_name, plain_type
-from ..private_file import append_private, cut_file, sync_folder, write_private
+from ..system.private_file import append_private, cut_file, sync_folder, write_private
 from . import transcript_lifetime as lifetime
 from .step_log import Log
 from .transcript import Work

@@ -35,7 +35,6 @@ from ..errors import (
 )
 from ..ids import WELL_KNOWN, base_type, check_address, is_channel, project_of, well_known
 from ..settings import Limits
-from ..terms import Terms
 from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
@@ -51,6 +50,7 @@ from .ports import Audit, Checkpoints, Clock, Locator, Steps
 from .question import Question
 from .router import Router
 from .succession import MOVES_MAX
+from .terms import Terms
 from .turn_keys import TurnKeys
 from .turn_services import TurnServices
 

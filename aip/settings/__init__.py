@@ -49,7 +49,7 @@ class Limits:
     agent_restarts_max: int = 5
     agent_restart_window_s: float = 60.0
     idle_stop_s: float = 1_800.0  # A platform that is unused this long ends itself; 0: never.
-    # The orchestrator restarts after so many ends of its children. Ray keeps about 15 KB of each in it (`actors/leftovers.py`).
+    # The orchestrator restarts after so many ends of its children. Ray keeps about 15 KB of each in it (`root/leftovers.py`).
     ended_processes_max: int = 10_000
     # Plans
     idle_run_s: float = 15.0  # A run that only waits for a person this long gives up its processes.

@@ -1,7 +1,7 @@
 """The settings of a section that are in force, for processes that only read them.
 
-One process follows each section, records its changes and keeps the last valid settings (`actors/live_settings.py`). While the
-file is invalid, those hold for every reader.
+One process follows each section, records its changes and keeps the last valid settings (`actors/records/live_settings.py`). While
+the file is invalid, those hold for every reader.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ value out of its range and a key that occurs twice. A wrong value in one section
 `notify` does not reset the kill switch to its defaults. Defaults hold without the file, and for settings that it leaves out;
 `sample` lists them (configs/aip.yaml).
 
-Readers decide when a change takes effect: `limits` at the next start, the others within a second (`actors/live_settings.py`).
+Readers decide when a change takes effect: `limits` at the next start, the others within a second
+(`actors/records/live_settings.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ import yaml
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from ..errors import UsageError
-from ..text_file import NotText, decoded, nearest, quoted_kind, stray_in
+from ..formats.text_file import NotText, decoded, nearest, quoted_kind, stray_in
 from . import Home
 
 FILE = "aip.yaml"

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ..private_file import write_private
+from ..system.private_file import write_private
 from . import Home
 from .file import FILE, Section, section
 

@@ -24,7 +24,7 @@ RESOLUTION_S = 1e-9
 THREAD_PAUSE_S = 0.002  # At most; before the work of a virtual thread and after it.
 
 # Of the clocks of other nodes.
-ASK_EVERY_S = 5.0  # As `actors/nodes/clock.py` does it, and so many questions first.
+ASK_EVERY_S = 5.0  # As `actors/base/clock.py` does it, and so many questions first.
 QUESTIONS_FIRST = 4
 PACE_MAX = 200e-6  # Twice as wrong as a cheap quartz.
 QUICK_S, SLOW_S, SLOW = 0.005, 0.04, 0.2  # One way; how often it is a slow one.

@@ -119,7 +119,7 @@ class Support(LLMAgent):
 
 
 class StepShard(CheckpointShard):
-    """The shard with the journal of steps, as in `actors/step_store.py`. It files nothing."""
+    """The shard with the journal of steps, as in `actors/shard/step_store.py`. It files nothing."""
 
     def __init__(self, generation: int, disk: SimulatedDisk, steps: SimulatedDisk, checker: Checker) -> None:
         super().__init__(generation, disk, checker)

@@ -68,7 +68,7 @@ class Ledger(Agent):
 
 
 class BrokerProcess(CellProcess):
-    """`Delivery` over its journal and a client cell, as in `actors/broker.py`."""
+    """`Delivery` over its journal and a client cell, as in `actors/broker/process.py`."""
 
     def __init__(self, name: str, disk: SimulatedDisk, **options: Any) -> None:
         super().__init__(name, 1, hosts=False, **options)

@@ -15,7 +15,6 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from ..agent import Agent
-from ..backoff import Backoff
 from ..errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from ..governance.kill import KillCheck
 from ..orchestration import run_events as ev
@@ -25,6 +24,7 @@ from ..orchestration.run_driver import RunDriver
 from ..orchestration.run_lifecycle import TaskState
 from ..runtime import codec
 from ..runtime.activation import AgentType
+from ..runtime.backoff import Backoff
 from ..runtime.cell import Cell
 from ..runtime.checkpoint import (
     ActivationRecord,

@@ -15,7 +15,6 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..backoff import Backoff
 from ..orchestration.expression import Template
 from ..orchestration.plan import (
     AgentSpec,
@@ -30,6 +29,7 @@ from ..orchestration.plan import (
     TaskSpec,
     When,
 )
+from ..runtime.backoff import Backoff
 from .network import Conditions
 
 DEPTH_MAX = 3  # Of scripts within scripts.

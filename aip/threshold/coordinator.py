@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from .. import sealed_box
+from ..crypto import sealed_box
 from ..errors import AIPError, PlatformUnavailable
 from ..governance.audit import signed_note
 from ..governance.audit.merkle_tree import Tree, consistency_proof

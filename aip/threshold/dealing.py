@@ -33,7 +33,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from .. import sealed_box
+from ..crypto import sealed_box
 from .groups import Entropy, Group, group_named
 from .records import (
     HOLDERS_MIN,

@@ -27,15 +27,15 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from .. import sealed_box
+from ..crypto import sealed_box
 from ..errors import Corrupt
 from ..governance.audit import signed_note
 from ..governance.audit.merkle_tree import leaf_hash, verify_inclusion
 from ..governance.audit.signed_note import COSIGNATURE, KEY_BYTES, Checkpoint, Signer, Verifier
 from ..governance.audit.witness import Witness, WitnessFolder, WitnessStore
 from ..identity.proof import LEEWAY_S, Signable, read_document
-from ..private_file import is_draft, shred, sync_folder, write_private
 from ..system import sync_file
+from ..system.private_file import is_draft, shred, sync_folder, write_private
 from . import frost, requests
 from .dealing import Participant, Terms, is_box_key
 from .groups import Entropy, GroupName

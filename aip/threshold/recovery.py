@@ -18,7 +18,7 @@ import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from .. import sealed_box
+from ..crypto import sealed_box
 from ..errors import Corrupt, UsageError, UserError
 from .groups import ED25519, Entropy, group_named
 from .records import HOLDERS_MAX, KeyRecord, Recovery, digest_of, name_of

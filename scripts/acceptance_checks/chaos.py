@@ -16,7 +16,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
-from aip.actors.launch import processes
+from aip.actors.records import processes
 from aip.client import Platform, connect
 from aip.errors import AIPError
 from aip.settings import Home

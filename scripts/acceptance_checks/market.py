@@ -16,8 +16,8 @@ from collections import Counter, deque
 
 import httpx2
 
-from aip.actors.launch import processes
 from aip.actors.launch.ray_head import free_port
+from aip.actors.records import processes
 from aip.economy import bank
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal

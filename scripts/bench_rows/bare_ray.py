@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from aip.actors.launch.record import PlatformRecord, connect_environment
+from aip.actors.records.platform import PlatformRecord, connect_environment
 
 TIMEOUT_S = 120.0
 WARM_UP = 100

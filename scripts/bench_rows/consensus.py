@@ -24,12 +24,13 @@ from itertools import count
 from typing import Any
 
 from aip import client
-from aip.actors.client_cell import ClientCell
-from aip.actors.launch import launcher, processes
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import LaunchOptions, free_port
-from aip.actors.launch.running import sockets_of
-from aip.actors.peers import Peers
-from aip.actors.platform_keys import credentials_of
+from aip.actors.records import processes
+from aip.actors.records.running import sockets_of
 from aip.governance.kill import Fence
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import open_copy

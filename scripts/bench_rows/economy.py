@@ -17,11 +17,11 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.bank_client import BankClient
-from aip.actors.client_cell import ClientCell
-from aip.actors.launch.running import sockets_of
-from aip.actors.peers import Peers
-from aip.actors.platform_keys import credentials_of
+from aip.actors.clients.bank import BankClient
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.running import sockets_of
 from aip.deployment.build import prepare
 from aip.economy import bank
 from aip.governance.kill import Fence

@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from types import MappingProxyType
 from typing import NamedTuple
 
-from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
+from aip.actors.serving import deployment as serving
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from aip.actors.health import HealthPage, read_all
+from aip.actors.records.health import HealthPage, read_all
 from aip.settings import DEFAULT_LIMITS
 
 from .row import Row, quantile

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable
 
 from aip import client
+from aip.actors.ipc.paths import SHARES, lasting_folders
 from aip.actors.keys import files
 from aip.actors.keys.client import ask_keeper
+from aip.actors.keys.issuing import issuing_key
 from aip.actors.keys.recovery import deal_shares
 from aip.actors.launch import step
-from aip.actors.nodes.paths import SHARES, lasting_folders
-from aip.actors.platform_keys import issuing_key
 from aip.identity import proof
 from aip.settings import Home
 from aip.threshold.coordinator import Coordinator
@@ -47,7 +47,7 @@ def rows() -> list[Row]:
             bare = bare_ray.rounds(platform.record, ask.RAY_COUNT, ask.RAY_ROUNDS)
             refreshing = _times_ms(lambda: ask_keeper(home, "refresh", holders=0, without=(), by="bench"), 1)
             starting = _times_ms(
-                lambda: step.run(home, platform.record, "aip.actors.keys.unsealing", [""], lambda _: None),
+                lambda: step.run(home, platform.record, "aip.actors.launch.unsealing", [""], lambda _: None),
                 1,
             )
             call_ms = spread([found["p50_us"] for found in bare]).median / 1e3

@@ -29,8 +29,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from aip.actors.health import Health, read_all
-from aip.actors.launch import processes
+from aip.actors.records import processes
+from aip.actors.records.health import Health, read_all
 from aip.governance.audit import log_path, read
 from aip.governance.kill import operations
 from aip.ids import base_type

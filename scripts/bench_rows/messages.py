@@ -16,10 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from aip.actors.client_cell import ClientCell
-from aip.actors.launch.processes import process_costs
-from aip.actors.launch.running import sockets_of
-from aip.actors.platform_keys import credentials_of
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.processes import process_costs
+from aip.actors.records.running import sockets_of
 from aip.governance.kill import Fence
 from aip.messaging.messages import folder
 from aip.runtime.disk import DiskStorage

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 from conformance_suites import x402
 
-from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
+from aip.actors.serving import deployment as serving
 from aip.gateway.settings import FILE_NAME
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import Offer, mint

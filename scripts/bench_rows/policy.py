@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from aip.actors.local_policy import LocalPolicy
+from aip.actors.guard.local_policy import LocalPolicy
 from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files, read
 from aip.governance.policy.decision import encode_input

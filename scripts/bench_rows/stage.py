@@ -19,7 +19,9 @@ from types import FrameType
 from typing import Any
 
 from aip import client
-from aip.actors.launch import launcher, processes, ray_head, record
+from aip.actors.launch import launcher, ray_head
+from aip.actors.records import platform as record
+from aip.actors.records import processes
 from aip.orchestration.run_lifecycle import ENDED
 from aip.settings import Home
 

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from aip.actors.launch import processes
+from aip.actors.records import processes
 
 from . import bare_ray_start
 from .row import Row, measured

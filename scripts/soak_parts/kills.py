@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 
 from acceptance_checks.user import Failed
 
-from aip.actors.launch.processes import process_costs
+from aip.actors.records.processes import process_costs
 from aip.settings import Home
 
 from .load import VICTIM, Load

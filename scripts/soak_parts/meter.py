@@ -12,9 +12,9 @@ from pathlib import Path
 
 import psutil
 
-from aip.actors.health import read_all
-from aip.actors.launch.processes import process_costs
-from aip.actors.launch.record import read_record
+from aip.actors.records.health import read_all
+from aip.actors.records.platform import read_record
+from aip.actors.records.processes import process_costs
 from aip.settings import Home
 
 from .verdict import ProcessUse, Sample

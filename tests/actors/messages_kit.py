@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from processes_kit import Processes, processes
 
-from aip.actors.broker import NAME, Broker
-from aip.actors.client_cell import ClientCell
-from aip.actors.platform_keys import credentials_of
+from aip.actors.broker.process import NAME, Broker
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.governance.kill import Fence
 
 

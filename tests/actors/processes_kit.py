@@ -26,15 +26,17 @@ import pytest
 from fastapi import FastAPI
 
 import aip
-from aip.actors import cell, peers, registry
-from aip.actors.cell import CellProcess
-from aip.actors.checkpoint_shard import CheckpointShard
-from aip.actors.link import Connection
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.pool import PoolSpec
-from aip.actors.process import Process, rpc
+from aip.actors.base.process import Process, rpc
+from aip.actors.cell import process as cell
+from aip.actors.cell.process import CellProcess
+from aip.actors.ipc import peers
+from aip.actors.ipc.link import Connection
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import RunSpec, write_spec
+from aip.actors.registry import process as registry
 from aip.actors.runs import run
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.shard.process import CheckpointShard
 from aip.agent import manifest
 from aip.gateway import service
 from aip.gateway.app import application

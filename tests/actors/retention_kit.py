@@ -17,12 +17,12 @@ import pytest
 from messages_kit import Sender, sending
 from processes_kit import Log, Root
 
-from aip.actors.checkpoint_shard import CheckpointShard
-from aip.actors.declarations import FORM, Declarations, Kind, RunRecord
-from aip.actors.pool import Pool, PoolSpec
+from aip.actors.records.declarations import FORM, Declarations, Kind, RunRecord
+from aip.actors.records.pool import Pool, PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.actors.retention.sweep import Report
 from aip.actors.retention.wiring import Retention
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.shard.process import CheckpointShard
 from aip.at_rest import write_file
 from aip.compute.bundle import pack
 from aip.ids import new_id

@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.step_store import SWEEP_AFTER_START_S, ShardSteps, StepStore
+from aip.actors.clients.steps import ShardSteps
+from aip.actors.shard.step_store import SWEEP_AFTER_START_S, StepStore
 from aip.runtime import codec
 from aip.runtime.transcript import Attempt, Outcome, State, Work, encode_entry, work_id
 from aip.runtime.transcript_lifetime import LABEL

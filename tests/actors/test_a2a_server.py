@@ -26,7 +26,7 @@ from fastapi import FastAPI
 from processes_kit import Processes, Waiter, processes
 from test_webhooks import grant, receiver
 
-from aip.actors.broker import NAME, Broker
+from aip.actors.broker.process import NAME, Broker
 from aip.governance.kill import Fence
 from aip.governance.kill.orders import KillOrder
 from aip.identity.did import keys_of

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from snp_machine import MEASUREMENT, RULES, SnpMachine
 
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.ipc.platform_keys import platform_key
 from aip.actors.nodes import agent as node_agent
 from aip.actors.nodes import cluster
 from aip.actors.nodes.admission import PUBLIC_BYTES, JoiningNode, seal_for_node
 from aip.actors.nodes.agent import NodeAgent
 from aip.actors.nodes.cluster import REFUSED_AGAIN_S, ClusterNodes
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.platform_keys import platform_key
 from aip.compute.attestation.claims import NotAttested
 from aip.compute.attestation.evidence import Evidence, ask_kernel
 from aip.errors import AIPError, Denied, NotFound, Unavailable

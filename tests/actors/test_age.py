@@ -13,20 +13,20 @@ from typing import Any
 import pytest
 from retention_kit import DAY_S, Aging, a_run, age, aging
 
-from aip.actors import doctor
-from aip.actors.declarations import Kind
-from aip.actors.kill_report import similar_names
-from aip.actors.project_quotas import tally_of
+from aip.actors.kill.report import similar_names
+from aip.actors.records.declarations import Kind
+from aip.actors.records.run_spec import RunSpec
 from aip.actors.retention import growth
+from aip.actors.root.project_quotas import tally_of
 from aip.actors.runs import history
-from aip.actors.runs.spec import RunSpec
+from aip.cli import doctor
 from aip.client.local import StoredRuns
 from aip.deployment import project_use
 from aip.deployment.project_use import StoredBytes, stored_by
 from aip.errors import NotFound, UsageError
-from aip.run_index import RunFilter
-from aip.run_list import RunList, run_list
 from aip.settings import Home
+from aip.stored_runs.index import RunFilter
+from aip.stored_runs.listing import RunList, run_list
 
 
 def counting(patch: pytest.MonkeyPatch) -> Counter[str]:

@@ -14,9 +14,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from processes_kit import POOL, processes
 
-from aip.actors import agent_directory
-from aip.actors.agent_directory import AgentDirectory
-from aip.actors.deployed_types import TypeRecord
+from aip.actors.records.deployed_types import TypeRecord
+from aip.actors.registry import agent_directory
+from aip.actors.registry.agent_directory import AgentDirectory
 from aip.actors.runs.evidence import outside_marks
 from aip.identity.card import Card
 from aip.identity.did import did_of

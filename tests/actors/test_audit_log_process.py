@@ -16,10 +16,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aip.actors.audit_log import AuditLog
-from aip.actors.audit_witnesses import WITNESSES_MAX, Cosigner, serve_witness, witnesses_of
+from aip.actors.audit.process import AuditLog
+from aip.actors.ipc.paths import NodePaths
 from aip.actors.nodes.agent import NodeAgent
-from aip.actors.nodes.paths import NodePaths
+from aip.actors.nodes.witnesses import WITNESSES_MAX, Cosigner, serve_witness, witnesses_of
 from aip.errors import Corrupt, PlatformUnavailable
 from aip.governance.audit import Batch, Note, feed, log_path, read, signed_note, verify
 from aip.governance.audit.entry import ERASED
@@ -123,7 +123,7 @@ async def test_an_entry_is_signed_for_without_anybody_asking(site, start):
 async def test_a_disk_that_refuses_a_checkpoint_for_a_while_is_told_and_signing_goes_on(
     site, start, monkeypatch
 ):
-    monkeypatch.setattr("aip.actors.audit_log.CHECKPOINT_EVERY_S", 0.01)
+    monkeypatch.setattr("aip.actors.audit.process.CHECKPOINT_EVERY_S", 0.01)
     log = await start(AuditLog, "audit")
     real, refused = log._writer.publish, []
 
@@ -150,7 +150,7 @@ async def test_the_last_room_of_a_full_disk_is_for_durable_entries(site, start, 
 
 
 async def test_a_thousand_entries_do_not_wait_for_the_second(site, start, monkeypatch):
-    monkeypatch.setattr("aip.actors.audit_log.CHECKPOINT_EVERY_S", 3_600.0)
+    monkeypatch.setattr("aip.actors.audit.process.CHECKPOINT_EVERY_S", 3_600.0)
     log = await start(AuditLog, "audit")
     await append(log, batch(0, 1_000, durable=False))
     await until(lambda: log._writer.signed >= 1_000)
@@ -202,7 +202,7 @@ class Wire:
 
 
 async def test_the_other_nodes_of_a_cluster_are_witnesses_too_as_long_as_they_are_heard(site, monkeypatch):
-    monkeypatch.setattr("aip.actors.audit_witnesses.PAUSE_S", 0.0)
+    monkeypatch.setattr("aip.actors.nodes.witnesses.PAUSE_S", 0.0)
     signer = signer_of(site.home.root / "keys" / "audit.key", "aip/audit", os.urandom)
     book = NodeReports(site.home.state / "kill")
     names = [f"node-{number}a" for number in range(6)]
@@ -310,7 +310,7 @@ async def test_old_segments_are_dropped_when_asked_and_the_log_still_verifies(si
 
 
 async def test_sealed_segments_are_compressed_and_archived_when_asked(site, start, monkeypatch):
-    monkeypatch.setattr("aip.actors.audit_log.COMPRESS_EVERY_S", 0.01)
+    monkeypatch.setattr("aip.actors.audit.process.COMPRESS_EVERY_S", 0.01)
     log, folder = await start(AuditLog, "audit"), site.home.audit
     log._writer._segment_bytes_max = 2_000
     for n in range(0, 30, 5):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from aip.actors.nodes.autoscaler_hints import (
+from aip.actors.nodes.cluster import SLOTS
+from aip.actors.records.pool import Pool, PoolSpec
+from aip.actors.root.autoscaler_hints import (
     BUNDLES_MAX,
     LINE_PATIENCE_S,
     PATIENCE_S,
@@ -10,8 +12,6 @@ from aip.actors.nodes.autoscaler_hints import (
     bundles,
     needs,
 )
-from aip.actors.nodes.cluster import SLOTS
-from aip.actors.pool import Pool, PoolSpec
 
 MANY = 1_000
 

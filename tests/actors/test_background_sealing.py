@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.background_sealing import seal_earlier_files
+from aip.actors.retention.background_sealing import seal_earlier_files
 from aip.at_rest import conversion
 from aip.runtime.disk import convert_journals
 from aip.settings import Home

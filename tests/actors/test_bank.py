@@ -16,16 +16,16 @@ from processes_kit import POOL, Log, Processes, Waiter, processes
 
 import aip.testing
 from aip import offers
-from aip.actors.bank import NAME, Bank
-from aip.actors.bank_client import BankClient
-from aip.actors.client_cell import ClientCell
-from aip.actors.platform_keys import credentials_of
-from aip.actors.sales import PriceTooHigh, _name
-from aip.actors.stakes import OfferClosed, PromiseBroken
+from aip.actors.bank.process import NAME, Bank
+from aip.actors.bank.sales import PriceTooHigh, _name
+from aip.actors.bank.stakes import OfferClosed, PromiseBroken
+from aip.actors.clients.bank import BankClient
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.economy.bank import Entry, NoFunds, Payment
 from aip.errors import InvalidPayload, NotFound, PlatformUnavailable, UnknownCapability, UsageError
+from aip.formats.json_schema import UntrustedSchema
 from aip.governance.kill import Fence
-from aip.json_schema import UntrustedSchema
 from aip.projects import ProjectStore, Role
 from aip.projects.project import Offer, mint
 from aip.runtime.frame_auth import SenderNotAllowed

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.broker_client import BROKER, ROOT, BrokerClient
-from aip.actors.link import Endpoint
-from aip.actors.peers import Peers
+from aip.actors.clients.broker import BrokerClient
+from aip.actors.ipc.link import Endpoint
+from aip.actors.ipc.peers import Peers
 from aip.errors import PlatformUnavailable
 
 
@@ -19,16 +19,16 @@ async def echo(payload):
 async def test_only_the_first_answer_may_take_longer_than_the_timeout():
     with tempfile.TemporaryDirectory() as sockets:  # A socket's path must be short.
         peers = Peers(Path(sockets))
-        root, broker = Endpoint({"want_broker": echo}), Endpoint({"echo": echo})
-        await root.open(peers.socket(ROOT))
+        root, broker = Endpoint({"want_broker": echo}), Endpoint({"ping": echo})
+        await root.open(peers.socket("orchestrator"))
         client = BrokerClient(peers, timeout_s=0.0)
-        first = asyncio.ensure_future(client.request("echo", b"1"))
+        first = asyncio.ensure_future(client.ping(b"1"))
         await asyncio.sleep(0.1)
-        await broker.open(peers.socket(BROKER))
+        await broker.open(peers.socket("broker"))
         assert await first == b"1"
 
         await broker.close()
         with pytest.raises(PlatformUnavailable, match="for 0 s"):
-            await client.request("echo", b"2")
+            await client.ping(b"2")
         await root.close()
         peers.close()

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors.checkpoint_shard import CheckpointShard
-from aip.actors.nodes.paths import NodePaths
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.shard.process import CheckpointShard
 from aip.errors import Fenced
 from aip.ids import served_key
 from aip.runtime import sleepers

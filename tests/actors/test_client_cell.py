@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from processes_kit import POOL, Root, Waiter, processes
 
-from aip.actors.client_cell import ClientCell
-from aip.actors.platform_keys import credentials_of
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.errors import NotFound
 from aip.governance.kill import Fence
 from aip.runtime.placement import Membership

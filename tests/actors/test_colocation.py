@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from aip.actors.nodes.capacity import NoSuchNode, refuse_unplaceable, to_come
-from aip.actors.nodes.colocation import Colocation, only, place, room
-from aip.actors.pool import Pool, PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec
+from aip.actors.records.pool import Pool, PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec
+from aip.actors.root.capacity import NoSuchNode, refuse_unplaceable, to_come
+from aip.actors.root.colocation import Colocation, only, place, room
 from aip.deployment.build import prepare
 from aip.errors import PlanInvalid
 from aip.settings import Home

@@ -11,7 +11,7 @@ import pytest
 from processes_kit import POOL, Waiter
 from test_conversations import gateway, key
 
-from aip.actors.peers import Peers
+from aip.actors.ipc.peers import Peers
 from aip.projects import Role
 from aip.runtime.conversations import conversation_key
 

@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from processes_kit import POOL, Processes, processes
 
-from aip.actors.broker import NAME, Broker
-from aip.actors.deployed_types import TypeRecord
-from aip.actors.principal import OtherPerson, PrincipalCheck
-from aip.actors.runs.log import RunLogs
+from aip.actors.base.run_log import RunLogs
+from aip.actors.broker.process import NAME, Broker
+from aip.actors.guard.principal import OtherPerson, PrincipalCheck
+from aip.actors.records.deployed_types import TypeRecord
 from aip.gateway.auth import Caller
 from aip.gateway.privacy import reads_line
 from aip.gateway.service import unnamed_agent

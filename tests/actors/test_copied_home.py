@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.kill_enforcement import kill_processes
+from aip.actors.kill.enforcement import kill_processes
 from aip.actors.launch import launcher
-from aip.actors.launch.record import MARKER, PlatformRecord, locked, read_record, write_record
+from aip.actors.records.platform import MARKER, PlatformRecord, locked, read_record, write_record
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 

@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from aip.actors.base.process import Process
 from aip.actors.councils import client as client_module
 from aip.actors.councils import replica
 from aip.actors.councils.client import CouncilClient
 from aip.actors.councils.replica import CouncilReplica, Frame, replica_name
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.process import Process
+from aip.actors.ipc.paths import NodePaths
 from aip.council.agenda import Item, Vote
 from aip.council.members import CLERK
 from aip.council.messages import Kind, encode

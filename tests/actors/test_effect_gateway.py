@@ -15,14 +15,14 @@ import pytest
 import uvicorn
 from processes_kit import activate_policy
 
-from aip.actors.central_opa import ask_opa_once
-from aip.actors.checkpoint_shard import CheckpointShard
-from aip.actors.effect_gateway import NAME, EffectGateway
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.peers import Peers
-from aip.actors.platform_keys import KEY_FILE, cell_stamp_key, link_key, platform_key
-from aip.actors.process import Process
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.base.process import Process
+from aip.actors.effects.process import NAME, EffectGateway
+from aip.actors.guard.central_opa import ask_opa_once
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.platform_keys import KEY_FILE, cell_stamp_key, link_key, platform_key
+from aip.actors.records.run_spec import RunSpec, write_spec
+from aip.actors.shard.process import CheckpointShard
 from aip.errors import Denied, EffectInDoubt, Fenced, InvalidPayload, Killed, NotFound
 from aip.governance.audit import Batch
 from aip.governance.effects.configuration import EffectsInvalid

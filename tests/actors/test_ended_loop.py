@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from aip.actors.health import HealthPage
-from aip.actors.watchdog import Watchdog
+from aip.actors.cell.watchdog import Watchdog
+from aip.actors.records.health import HealthPage
 
 
 def leave() -> None:

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 from genai_prices.types import ModelPrice
 
-from aip import model_catalogue
-from aip.actors.runs.spec import RunSpec, read_spec, write_spec
+from aip.actors.records.run_spec import RunSpec, read_spec, write_spec
 from aip.deployment.build import prepare
 from aip.deployment.upgrade import with_current_code
 from aip.errors import PlanInvalid
 from aip.orchestration.parse import parse
+from aip.providers import catalogue as model_catalogue
 from aip.settings import Home
 
 HEAD = "apiVersion: aip/v1\nkind: Plan\nmetadata: {name: p}\nmodels: {w: 'openai:gpt-6-sol'}\n"

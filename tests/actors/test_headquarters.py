@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_kill_switch_settings import switch, until
 
-from aip.actors import headquarters
-from aip.actors.kill_switch import KillSwitch
+from aip.actors.kill import headquarters
+from aip.actors.kill.process import KillSwitch
 from aip.errors import UsageError
 from aip.governance.kill import KillCheck, KillOrder, KillOrders, Level, operations
 from aip.governance.kill.lease import SiteAlone

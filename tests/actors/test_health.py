@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.health import HealthPage, read_all
+from aip.actors.records.health import HealthPage, read_all
 
 
 def test_a_page_says_what_was_written(tmp_path):

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors import issuer as issuing
-from aip.actors.deployed_types import FORM, TYPE_DECLARED, TypeRecord
-from aip.actors.issuer import Issuer
+from aip.actors.records.deployed_types import FORM, TYPE_DECLARED, TypeRecord
+from aip.actors.serving import issuer as issuing
+from aip.actors.serving.issuer import Issuer
 from aip.errors import Killed, NotFound, PlatformUnavailable
 from aip.governance.kill import KillOrder, Level
 from aip.governance.kill.operations import fence_of, raise_order
@@ -181,6 +181,6 @@ def test_several_can_issue_at_once(home: Home, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_cell_never_loads_what_derives_keys() -> None:
-    code = "import sys, aip.actors.cell; print([name for name in sys.modules if name == 'aip.identity.did'])"
+    code = "import sys, aip.actors.cell.process; print([name for name in sys.modules if name == 'aip.identity.did'])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -16,10 +16,10 @@ from messages_kit import Sender, sending
 from processes_kit import POOL
 from test_effect_gateway import ended, peers_as
 
-from aip.actors.effect_gateway import NAME, EffectGateway
+from aip.actors.effects.process import NAME, EffectGateway
+from aip.actors.ipc.platform_keys import cell_stamp_key
 from aip.actors.launch.ray_head import free_port
-from aip.actors.platform_keys import cell_stamp_key
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.effects.request_auth import Stamp, signed
 from aip.runtime.frame_auth import SenderNotAllowed
 
@@ -160,7 +160,7 @@ async def test_a_kept_effect_costs_no_task_in_the_gateway_and_one_request_to_the
 async def test_outcomes_of_kept_effects_go_to_the_ledger_together(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aip.actors.cell.OUTCOMES_GATHER_S", 60.0)
+    monkeypatch.setattr("aip.actors.clients.checkpoints.OUTCOMES_GATHER_S", 60.0)
     costs = shop.sender.made.costs
     for number in (0, 1, 2, 3, 3):  # The last one is repeated before the ledger has its outcome.
         assert await shop.sell(number) == {"kept": True}

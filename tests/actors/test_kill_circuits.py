@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.kill_switch import KillSwitch
+from aip.actors.kill.process import KillSwitch
 from aip.governance.kill import triggers
 from aip.runtime.placement import CellRecord, Membership
 from aip.runtime.ports import NotSent

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.health import HealthPage
-from aip.actors.kill_enforcement import RayKillFallback
+from aip.actors.kill.enforcement import RayKillFallback
+from aip.actors.records.health import HealthPage
 
 
 class Shell:

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aip.actors import kill_report
-from aip.actors.deployed_types import TYPE_DECLARED, TYPE_RETRACTED, TypeRecord
-from aip.actors.kill_report import similar_names
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.kill import report as kill_report
+from aip.actors.kill.report import similar_names
+from aip.actors.records.deployed_types import TYPE_DECLARED, TYPE_RETRACTED, TypeRecord
+from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.kill import Fence
 from aip.governance.kill.nodes import NodeReports
 from aip.runtime.disk import DiskStorage

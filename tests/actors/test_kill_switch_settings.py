@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.kill_switch import KillSwitch
-from aip.actors.nodes.paths import NodePaths
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.kill.process import KillSwitch
 from aip.errors import PlatformUnavailable
 from aip.governance.audit import Batch
 from aip.governance.kill import operations, triggers

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.membership import membership
-from aip.actors.pool import Pool
-from aip.actors.runs.spec import address_of
+from aip.actors.records.pool import Pool
+from aip.actors.records.run_spec import address_of
+from aip.actors.root.membership import membership
 from aip.deployment.build import Code, _pools
 from aip.orchestration.egress import is_here
 from aip.orchestration.parse import parse

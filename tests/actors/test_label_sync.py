@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aip.actors.label_sync import LabelSync
+from aip.actors.ipc.label_sync import LabelSync
 from aip.governance.session_labels import SessionLabels
 
 

@@ -22,9 +22,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import aip
-from aip.actors import doctor
-from aip.actors.launch import external_ray, launcher, processes, ray_head
-from aip.actors.launch.record import (
+from aip.actors.ipc.paths import NODE_NUMBER
+from aip.actors.launch import external_ray, launcher, ray_head
+from aip.actors.records import processes
+from aip.actors.records.platform import (
     MARKER,
     PlatformRecord,
     check_client_version,
@@ -37,7 +38,7 @@ from aip.actors.launch.record import (
     versions_of_ray,
     write_record,
 )
-from aip.actors.nodes.paths import NODE_NUMBER
+from aip.cli import doctor
 from aip.compute.sandbox import HostFeature, HostFeatures, Podman
 from aip.errors import Corrupt, PlatformUnavailable, UsageError
 from aip.governance.audit import Batch, Note
@@ -237,7 +238,7 @@ def test_a_folder_is_taken_only_if_its_sockets_can_be_bound(
 
 
 def test_importing_the_launcher_does_not_import_ray() -> None:
-    code = "import sys, aip.actors.launch.launcher, aip.actors.doctor; sys.exit('ray' in sys.modules)"
+    code = "import sys, aip.actors.launch.launcher, aip.cli.doctor; sys.exit('ray' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

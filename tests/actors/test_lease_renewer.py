@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.kill_switch import KillSwitch
+from aip.actors.ipc.paths import NodePaths
+from aip.actors.ipc.platform_keys import KEY_FILE, platform_key
+from aip.actors.kill.process import KillSwitch
 from aip.actors.nodes.agent import NodeAgent
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.platform_keys import KEY_FILE, platform_key
 from aip.errors import AIPError, Killed
 from aip.governance.kill import Fence, KillCheck, KillOrder, Level
 from aip.governance.kill.lease import LeaseLapsed

@@ -8,7 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors.runs.budget import LedgerClient, RunLedger
+from aip.actors.clients.ledger import LedgerClient
+from aip.actors.runs.budget import RunLedger
 from aip.errors import BudgetExceeded, PlatformUnavailable
 
 ACCOUNT = "r-1/work"

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.health import HealthPage, read_all
-from aip.actors.leftovers import remove_leftovers
+from aip.actors.records.health import HealthPage, read_all
+from aip.actors.root.leftovers import remove_leftovers
 
 
 def test_only_processes_that_live_or_come_again_keep_their_page_and_socket(

@@ -11,10 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from aip.actors.link import CHALLENGE, PACKET_BYTES_MAX, PROOF, REQUEST, Connection, Endpoint
-from aip.actors.membership import MembershipPublisher, decode
-from aip.actors.peers import Peers, by_name
-from aip.actors.platform_keys import write_client_key
+from aip.actors.ipc.link import CHALLENGE, PACKET_BYTES_MAX, PROOF, REQUEST, Connection, Endpoint
+from aip.actors.ipc.peers import Peers, by_name
+from aip.actors.ipc.platform_keys import write_client_key
+from aip.actors.records.membership import decode
+from aip.actors.root.membership import MembershipPublisher
 from aip.errors import NotFound, PlatformUnavailable
 from aip.runtime.peer_identity import (
     PEER,
@@ -288,7 +289,7 @@ async def test_an_actor_on_another_node_is_looked_up_once_until_its_end_is_known
     handle = Mock(spec=ray.actor.ActorHandle)
     handle._get_local_state.return_value = ActorTableData.ALIVE
     monkeypatch.setattr(ray, "get_actor", look_up := Mock(return_value=handle))
-    monkeypatch.setattr("aip.actors.peers._handles", {})
+    monkeypatch.setattr("aip.actors.ipc.peers._handles", {})
     for _ in range(100):
         assert await by_name("cell-a-0", lambda _: echo(b"1")) == b"1"
     assert look_up.call_count == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aip.actors.live_settings import LiveSettings
+from aip.actors.records.live_settings import LiveSettings
 from aip.governance.kill.settings import KillSettings
 from aip.settings import Home
 

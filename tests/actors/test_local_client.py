@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from aip.actors.launch.record import PlatformRecord
+from aip.actors.records.platform import PlatformRecord
 from aip.client import Platform, local
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
@@ -65,7 +65,7 @@ def test_changes_of_a_run_go_on_while_it_waits_and_after_its_end(
 def test_closing_a_client_frees_threads_that_wait_for_answers(tmp_path: Path) -> None:
     platform = Platform(Home(tmp_path), PlatformRecord("p", "", "", 0, 0.0, str(tmp_path)))
     with ThreadPoolExecutor(1) as threads:
-        waiting = threads.submit(platform._wait, asyncio.sleep(3_600))
+        waiting = threads.submit(platform.get, asyncio.sleep(3_600))
         while not asyncio.all_tasks(platform._loop):
             time.sleep(0.001)
         platform.close()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from aip.actors import kill_enforcement
-from aip.actors.health import Health, HealthPage
+from aip.actors.kill import enforcement as kill_enforcement
+from aip.actors.records.health import Health, HealthPage
 from aip.settings import Home
 
 

@@ -12,8 +12,8 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from aip.actors import local_policy
-from aip.actors.local_policy import LocalPolicy
+from aip.actors.guard import local_policy
+from aip.actors.guard.local_policy import LocalPolicy
 from aip.errors import ApprovalNeeded, Denied, PlatformUnavailable, UsageError, to_record
 from aip.governance.effects.gateway import Proposal
 from aip.governance.effects.request_auth import Stamp, stamp_of

@@ -12,8 +12,8 @@ import pytest
 
 import aip
 import aip.testing
-from aip.actors import metrics
-from aip.actors.metrics import MetricsReporter, cell_measures
+from aip.actors.base import metrics
+from aip.actors.base.metrics import MetricsReporter, cell_measures
 from aip.errors import AIPError
 from aip.orchestration.breaker import BreakerConfig, Breakers
 from aip.runtime.ports import CellLost, NotSent

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.actors.deployed_types import TypeRecord, current_types
-from aip.actors.name_resolution import resolve, resolve_type
+from aip.actors.records.deployed_types import TypeRecord, current_types
+from aip.actors.records.name_resolution import resolve, resolve_type
 from aip.errors import NotFound, UsageError
 from aip.ids import project_of
 

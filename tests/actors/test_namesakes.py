@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.runs.spec import RunSpec
+from aip.actors.records.run_spec import RunSpec
 from aip.deployment.build import Code, prepare
 from aip.ids import plain_type
 from aip.settings import Home

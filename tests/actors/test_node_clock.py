@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from aip.actors.nodes import clock as timekeeper
+from aip.actors.base import clock as timekeeper
+from aip.actors.base.clock import ClockSync, clock_of
+from aip.actors.ipc.paths import NODE_ROOT, NodePaths
+from aip.actors.ipc.platform_keys import is_admitted, link_key_of
 from aip.actors.nodes.admission import seal_for_node
 from aip.actors.nodes.agent import NodeAgent
-from aip.actors.nodes.clock import ClockSync, clock_of
-from aip.actors.nodes.paths import NODE_ROOT, NodePaths
-from aip.actors.platform_keys import is_admitted, link_key_of
 from aip.runtime.peer_identity import PeerNotAuthenticated
 from aip.runtime.platform_time import signed_time
 from aip.runtime.ports import NotSent

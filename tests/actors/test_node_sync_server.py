@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from aip.actors.base.run_log import RunLogs, log_path
 from aip.actors.nodes.sync import (
     NodeSyncClient,
     NodeSyncServer,
@@ -19,7 +20,6 @@ from aip.actors.nodes.sync import (
     lineage_of,
     put,
 )
-from aip.actors.runs.log import RunLogs, log_path
 from aip.errors import NotFound, UsageError
 from aip.governance.kill.fence import Lineage
 from aip.governance.policy import rollout

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from aip.actors.base.process import ADMITTED_WITHIN_S
+from aip.actors.ipc.paths import NodePaths
 from aip.actors.nodes import cluster as nodes
 from aip.actors.nodes.cluster import LEAVE_S, LINGER_S, ClusterNodes
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.process import ADMITTED_WITHIN_S
 from aip.runtime.supervision import ChildState
 
 CONTROL, OTHER = "c" * 56, "a1b2c3d4" + "0" * 48

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import aip
-from aip.actors.local_policy import LocalPolicy
+from aip.actors.guard.local_policy import LocalPolicy
 from aip.errors import ApprovalNeeded
 from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import aip
-from aip.actors.local_policy import LocalPolicy
+from aip.actors.guard.local_policy import LocalPolicy
 from aip.errors import ApprovalNeeded, to_record
 from aip.governance.policy import rollout
 from aip.governance.policy.enforcement import PolicyDenied

@@ -16,19 +16,19 @@ from processes_kit import Processes, Waiter, processes
 from x402_facilitator import Answer, Facilitator, Wallet, decoded, encoded, serving
 
 from aip import secret
-from aip.actors import paid_calls
-from aip.actors.bank import Bank
-from aip.actors.client_cell import ClientCell
-from aip.actors.platform_keys import credentials_of
-from aip.backoff import Backoff
+from aip.actors.bank import paid_calls
+from aip.actors.bank.process import Bank
+from aip.actors.clients.client_cell import ClientCell
+from aip.actors.ipc.platform_keys import credentials_of
 from aip.gateway import settings
 from aip.gateway.service import Service
 from aip.governance.kill import Fence
-from aip.private_file import write_private
 from aip.projects import ProjectStore
 from aip.projects.project import Offer
 from aip.protocols.x402 import facilitator as client
 from aip.protocols.x402.payment import REQUIRED, RESPONSE, SIGNATURE
+from aip.runtime.backoff import Backoff
+from aip.system.private_file import write_private
 
 PAY_TO = "0x209693bc6afc0c5328ba36faf03c514ef312287c"
 ADA, BOB = Wallet(1), Wallet(2)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from aip.actors.principal import OtherProject, PrincipalCheck
+from aip.actors.guard.principal import OtherProject, PrincipalCheck
 from aip.errors import Killed
 from aip.runtime.credential import CALL, MAY, Claims, CredentialInvalid, Credentials, condition
 from aip.runtime.envelope import Envelope, Kind

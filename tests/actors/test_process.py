@@ -8,9 +8,9 @@ from pathlib import Path
 import ray
 from ray.util.tracing.tracing_helper import _inject_tracing_into_class
 
-from aip.actors.broker import Broker
-from aip.actors.nodes.paths import NodePaths
-from aip.actors.process import Process
+from aip.actors.base.process import Process
+from aip.actors.broker.process import Broker
+from aip.actors.ipc.paths import NodePaths
 from aip.governance.kill import Fence
 
 

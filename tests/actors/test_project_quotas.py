@@ -11,11 +11,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors.pool import Pool, PoolSpec
-from aip.actors.process import rpc
-from aip.actors.project_quotas import AgentQuota, ProjectQuotas, spent_by_calls
-from aip.actors.runs.budget import LedgerClient
-from aip.actors.runs.spec import RunSpec, folder
+from aip.actors.base.process import rpc
+from aip.actors.clients.ledger import LedgerClient
+from aip.actors.clients.quota import AgentQuota
+from aip.actors.records.pool import Pool, PoolSpec
+from aip.actors.records.run_spec import RunSpec, folder
+from aip.actors.root.project_quotas import ProjectQuotas, spent_by_calls
 from aip.projects import Demand, ProjectStore, Quota, QuotaExceeded
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER, PeerIdentity
@@ -136,7 +137,7 @@ async def test_only_its_own_cells_spend_the_money_of_a_project(home: Home) -> No
 async def test_agents_that_calls_wake_live_within_the_quota(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aip.actors.project_quotas.AGENTS_LEFT_WITHIN_S", 0.0)
+    monkeypatch.setattr("aip.actors.clients.quota.AGENTS_LEFT_WITHIN_S", 0.0)
     root = Root(home, Quota(agents=3))
     await root.submit("r-1", 0)
     here: dict[str, None] = {}

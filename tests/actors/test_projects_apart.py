@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aip.actors.principal import OtherProject, PrincipalCheck
+from aip.actors.guard.principal import OtherProject, PrincipalCheck
 from aip.ids import TYPE, check_address, pool_of, project_of
 from aip.runtime.credential import Credentials
 from aip.runtime.envelope import Envelope, Kind

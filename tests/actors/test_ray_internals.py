@@ -18,8 +18,11 @@ from pathlib import Path
 import pytest
 import ray
 
-from aip.actors import doctor, peers
-from aip.actors.launch import fork_server, processes, ray_head, ray_job, record, worker
+from aip.actors.ipc import peers
+from aip.actors.launch import fork_server, ray_head, ray_job, worker
+from aip.actors.records import platform as record
+from aip.actors.records import processes
+from aip.cli import doctor
 from aip.cluster import kuberay
 
 RAY = Path(ray.__file__).parent

@@ -14,11 +14,11 @@ import pytest
 from messages_kit import Sender, sending
 from processes_kit import POOL, Log, Root
 
-from aip.actors import membership
-from aip.actors.checkpoint_shard import CheckpointShard
-from aip.actors.process import rpc
-from aip.actors.readiness import Readiness
+from aip.actors.base.process import rpc
+from aip.actors.records import membership
+from aip.actors.root.readiness import Readiness
 from aip.actors.runs.room import across_full_disk
+from aip.actors.shard.process import CheckpointShard
 from aip.errors import Corrupt, DeadlineExceeded, PlatformUnavailable
 from aip.messaging import NewMessage
 from aip.runtime.disk_space import Reserve
@@ -36,7 +36,7 @@ class World:
         )
         patch.setattr(Reserve, "keep", lambda _: self.has_room)
         patch.setattr(membership, "ASK_AGAIN_S", 0.01)
-        patch.setattr("aip.actors.readiness.ANSWER_S", 60.0)
+        patch.setattr("aip.actors.root.readiness.ANSWER_S", 60.0)
         self.control: Any = SimpleNamespace(living={"audit": None}, start_errors={})
         self.readiness = Readiness(self.root, self.control, lambda: None, self._publish)
         log.methods["writable"] = log.methods["ping"]

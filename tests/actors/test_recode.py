@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.deployment.build import prepare
 from aip.deployment.upgrade import with_current_code
 from aip.errors import PlanInvalid, UsageError

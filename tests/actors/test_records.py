@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import aip.records
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.errors import AgentFailed, InvalidPayload, NotFound, UsageError, to_record
 from aip.governance.audit import AuditChain, Batch, Note, log_path
 from aip.orchestration import run_events as ev

@@ -12,9 +12,10 @@ import msgspec
 import pytest
 from processes_kit import POOL, Processes, processes
 
-from aip.actors import reputation_records
-from aip.actors.cell import CellProcess, RegistryResolver, choose
-from aip.actors.reputation_records import CHANGE_EVERY_S, FADE_EVERY_S, ReputationRecords
+from aip.actors.cell.process import CellProcess
+from aip.actors.clients.resolver import RegistryResolver, choose
+from aip.actors.registry import reputation_records
+from aip.actors.registry.reputation_records import CHANGE_EVERY_S, FADE_EVERY_S, ReputationRecords
 from aip.actors.runs.evidence import all_evidence
 from aip.errors import AIPError
 from aip.identity.reputation import Beta, Evidence, Factor

@@ -14,20 +14,20 @@ import pytest
 from processes_kit import POOL
 from retention_kit import DAY_S, Aging, a_run, aging, files_of, set_view
 
-from aip.actors.broker import has_ended
-from aip.actors.declarations import Declarations, Kind
-from aip.actors.project_quotas import tally_of
+from aip.actors.broker.process import has_ended
+from aip.actors.records.declarations import Declarations, Kind
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.actors.retention import removal, wiring
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.root.project_quotas import tally_of
 from aip.errors import NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import Fence
 from aip.governance.session_labels import SessionLabels
 from aip.messaging import Message, State
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
-from aip.run_catalog import FILE
 from aip.settings import Home
 from aip.settings.file import SettingsInvalid
 from aip.settings.retention import RetentionSettings, load
+from aip.stored_runs.catalog import FILE
 
 DATA = ("runs", "artifacts", "code")
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from aip.actors.process import rpc
+from aip.actors.base.process import rpc
+from aip.actors.clients.ledger import LedgerClient
 from aip.actors.runs.accounts import RunAccounts
-from aip.actors.runs.budget import LedgerClient
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg

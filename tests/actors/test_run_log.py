@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from run_log_scenes import Turn, turns
 
-from aip.actors.runs import log
-from aip.actors.runs.log import LINE_CHARS_MAX, RunLogs, as_shown, log_path
+from aip.actors.base import run_log as log
+from aip.actors.base.run_log import LINE_CHARS_MAX, RunLogs, as_shown, log_path
 from aip.settings import Home
 from aip.stored_runs import last_logs, log_lines, stored_logs
 

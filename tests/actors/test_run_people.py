@@ -5,8 +5,8 @@ import time
 import msgspec
 import pytest
 
+from aip.actors.records.run_spec import RunSpec, Submitter, write_spec
 from aip.actors.runs.people import RunPeople
-from aip.actors.runs.spec import RunSpec, Submitter, write_spec
 from aip.projects import ProjectStore, Role
 from aip.runtime.credential import Credentials
 from aip.settings import Home

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.runs.queue import RunQueue
-from aip.actors.runs.spec import RunSpec, folder, write_spec
+from aip.actors.records.run_spec import RunSpec, folder, write_spec
+from aip.actors.root.run_queue import RunQueue
 from aip.projects import Demand, RunQueued
 from aip.settings import Home
 
@@ -86,7 +86,7 @@ async def test_a_run_that_goes_on_waits_in_the_same_line_and_keeps_its_place_whi
     await turns.claim("old")
     await turns.ended("old")
     assert started == ["old", "new", "last"]
-    monkeypatch.setattr("aip.actors.runs.queue.CLAIM_S", -1.0)
+    monkeypatch.setattr("aip.actors.root.run_queue.CLAIM_S", -1.0)
     with pytest.raises(RunQueued):
         await turns.claim("old")
     await turns.start_fitting()

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from aip.actors import seen_signatures
-from aip.actors.seen_signatures import KEPT_S, SeenSignatures
+from aip.actors.registry import seen_signatures
+from aip.actors.registry.seen_signatures import KEPT_S, SeenSignatures
 from aip.errors import BulkheadFull
 from aip.identity.did import ProofRefused
 

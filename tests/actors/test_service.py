@@ -12,11 +12,11 @@ import msgspec
 import pytest
 
 import aip
-from aip.actors.pool import PoolSpec
+from aip.actors.clients.run import ask_run
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter
 from aip.actors.runs.people import RunPeople
-from aip.actors.runs.resting import ask_run
 from aip.actors.runs.service import MOVES_MAX, ServiceAgent, refuse_taken, service_pool
-from aip.actors.runs.spec import PoolUse, RunSpec, Submitter
 from aip.errors import (
     AgentLost,
     BudgetExceeded,

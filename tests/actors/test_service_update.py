@@ -8,8 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aip.actors.effect_gateway import RunGrants
-from aip.actors.pool import REPLACED_IDLE_S, Pool, PoolSpec
+from aip.actors.effects.process import RunGrants
+from aip.actors.records.pool import REPLACED_IDLE_S, Pool, PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.actors.runs.service_update import (
     VERSIONS_KEPT,
     edited_tool_servers,
@@ -17,7 +18,6 @@ from aip.actors.runs.service_update import (
     successions,
     updated,
 )
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
 from aip.ids import served_key
 from aip.messaging.addresses import unversioned
 from aip.runtime.checkpoint import CheckpointTable

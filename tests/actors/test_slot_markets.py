@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from aip.actors.runs.slot_markets import SlotMarkets
-from aip.actors.runs.spec import RunSpec, folder, write_spec
+from aip.actors.records.run_spec import RunSpec, folder, write_spec
+from aip.actors.root.slot_markets import SlotMarkets
 from aip.actors.runs.sub_run import within_budget
 from aip.deployment.build import prepare
 from aip.economy import slots

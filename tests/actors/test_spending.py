@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from step_kit import RUN, T0, Shard, work
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.errors import ErrorRecord, UsageError
 from aip.runtime import codec, spending
 from aip.runtime.disk import DiskStorage

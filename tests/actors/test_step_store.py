@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from step_kit import Shard, entry, work
 
-from aip.actors import step_store
+from aip.actors.shard import step_store
 from aip.at_rest.conversion import lying_open, open_home, seal_home, seal_rest
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.errors import Corrupt

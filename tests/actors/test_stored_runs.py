@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from aip.errors import NotFound
-from aip.run_index import FORMAT, INDEX_FILE, RunFilter, RunIndex
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE, has_begun, last_logs, last_view, stored_run
+from aip.stored_runs.index import FORMAT, INDEX_FILE, RunFilter, RunIndex
 
 VIEW = {
     "run": "r-2",
@@ -102,7 +102,7 @@ def test_a_view_is_read_once_and_again_when_it_was_replaced(
     read: list[str] = []
     short = RunIndex._short
     monkeypatch.setattr(RunIndex, "_short", lambda self, run: read.append(run) or short(self, run))
-    monkeypatch.setattr("aip.run_index.KEPT_EVERY", 1)
+    monkeypatch.setattr("aip.stored_runs.index.KEPT_EVERY", 1)
     index = RunIndex(home, keeps=True)
     index.rows()
     assert "r-2" in read

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from step_kit import OTHER_RUN, RUN, Shard, entry, work
 from test_step_store import LARGE, no_room, shard  # noqa: F401
 
-from aip.actors import step_store
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.records.run_spec import RunSpec, write_spec
+from aip.actors.shard import step_store
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.errors import NotFound

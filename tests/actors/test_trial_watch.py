@@ -8,8 +8,8 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from aip.actors.process import Process
-from aip.actors.trial_watch import TrialWatch
+from aip.actors.base.process import Process
+from aip.actors.shard.trial_watch import TrialWatch
 from aip.errors import AgentFailed
 from aip.runtime.checkpoint import CheckpointTable, Record, WatchRecord
 from aip.runtime.placement import CellRecord, Membership

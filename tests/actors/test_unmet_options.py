@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.record import PlatformRecord
 from aip.actors.launch.unmet_options import refuse_unmet
+from aip.actors.records.platform import PlatformRecord
 from aip.errors import UsageError
 
 

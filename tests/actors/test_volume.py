@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors import doctor
+from aip.actors.ipc.platform_keys import identity_key, platform_key
+from aip.actors.keys.issuing import issuing_key
 from aip.actors.launch.keys import before_ray
 from aip.actors.launch.volume import IN_POD
-from aip.actors.platform_keys import identity_key, issuing_key, platform_key
+from aip.cli import doctor
 from aip.errors import Denied
 from aip.governance.audit.signed_note import signer_of
 from aip.settings import Home

@@ -17,7 +17,7 @@ from test_effect_gateway import peers_as
 from test_kept_effects import AGENT, CELL, shop_with
 
 import aip
-from aip.actors.platform_keys import cell_stamp_key
+from aip.actors.ipc.platform_keys import cell_stamp_key
 from aip.actors.runs.service import passed_labels
 from aip.errors import ApprovalDenied, ApprovalNeeded, Denied, PlatformUnavailable, Sleeping, UsageError
 from aip.governance.effects.request_auth import Stamp, signed

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from aip.actors.watchdog import Hold
+from aip.actors.cell.watchdog import Hold
 
 
 def test_who_is_found_on_a_silent_loop_has_held_it_since_the_last_beat() -> None:

@@ -15,12 +15,12 @@ import pytest
 from messages_kit import sending
 from processes_kit import POOL
 
-from aip.actors.webhooks import WebhookSender
+from aip.actors.broker.webhooks import WebhookSender
 from aip.errors import Denied, UsageError
 from aip.governance.effects.webhook import signatures
-from aip.notifications import Delivery, NotDelivered, NotificationQueue, Record
 from aip.projects import DEFAULT, ProjectStore
 from aip.projects.project import check_use
+from aip.runtime.notifications import Delivery, NotDelivered, NotificationQueue, Record
 from aip.settings import Home
 
 WAITER = f"waiter@{POOL}/live.1"

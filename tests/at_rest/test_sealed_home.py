@@ -19,7 +19,8 @@ import msgspec
 import pytest
 
 from aip import at_rest, secret
-from aip.actors.platform_keys import KEY_FILE, issuing_key, platform_key
+from aip.actors.ipc.platform_keys import KEY_FILE, platform_key
+from aip.actors.keys.issuing import issuing_key
 from aip.at_rest import conversion, write_file
 from aip.at_rest.conversion import seal_home
 from aip.at_rest.lines import LineWriter
@@ -29,13 +30,13 @@ from aip.governance.audit import Note
 from aip.governance.audit.erasure import PersonKeyFolder, Vault
 from aip.governance.audit.signed_note import signer_of
 from aip.orchestration.artifact import ArtifactRef, ArtifactStore
-from aip.private_file import is_draft, write_private
-from aip.run_index import RunIndex
 from aip.runtime.audit_note import personal
 from aip.runtime.disk import DiskStorage, convert_journals, open_journals
 from aip.runtime.journal import Journal, open_copy
 from aip.settings import Home
 from aip.stored_runs import SPEC_FILE, VIEW_FILE, last_logs, last_view, log_lines
+from aip.stored_runs.index import RunIndex
+from aip.system.private_file import is_draft, write_private
 
 KEY, VALUE, ADA = "9c" * 32, "sk-known-4711", "ada@example.org"
 STEPS_MAX = 200

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from aip.actors.launch.record import refuse_half_restored
+from aip.actors.records.platform import refuse_half_restored
 from aip.backup import restore as restoring
 from aip.backup.archive import ArchiveWriter
 from aip.cli.main import aip

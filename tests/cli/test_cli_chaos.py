@@ -11,8 +11,8 @@ from typing import Any
 import psutil
 import pytest
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.cli import submit
 from aip.cli.framework.session import Session
 from aip.cli.submit import Chaos

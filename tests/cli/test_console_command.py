@@ -11,7 +11,7 @@ import pytest
 from click.testing import Result
 from platform_double import Double, run_view
 
-from aip.actors import gateway as serving
+from aip.actors.serving import deployment as serving
 from aip.cli import console
 from aip.client import RemotePlatform
 from aip.client.interface import Place

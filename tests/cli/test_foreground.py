@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from aip.actors import gateway as serving
-from aip.actors.launch.record import PlatformRecord
+from aip.actors.records.platform import PlatformRecord
+from aip.actors.serving import deployment as serving
 from aip.cli.foreground import is_logged, last_words
 from aip.cli.framework.session import Session
 from aip.cli.main import aip

@@ -11,8 +11,8 @@ import pytest
 from click.testing import Result
 from platform_double import T0, Double
 
-from aip.actors.deployed_types import FORM, TYPE_DECLARED, TypeRecord
-from aip.actors.issuer import Issuer
+from aip.actors.records.deployed_types import FORM, TYPE_DECLARED, TypeRecord
+from aip.actors.serving.issuer import Issuer
 from aip.governance.audit import log_path, read
 from aip.identity.did import did_document
 from aip.runtime.disk import DiskStorage

@@ -8,8 +8,8 @@ import pytest
 from click.testing import Result
 
 from aip import at_rest, secret
-from aip.actors import doctor
 from aip.actors.launch import launcher
+from aip.cli import doctor
 from aip.settings import Home
 
 Type = Callable[..., Result]

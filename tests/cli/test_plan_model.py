@@ -13,7 +13,7 @@ import pytest
 from click.testing import Result
 from platform_double import Double
 
-from aip.model_providers import PROVIDERS
+from aip.providers.names import PROVIDERS
 
 Type = Callable[..., Result]
 

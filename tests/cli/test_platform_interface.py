@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from platform_double import Double
 
-from aip.actors.kill_service import KillService
+from aip.actors.kill.service import KillService
 from aip.cli.framework.platforms import GatewayClient, LocalClient
 from aip.cli.framework.session import Client
 from aip.cli.submit import JobPlatform

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner, Result
 from platform_double import T0
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, folder, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, folder, write_spec
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.compute.bundle import pack
@@ -227,7 +227,7 @@ def test_a_plan_that_was_changed_after_the_run_breaks_its_record(
 ) -> None:
     import msgspec
 
-    from aip.actors.runs.spec import read_spec
+    from aip.actors.records.run_spec import read_spec
 
     spec = read_spec(home, RUN)
     write_spec(home, msgspec.structs.replace(spec, plan_source=spec.plan_source + b"# touched\n"))

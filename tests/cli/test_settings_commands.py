@@ -13,7 +13,7 @@ import pytest
 from click.testing import Result
 
 from aip.actors.launch.launcher import _limits
-from aip.actors.launch.record import PlatformRecord
+from aip.actors.records.platform import PlatformRecord
 from aip.governance.kill import settings
 from aip.settings import DEFAULT_LIMITS, Home, Limits
 from aip.settings.file import SECTIONS, SettingsInvalid, Shape, check, flat, model_of, sample

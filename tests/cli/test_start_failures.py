@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import PoolUse, RunSpec, write_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
 from aip.cli.audit.log import LogReader
 from aip.cli.framework.session import Session
 from aip.cli.run import follow

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from platform_double import T0, Double, failed, run_view, task
 from rich.console import Console
 
-from aip.actors.launch import record
+from aip.actors.records import platform as record
 from aip.cli import on_head, submit
 from aip.cli.framework.exit_code import ExitCode
 from aip.cli.framework.session import Session

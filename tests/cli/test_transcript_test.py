@@ -13,7 +13,8 @@ import test_replay
 from click.testing import CliRunner
 from test_replay import RUN, WORKER, recorded
 
-from aip.actors.step_store import ShardSteps, StepStore
+from aip.actors.clients.steps import ShardSteps
+from aip.actors.shard.step_store import StepStore
 from aip.cli.main import aip
 from aip.cli.run.replay.attempt import importable
 from aip.settings import Home

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from kubernetes_kit import NAME, ApiServer, api_server
 
-from aip.actors.platform_keys import platform_key
+from aip.actors.ipc.platform_keys import platform_key
 from aip.consensus.settings import GroupRecord, write_group
 from aip.errors import Corrupt, PlatformUnavailable
 from aip.governance.audit.erasure import PersonKeyFolder

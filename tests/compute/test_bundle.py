@@ -7,12 +7,13 @@ import stat
 
 import pytest
 
-from aip import key_pair, secret
+from aip import secret
 from aip.actors.consensus.folders import MemberFolders
-from aip.actors.nodes.paths import SHARES
-from aip.actors.platform_keys import platform_key
+from aip.actors.ipc.paths import SHARES
+from aip.actors.ipc.platform_keys import platform_key
 from aip.compute.bundle import files_of, pack
 from aip.compute.inspection import inspect_code
+from aip.crypto import key_pair
 from aip.errors import PlanInvalid, UsageError
 from aip.governance.kill import reset
 from aip.settings import DEFAULT_LIMITS, Home

@@ -6,8 +6,8 @@ import sys
 
 import msgspec
 import pytest
-
 from aip.actors.pool import PoolSpec
+
 from aip.compute.inspection import inspect_code
 from aip.errors import PlanInvalid
 

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.launch.replicas import FOUND, RESTORE, RESTORE_IF_LOST, formation_of, with_nodes
+from aip.actors.launch.replicas import formation_of, with_nodes
 from aip.cluster import kuberay, read
-from aip.consensus.settings import GroupRecord, write_group
+from aip.consensus.settings import FOUND, RESTORE, RESTORE_IF_LOST, GroupRecord, write_group
 from aip.errors import UsageError
 from aip.settings import Home
 

@@ -23,13 +23,13 @@ from aip.consensus.replicator import TAIL_BYTES, Replicator
 from aip.consensus.requests import PART_BYTES_MAX, decode_request
 from aip.consensus.settings import GroupRecord, HomeTokens, group_of, write_group
 from aip.errors import NoMajority, Unavailable
-from aip.private_file import cut_file, write_private
 from aip.runtime import replicated_journal
 from aip.runtime.disk import DiskStorage
 from aip.runtime.replicated_journal import Replicas, use_replicas, within_patience
 from aip.runtime.state_journal import StateJournal
 from aip.settings import Home
 from aip.simulation.replica_group import MemoryBlobs
+from aip.system.private_file import cut_file, write_private
 
 SEGMENT = "runs/r-1/journal/segment-00000000000000000001.log"
 CODE = f"code/{'a' * 64}"

@@ -18,7 +18,7 @@ from packaging import tags
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from aip import extras
+from aip.system import extras
 
 ROOT = Path(__file__).parents[2]
 LOCKS = ROOT / "configs" / "locks"

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.deployment.build import prepare
 from aip.deployment.idempotency import KeyReused, first_run
 from aip.gateway.problem import status_of

@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.testclient import TestClient
 
-from aip.actors.platform_keys import identity_key
+from aip.actors.ipc.platform_keys import identity_key
 from aip.errors import AIPError
 from aip.gateway.app import error_response
 from aip.gateway.auth import AuthMiddleware, Refusals, Tokens

@@ -23,10 +23,10 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
-from aip.actors import shared_port
 from aip.actors.launch.ray_head import free_port
-from aip.actors.launch.record import MARKER, PlatformRecord, write_record
-from aip.actors.shared_port import PortTaken
+from aip.actors.records.platform import MARKER, PlatformRecord, write_record
+from aip.actors.serving import shared_port
+from aip.actors.serving.shared_port import PortTaken
 from aip.errors import UsageError
 from aip.gateway.auth import certified_person, name_in
 from aip.gateway.listen import Endpoint, listening

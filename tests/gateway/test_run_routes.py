@@ -104,7 +104,7 @@ async def test_another_project_sees_no_run(http: httpx2.AsyncClient, home: Home)
 
 
 def test_only_files_of_the_runs_own_code_are_quoted(home: Home, tmp_path: Path) -> None:
-    from aip.stored_task import source_of
+    from aip.client.stored_task import source_of
 
     found = source_of(home, ENDED, "agents.py:5")
     assert found is not None

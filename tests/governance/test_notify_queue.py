@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kill_kit import order
 
-from aip import notifications as boxes
 from aip.governance.kill import Level
 from aip.governance.notify.events import encode, event_of, sentence, server_sent
-from aip.notifications import NotificationQueue, Settled, decode_record, encode_record
+from aip.runtime import notifications as boxes
+from aip.runtime.notifications import NotificationQueue, Settled, decode_record, encode_record
 
 RNG = random.Random(7)
 

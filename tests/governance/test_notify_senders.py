@@ -20,7 +20,7 @@ from aip.governance.notify import senders as delivery
 from aip.governance.notify import settings
 from aip.governance.notify.events import encode, event_of
 from aip.governance.notify.senders import senders
-from aip.notifications import (
+from aip.runtime.notifications import (
     AGE_MAX_S,
     Delivery,
     NotDelivered,

@@ -16,8 +16,8 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from aip.actors import declarations, deployed_types
-from aip.actors.declarations import Declarations
+from aip.actors.records import declarations, deployed_types
+from aip.actors.records.declarations import Declarations
 from aip.consensus.member_store import BlobFolder, MemberStore
 from aip.consensus.messages import HardState
 from aip.consensus.requests import decode_request

@@ -17,9 +17,9 @@ from unittest import mock
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from aip.actors import declarations, deployed_types
-from aip.actors.declarations import Declarations, Kind, RunRecord
-from aip.actors.pool import PoolSpec
+from aip.actors.records import declarations, deployed_types
+from aip.actors.records.declarations import Declarations, Kind, RunRecord
+from aip.actors.records.pool import PoolSpec
 from aip.consensus import member_store
 from aip.consensus.file_table import Batch, Claim, Write, checksum_of
 from aip.consensus.messages import Entry as RaftEntry

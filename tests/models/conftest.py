@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from model_kit import KEY
 
-from aip.backoff import Backoff
+from aip.runtime.backoff import Backoff
 
 
 @pytest.fixture(autouse=True)

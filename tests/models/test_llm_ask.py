@@ -25,7 +25,6 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
-from aip.model_tools import NAME_CHARS_MAX, RESULT_CHARS_MAX, Reference, chosen, offered, result_text
 from aip.models.chat import ToolCall
 from aip.models.conversation import EXTRA_BYTES_MAX, Conversation
 from aip.models.llm_agent import (
@@ -35,6 +34,7 @@ from aip.models.llm_agent import (
     Looped,
     StepsExhausted,
 )
+from aip.runtime.model_tools import NAME_CHARS_MAX, RESULT_CHARS_MAX, Reference, chosen, offered, result_text
 
 LOOK = offered([("web", "look", {"doc": "Look at a page.", "input": {"type": "object"}})])
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aip.backoff import ASKED_JITTER, retry_after_s
 from aip.errors import InvalidPayload
 from aip.models import structured_output
 from aip.models.exchange import PAUSE_S_MAX, pause_s
+from aip.runtime.backoff import ASKED_JITTER, retry_after_s
 
 POINT = {
     "type": "object",

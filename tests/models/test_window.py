@@ -14,10 +14,10 @@ from scripted_server import Reply, Say, Status, scripted
 
 import aip
 from aip.errors import InputNeeded
-from aip.model_tools import Reference, chosen
 from aip.models import LLMAgent, PromptTooLong, Unreachable
 from aip.models.conversation import Conversation
 from aip.models.window import CUT, Window
+from aip.runtime.model_tools import Reference, chosen
 from aip.testing import configured, platform
 
 TOO_LONG = Reply({"error": {"code": "context_length_exceeded", "message": "too many tokens"}}, 400)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from aip.backoff import Backoff
 from aip.errors import ErrorRecord
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
@@ -29,6 +28,7 @@ from aip.orchestration.plan import (
 )
 from aip.orchestration.run import RunMachine
 from aip.runtime import codec
+from aip.runtime.backoff import Backoff
 
 ONCE = Retry(attempts=1)
 QUICK = Retry(attempts=3, backoff=Backoff(initial_s=1.0, jitter=0.0))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from aip.actors.runs.spec import keys_of
+from aip.actors.records.run_spec import keys_of
 from aip.errors import PlanInvalid, UsageError
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan

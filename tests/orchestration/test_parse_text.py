@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aip.errors import PlanInvalid
+from aip.formats.text_file import NotText, decoded, stray, stray_in
 from aip.orchestration.parse import parse, render
-from aip.text_file import NotText, decoded, stray, stray_in
 
 PLAN = """\
 apiVersion: aip/v1

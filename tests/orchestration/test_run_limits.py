@@ -8,7 +8,7 @@ import pytest
 from run_kit import ONCE, PERMANENT, QUICK, World, linked, plan, task
 
 from aip.errors import ErrorRecord
-from aip.json_schema import VALUE_DEPTH_MAX, json_pointer
+from aip.formats.json_schema import VALUE_DEPTH_MAX, json_pointer
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp

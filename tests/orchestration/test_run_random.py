@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from run_kit import PERMANENT, QUICK, TRANSIENT, World, closing, plan, task, undo
 
-from aip.backoff import Backoff
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp
@@ -34,6 +33,7 @@ from aip.orchestration.run_lifecycle import TaskState
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_tasks import COMPENSATION_SUFFIX, compensation_task, with_bids
 from aip.runtime import codec
+from aip.runtime.backoff import Backoff
 
 STEPS_MAX = 2_000
 LIMIT = 200

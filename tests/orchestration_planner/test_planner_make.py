@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from planner_kit import TEXT, TEXTS, VERDICT, capability, newsroom
 
 from aip.errors import UsageError
-from aip.json_schema import Compatibility, compatibility
+from aip.formats.json_schema import Compatibility, compatibility
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp
 from aip.orchestration.parse import check, parse

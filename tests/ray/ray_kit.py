@@ -16,7 +16,7 @@ from typing import Any
 from click.testing import CliRunner
 
 from aip.actors.launch import local_nodes
-from aip.actors.launch.record import PlatformRecord, connect_environment
+from aip.actors.records.platform import PlatformRecord, connect_environment
 from aip.cli.framework.session import Session
 from aip.cli.main import aip
 from aip.client import Platform

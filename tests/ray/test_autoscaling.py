@@ -14,8 +14,10 @@ import psutil
 import pytest
 from ray_kit import until
 
-from aip.actors.launch import launcher, local_nodes, processes, record
+from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
+from aip.actors.records import platform as record
+from aip.actors.records import processes
 from aip.client import connect
 from aip.governance.audit import log_path, read
 from aip.settings import Home

@@ -16,10 +16,10 @@ import psutil
 import pytest
 from ray_kit import AGENTS, until
 
-from aip.actors import doctor
 from aip.actors.launch import external_ray, launcher, ray_head
-from aip.actors.launch.processes import is_alive, owned_processes
-from aip.actors.launch.record import PORT_FILE, read_record
+from aip.actors.records.platform import PORT_FILE, read_record
+from aip.actors.records.processes import is_alive, owned_processes
+from aip.cli import doctor
 from aip.client import connect
 from aip.errors import PlatformUnavailable
 from aip.settings import Home

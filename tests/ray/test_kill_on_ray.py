@@ -15,7 +15,7 @@ from typing import ClassVar
 import pytest
 from ray_kit import at_work, kill9, pids, until
 
-from aip.actors.health import read_all
+from aip.actors.records.health import read_all
 from aip.errors import AgentLost, AIPError, Killed
 from aip.governance.audit.segments import log_path, read
 from aip.governance.kill import Level, operations

@@ -18,9 +18,10 @@ from typing import Any
 import psutil
 import pytest
 
-from aip.actors.health import HealthPage
-from aip.actors.launch import launcher, processes, ray_head
-from aip.actors.launch.record import PlatformRecord, connect_environment, read_record
+from aip.actors.launch import launcher, ray_head
+from aip.actors.records import processes
+from aip.actors.records.health import HealthPage
+from aip.actors.records.platform import PlatformRecord, connect_environment, read_record
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 

@@ -13,8 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from aip.actors.launch import launcher, local_nodes, processes, ray_head
-from aip.actors.launch.record import PlatformRecord, connect_environment, nodes_of, read_record
+from aip.actors.launch import launcher, local_nodes, ray_head
+from aip.actors.records import processes
+from aip.actors.records.platform import PlatformRecord, connect_environment, nodes_of, read_record
 from aip.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]

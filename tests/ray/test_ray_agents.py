@@ -114,7 +114,7 @@ def test_a_killed_agent_answers_nobody_until_the_order_is_lifted(platform, deplo
 
 def test_an_agent_that_blocks_its_loop_is_named_and_its_neighbours_go_on_after(platform, deploy):
     address = deploy("agents:Counter/blocker")
-    from aip.actors.health import read_all
+    from aip.actors.records.health import read_all
 
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         call = pool.submit(platform.call, address, "block", {"seconds": 3})

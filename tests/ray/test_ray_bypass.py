@@ -17,9 +17,11 @@ import msgspec
 import pytest
 from ray_kit import kill9, pids, until
 
-from aip.actors.launch import boot, record
-from aip.actors.peers import Peers
-from aip.actors.platform_keys import cell_stamp_key, client_prover, link_key
+from aip.actors.ipc.link import client_prover
+from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.platform_keys import cell_stamp_key, link_key
+from aip.actors.launch import boot
+from aip.actors.records import platform as record
 from aip.errors import AgentLost, AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit import entries
 from aip.governance.effects.request_auth import AGE_S_MAX, Stamp, StampInvalid, signed

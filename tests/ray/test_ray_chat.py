@@ -13,9 +13,9 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from ray_kit import kill9, until
 from scripted_server import Say, Stall, scripted
 
-from aip.actors import gateway as serving
-from aip.actors.launch.processes import process_costs
 from aip.actors.launch.ray_head import free_port
+from aip.actors.records.processes import process_costs
+from aip.actors.serving import deployment as serving
 from aip.client import Place, Platform, RemotePlatform, remote
 from aip.client.chat import error_of
 from aip.errors import Killed, NotFound

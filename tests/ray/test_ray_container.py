@@ -15,7 +15,7 @@ import psutil
 import pytest
 from ray_kit import kill9, pids, until
 
-from aip.actors.runs.spec import read_spec
+from aip.actors.records.run_spec import read_spec
 from aip.actors.sandboxed import host_features
 from aip.client import Platform
 from aip.compute.sandbox import Demand

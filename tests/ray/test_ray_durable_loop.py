@@ -22,7 +22,8 @@ from ray_kit import kill9, pids, until
 from rewording_model import MODEL_CALLS, TOOLS, rewording, step_of
 from scripted_server import USAGE, Reply, Server, scripted
 
-from aip.actors.launch import launcher, processes
+from aip.actors.launch import launcher
+from aip.actors.records import processes
 from aip.client import Platform, connect
 from aip.models import ModelAgent
 from aip.models.chat import checked_request

@@ -20,9 +20,9 @@ from test_ray_down import AGENTS
 
 from aip.actors.launch import launcher
 from aip.actors.launch.drain import was_asked
-from aip.actors.launch.processes import owned_processes
 from aip.actors.launch.ray_head import free_port
-from aip.actors.launch.record import PlatformRecord
+from aip.actors.records.platform import PlatformRecord
+from aip.actors.records.processes import owned_processes
 from aip.client import connect
 from aip.settings import Home
 

@@ -18,9 +18,9 @@ from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
 from ray_kit import AGENTS, CommandLine, kill9, pids, until
 
-from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
 from aip.actors.sandboxed import host_features
+from aip.actors.serving import deployment as serving
 from aip.cli import main
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session

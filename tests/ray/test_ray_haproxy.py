@@ -8,8 +8,8 @@ from importlib.util import find_spec
 import pytest
 from ray_kit import until
 
-from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
+from aip.actors.serving import deployment as serving
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.client import Platform

@@ -17,14 +17,15 @@ import pytest
 from ray_kit import CommandLine, kill9, pids, send_away, until
 
 from aip import secret
-from aip.actors import gateway
-from aip.actors.issuer import Issuer
+from aip.actors.ipc.paths import node_name
 from aip.actors.keys import files
 from aip.actors.keys.client import ask_keeper
-from aip.actors.launch import launcher, local_nodes, processes
+from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions, free_port
-from aip.actors.launch.record import nodes_of
-from aip.actors.nodes.paths import node_name
+from aip.actors.records import processes
+from aip.actors.records.platform import nodes_of
+from aip.actors.serving import deployment as gateway
+from aip.actors.serving.issuer import Issuer
 from aip.at_rest import memory
 from aip.at_rest.sealing import HomeKeyNeeded
 from aip.client import connect

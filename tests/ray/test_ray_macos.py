@@ -17,7 +17,8 @@ import psutil
 import pytest
 from mcp import Client, StdioServerParameters
 
-from aip.actors.launch import launcher, processes, running
+from aip.actors.launch import launcher
+from aip.actors.records import processes, running
 from aip.settings import Home
 
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.slow, pytest.mark.timeout(900)]

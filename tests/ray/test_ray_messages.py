@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 from ray_kit import CommandLine, kill9, pids, until
 
-from aip.actors import gateway as serving
 from aip.actors.launch.ray_head import free_port
-from aip.actors.launch.running import sockets_of
+from aip.actors.records.running import sockets_of
+from aip.actors.serving import deployment as serving
 from aip.cli.audit.log import recorder
 from aip.cli.framework.session import Session
 from aip.client import Platform

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from ray_kit import pids, until
 
-from aip.actors.runs.spec import read_spec
+from aip.actors.records.run_spec import read_spec
 from aip.client import Platform
 from aip.governance.audit import log_path, read
 from aip.stored_runs import stored_events

@@ -17,8 +17,9 @@ from typing import Any
 import pytest
 from ray_kit import AGENTS, CommandLine, contents, kill9, pids, until
 
-from aip.actors.launch import launcher, local_nodes, processes
+from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions
+from aip.actors.records import processes
 from aip.client import connect
 from aip.consensus.file_table import Superseded
 from aip.errors import NoMajority, NotFound, UsageError

@@ -15,7 +15,8 @@ import psutil
 import pytest
 from ray_kit import AGENTS, kill9, pids, until
 
-from aip.actors.launch import launcher, processes
+from aip.actors.launch import launcher
+from aip.actors.records import processes
 from aip.client import connect
 from aip.errors import PlanInvalid, UsageError
 from aip.governance.audit import log_path, read

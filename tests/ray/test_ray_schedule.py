@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from ray_kit import kill9, pids, until
 
-from aip.actors.declarations import FORM, Declarations
-from aip.actors.runs.spec import RunSpec
-from aip.actors.schedules import Schedules
+from aip.actors.records.declarations import FORM, Declarations
+from aip.actors.records.run_spec import RunSpec
+from aip.actors.root.schedules import Schedules
 from aip.errors import NotFound, UsageError
 from aip.orchestration.schedules import CatchUp, Overlap, Schedule
 from aip.runtime.disk import DiskStorage

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from ray_kit import pids, until
 
-from aip.actors.runs.spec import read_spec
+from aip.actors.records.run_spec import read_spec
 from aip.client import Platform
 from aip.errors import ApprovalNeeded, BudgetExceeded, NotFound, PlanInvalid, UsageError
 

@@ -11,9 +11,10 @@ import pytest
 from ray_kit import pids, until
 from test_ray_gateway import contained, new_key
 
-from aip.actors import gateway as serving
-from aip.actors.launch import launcher, record
+from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
+from aip.actors.records import platform as record
+from aip.actors.serving import deployment as serving
 from aip.client import Platform, connect
 from aip.client.interface import Place
 from aip.client.remote import RemotePlatform

@@ -14,7 +14,7 @@ from typing import Any
 
 from securesystemslib.signer import Signer
 
-from aip import key_pair
+from aip.crypto import key_pair
 from aip.deployment.releases import client, keys
 from aip.deployment.releases.repository import Keys, Repository, repository
 from aip.settings import Home

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from team import NOW, Team, days
 
-from aip import key_pair
 from aip.compute.bundle import files_of
+from aip.crypto import key_pair
 from aip.deployment.releases import ReleaseAltered, ReleaseExpired, ReleaseRefused, ReleaseUnsigned, keys
 from aip.deployment.releases import repository as module
 from aip.deployment.releases.repository import Keys

@@ -15,17 +15,17 @@ import pytest
 from small_disk import fill, free, small_disk
 
 from aip import system
-from aip.actors.health import read_all
-from aip.actors.runs.log import RunLogs, log_path
+from aip.actors.base.run_log import RunLogs, log_path
+from aip.actors.records.health import read_all
 from aip.errors import NotFound
 from aip.governance.kill import Fence, operations
 from aip.governance.kill.orders import new_order
 from aip.governance.session_labels import SessionLabels
-from aip.private_file import append_private
 from aip.runtime import disk_space
 from aip.runtime.disk_space import Reserve, typed, with_room
 from aip.runtime.journal import DiskFull
 from aip.settings import Home
+from aip.system.private_file import append_private
 
 MIB = 2**20
 
@@ -129,7 +129,9 @@ def test_a_kill_order_without_blocks_of_its_own_takes_them_from_the_reserve(disk
 def test_a_page_of_shared_memory_without_room_is_an_error_and_no_sigbus(disk: Path) -> None:
     (disk / "health").mkdir()
     fill(disk)
-    program = f"from aip.actors.health import *; HealthPage(Path('{disk}/health'), 'cell').blocked('')"
+    program = (
+        f"from aip.actors.records.health import *; HealthPage(Path('{disk}/health'), 'cell').blocked('')"
+    )
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (ended.returncode, "No space left" in ended.stderr) == (1, True)
     assert read_all(disk / "health") == []

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from aip import json_schema
-from aip.json_schema import SchemaUnusable, UntrustedSchema
-from aip.pattern import STATES_MAX, PatternUnusable, pattern, states
+from aip.formats import json_schema
+from aip.formats.json_schema import SchemaUnusable, UntrustedSchema
+from aip.formats.pattern import STATES_MAX, PatternUnusable, pattern, states
 
 OBJECTS = [{"a": number} for number in range(20_000)]
 NAMES = [f"key-{number}" for number in range(5_000)]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.private_file import private_file, write_private
+from aip.system.private_file import private_file, write_private
 
 
 def test_only_the_owner_can_read_a_private_file(tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_a_file_that_fails_half_way_is_not_there(tmp_path: Path) -> None:
 
 KILLED = """
 import os, pathlib, signal, sys
-from aip.private_file import private_file
+from aip.system.private_file import private_file
 with private_file(pathlib.Path(sys.argv[1])):
     os.kill(os.getpid(), signal.SIGKILL)
 """

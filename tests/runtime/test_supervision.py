@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aip.backoff import Backoff
 from aip.errors import UsageError
+from aip.runtime.backoff import Backoff
 from aip.runtime.supervision import (
     AutoShutdown,
     ChildExited,

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 from threshold_kit import ID, World, honest, silent
 
-from aip import sealed_box
+from aip.crypto import sealed_box
 from aip.errors import Corrupt
 from aip.threshold import bls, frost, recovery, requests
 from aip.threshold.coordinator import TooFewHolders

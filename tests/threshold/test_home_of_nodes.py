@@ -10,15 +10,15 @@ import pytest
 
 from aip import secret
 from aip.actors.keys import files
+from aip.actors.keys.issuing import issuing_key
 from aip.actors.keys.recovery import Recovered
 from aip.actors.launch import keys, launcher
 from aip.actors.launch.ray_head import LaunchOptions
-from aip.actors.platform_keys import issuing_key
 from aip.at_rest import memory
 from aip.at_rest.sealing import HomeKeyNeeded
 from aip.errors import Corrupt, Unavailable, UsageError
-from aip.private_file import write_private
 from aip.settings import RECOVERY_RECORD, Home
+from aip.system.private_file import write_private
 from aip.threshold.holder import Holding
 from aip.threshold.recovery import parse
 

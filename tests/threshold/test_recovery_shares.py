@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from threshold_kit import DOCUMENT, World
 
 from aip import secret
-from aip.actors.issuer import Issuer
 from aip.actors.keys import files
+from aip.actors.keys.issuing import issuing_key
 from aip.actors.keys.recovery import read_share
-from aip.actors.platform_keys import issuing_key
+from aip.actors.serving.issuer import Issuer
 from aip.at_rest import sealing_of
 from aip.cli.framework.session import Session
 from aip.cli.main import aip

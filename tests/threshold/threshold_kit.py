@@ -6,8 +6,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from aip.canonical_json import canonical
 from aip.errors import PlatformUnavailable
+from aip.formats.canonical_json import canonical
 from aip.governance.audit.entry import AuditChain
 from aip.governance.audit.merkle_tree import Tree, inclusion_proof, leaf_hash
 from aip.governance.audit.signed_note import Checkpoint, Signer, sign

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from ...errors import NotFound, UsageError
-from ...private_file import private_file
+from ...system.private_file import private_file
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value

@@ -251,7 +251,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
 def message_fields(message: Envelope) -> Json:
     """The recorded fields of a message that have a value."""
-    from ...spelling import spelled
+    from ...formats.spelling import spelled
 
     fields = {
         "id": message.id,

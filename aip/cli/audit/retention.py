@@ -97,7 +97,7 @@ def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
 
 def _erase_transcripts(session: Session, log: OfflineLog, name: str) -> int:
     """Erase a person's transcripts while no platform runs."""
-    from aip.actors.step_store import erase_offline
+    from aip.actors.shard.step_store import erase_offline
 
     from ...governance.audit.entry import batch_by
 

@@ -163,8 +163,8 @@ class _OwnPlatform:
 
     def decide_end(self, run: str) -> bool:
         """Whether the platform ends with this command, whose run this is."""
-        from aip.actors import gateway as serving
-        from aip.actors.runs.spec import read_spec
+        from aip.actors.records.run_spec import read_spec
+        from aip.actors.serving import deployment as serving
 
         if self._ends:
             home = self._session.home
@@ -184,7 +184,7 @@ class _OwnPlatform:
         return True
 
     def _end(self) -> None:
-        from aip.actors.launch.running import find
+        from aip.actors.records.running import find
 
         from ..platform import end_platform
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.actors.launch.running import find
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import read_spec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import read_spec
+from aip.actors.records.running import find
 
 from ...errors import AIPError, PlatformUnavailable, UsageError
 from ...ids import project_of_pool

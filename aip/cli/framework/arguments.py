@@ -26,9 +26,9 @@ import click
 from click.shell_completion import CompletionItem
 
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
+from ...formats.text_file import NotText, decoded, stray_in
 from ...ids import LAST
 from ...settings import DEFAULT_LIMITS
-from ...text_file import NotText, decoded, stray_in
 from . import text
 from .session import Session
 
@@ -70,7 +70,7 @@ class RunAddress:
 
 def find_run(typed: str, runs: RunReader) -> str:
     """The id of the run that an id, an abbreviation or `last` stands for."""
-    from ...run_list import run_list
+    from ...stored_runs.listing import run_list
 
     return run_list(runs).named(typed)
 
@@ -113,7 +113,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
                 CompletionItem(f"{run}/{name}", help=str(view["tasks"][name].get("state", "")))
                 for name in names[:COMPLETIONS_MAX]
             ]
-        from ...run_list import run_list
+        from ...stored_runs.listing import run_list
 
         runs = run_list(known)
         matching = runs.beginning_with(incomplete, COMPLETIONS_MAX)
@@ -335,7 +335,7 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
         unit, given = KEY_VALUE.convert(value, param, ctx)
         digits = given.strip().replace("_", "").replace(",", "")
         if unit == "usd":
-            from ...amounts import usd_micro
+            from ...formats.amounts import usd_micro
 
             micro = usd_micro(digits)
             if micro is None:
@@ -354,7 +354,7 @@ class DollarsType(click.ParamType):  # type: ignore[type-arg]  # Generic in newe
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        from ...amounts import usd_micro
+        from ...formats.amounts import usd_micro
 
         micro = usd_micro(str(value).strip().removeprefix("$").replace("_", "").replace(",", ""))
         if micro is None:
@@ -368,7 +368,7 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        from ...amounts import duration_s
+        from ...formats.amounts import duration_s
 
         seconds = value if isinstance(value, float) else duration_s(str(value))
         if not seconds:

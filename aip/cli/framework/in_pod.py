@@ -13,7 +13,7 @@ OF_SUPERVISOR = ("up", "down", "dev", "gateway", "restore")
 
 def refuse_in_pod(words: Sequence[str], home: Home, lease: str) -> None:
     """Raises `UsageError`, and `PlatformUnavailable` in a pod that is not the head."""
-    from aip.actors.launch.running import find
+    from aip.actors.records.running import find
 
     from .platforms import needs_platform
 

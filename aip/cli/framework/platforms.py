@@ -17,8 +17,8 @@ import msgspec
 from ...client.interface import Place
 from ...errors import Corrupt, Denied, NotFound, UsageError
 from ...ids import OWN_CODE
-from ...private_file import write_private
 from ...settings import Home
+from ...system.private_file import write_private
 
 if TYPE_CHECKING:
     from ...client.interface import Json, PlatformAPI, TaskReader

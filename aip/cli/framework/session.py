@@ -216,7 +216,7 @@ class Session:
         """The kill switch: on the files of this machine, or of the platform behind a gateway."""
         _, place = self.place
         if place is None:
-            from aip.actors.kill_service import KillService
+            from aip.actors.kill.service import KillService
 
             yield KillService(self.home, person(), self.clock)
             return

@@ -20,8 +20,8 @@ import re
 import time
 from typing import Any
 
-from ...amounts import figure as amount
-from ...amounts import unit_name
+from ...formats.amounts import figure as amount
+from ...formats.amounts import unit_name
 
 LINE_CHARS_MAX = 400  # `-o json` has the whole text.
 BLOCK_CHARS_MAX = 4_000

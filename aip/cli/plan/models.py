@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ...amounts import dollars
 from ...errors import AIPError, NotFound
-from ...model_catalogue import version
-from ...model_providers import how_to_get_a_model
+from ...formats.amounts import dollars
 from ...orchestration.parse import Problem
 from ...orchestration.parse.agents import models_of
 from ...orchestration.parse.check import MODELS
 from ...orchestration.parse.vocabulary import CLOUD_KEYS
 from ...orchestration.plan import Plan
+from ...providers.catalogue import version
+from ...providers.names import how_to_get_a_model
 from ...settings import Home
 from ..framework import text
 

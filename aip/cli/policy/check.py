@@ -216,9 +216,9 @@ def check(path: Path | None, config: Path | None, trust: Path | None) -> None:
 
 def _verify_signature(bundle: Bundle, key: Path) -> str:
     """The id of the key that signed the policy. Raises `Corrupt` if it is not this key."""
+    from ...crypto.key_pair import name_of
     from ...governance.policy.decision import BundleRejected
     from ...governance.policy.signature import Trust, verify
-    from ...key_pair import name_of
 
     if not key.is_file():
         raise NotFound(f"there is no key at {key}", hint="`aip policy key FILE` creates one")

@@ -48,7 +48,7 @@ def key(path: Path) -> None:
     Copy the public key into policy/trust/ of the data directory. From then on the platform accepts only policies that are signed
     with a key in that folder.
     """
-    from ...key_pair import create, name_of
+    from ...crypto.key_pair import create, name_of
 
     session = current_session()
     public = create(path)
@@ -75,9 +75,9 @@ def key(path: Path) -> None:
 @click.option("--out", type=PATH, required=True, help="The signed archive to write.")
 def sign(path: Path, signer: Path, name: str, out: Path) -> None:
     """Pack and sign a policy. The signature covers every file."""
+    from ...crypto.key_pair import name_of
     from ...governance.policy import bundle as bundles
     from ...governance.policy.signature import sign as sign_files
-    from ...key_pair import name_of
 
     session = current_session()
     name = name or name_of(signer)

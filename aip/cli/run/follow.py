@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from aip.actors.runs.spec import read_spec
+from aip.actors.records.run_spec import read_spec
 
 from ...errors import AIPError, NotFound
 from ..audit.log import LogReader

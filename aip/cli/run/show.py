@@ -74,8 +74,8 @@ RUN_COLUMNS = (
 )
 def list_runs(states: tuple[str, ...], search: str, by: str, limit: int) -> None:
     """List runs, newest first."""
-    from ...run_index import RunFilter
-    from ...run_list import run_list
+    from ...stored_runs.index import RunFilter
+    from ...stored_runs.listing import run_list
 
     session = current_session()
     wanted = RunFilter(frozenset(states), search, by)

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ...amounts import dollars
 from ...errors import UsageError
+from ...formats.amounts import dollars
 from ...ids import council_of
 from ...orchestration.run_lifecycle import ENDED
 from ..framework import text

@@ -25,9 +25,9 @@ from pathlib import Path
 import msgspec
 
 from ...errors import NotFound, Unavailable, UsageError
-from ...private_file import write_private
+from ...formats.text_file import NotText, decoded
 from ...system import require_linux
-from ...text_file import NotText, decoded
+from ...system.private_file import write_private
 from .claims import NotAttested
 
 REPORTS = Path("/sys/kernel/config/tsm/report")

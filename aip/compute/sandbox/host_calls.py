@@ -55,9 +55,9 @@ from ...errors import (
 )
 from ...runtime import codec
 from ...runtime.question import Question
+from ...runtime.terms import WAIT_S_MAX
 from ...runtime.turn import URI_CHARS_MAX
 from ...runtime.turn_keys import Scope
-from ...terms import WAIT_S_MAX
 from . import wire
 from .limits import (
     CODE_CHARS_MAX,

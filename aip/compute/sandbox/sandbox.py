@@ -35,11 +35,11 @@ from msgspec import Meta
 
 from ...agent import Context, turn_of
 from ...errors import AIPError, InvalidPayload, PlanInvalid, to_record
+from ...formats.uri_template import UriTemplate
 from ...ids import check_capability
 from ...runtime import codec
+from ...runtime.terms import Approval
 from ...runtime.token_bucket import TokenBucket
-from ...terms import Approval
-from ...uri_template import UriTemplate
 from . import wire
 from .host_calls import HostCalls, trusted_error
 from .host_features import Demand, HostFeatures
@@ -312,7 +312,7 @@ class Sandbox:
 
 
 def _say(frame: wire.Log | wire.Print) -> None:
-    """Log or print a turn's output, in the context of that turn. The run's log has a bound (`actors/runs/log.py`)."""
+    """Log or print a turn's output, in the context of that turn. The run's log has a bound (`actors/base/run_log.py`)."""
     if isinstance(frame, wire.Print):
         getattr(sys, frame.stream).write(wire.printed(frame.text))
     else:

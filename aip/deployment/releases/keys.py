@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
 from securesystemslib.signer import CryptoSigner, Key, SSlibKey
 
+from ...crypto.key_pair import name_of
 from ...errors import Denied, NotFound, UsageError
-from ...key_pair import name_of
-from ...private_file import is_exposed
+from ...system.private_file import is_exposed
 
 FILE_BYTES_MAX = 16 * 2**10
 NAME = "x-aip-name"  # The specification lets a key have further fields.

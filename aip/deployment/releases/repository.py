@@ -39,7 +39,7 @@ from ...at_rest import held
 from ...compute.bundle import NO_CODE, digest_of, files_of, packed, unpack
 from ...compute.private_keys import private_keys
 from ...errors import Denied, NotFound, UsageError
-from ...private_file import write_private
+from ...system.private_file import write_private
 from . import (
     ARCHIVE_BYTES_MAX,
     CODE,

@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from ...canonical_json import canonical
+from ...formats.canonical_json import canonical
 from .entry import GENESIS, LINE_BYTES_MAX, AuditChain, Batch, Note, entry_hash, line_hash
 from .segments import entries, log_path, read, resume
 

@@ -19,7 +19,7 @@ from struct import Struct
 from typing import Any, BinaryIO
 
 from ...errors import Corrupt, FromLater
-from ...private_file import private_file
+from ...system.private_file import private_file
 
 SUFFIX = ".gz"
 VERSION = 1

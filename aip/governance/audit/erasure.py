@@ -35,12 +35,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ...at_rest import held, opened, sealed
 from ...at_rest.sealing import HomeKeyNeeded
-from ...canonical_json import canonical, from_base64, make_canonical
 from ...errors import Corrupt, InvalidPayload
+from ...formats.canonical_json import canonical, from_base64, make_canonical
 from ...ids import person_name
-from ...private_file import shred, write_private
 from ...runtime.audit_note import PERSON_CHARS_MAX, PERSONAL, is_person
 from ...settings import Home
+from ...system.private_file import shred, write_private
 from .entry import ERASED, OWN_NUMBER, Note, decode_head
 from .lookup import lines_of_kinds
 from .segments import lines

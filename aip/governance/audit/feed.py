@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from ...errors import AIPError, PlatformUnavailable
+from ...formats.spelling import normal_name, spelled
 from ...runtime.credential import person_of
 from ...runtime.envelope import Envelope, record
-from ...spelling import normal_name, spelled
 from . import Batch, Note
 from .merkle_tree import merkle_root
 

@@ -11,7 +11,7 @@ Guarantees
   - A failed write is undone and may be repeated. A failed fdatasync ends the writer (`LogUnwritable` from then on), since the
     kernel may have dropped the pages, and a second fdatasync would report success over lost entries.
 
-Unsynced entries may be lost in a power cut, and a checkpoint follows its entries with a delay (`actors/audit_log.py`).
+Unsynced entries may be lost in a power cut, and a checkpoint follows its entries with a delay (`actors/audit/process.py`).
 
 Order of effects: lines, leaves; fdatasync, signature, checkpoint file. Sealing a segment: fdatasync of the lines and of the tree,
 rename, fsync of the folder, a new file whose first line describes the state of the chain.
@@ -37,10 +37,10 @@ from typing import Any, NoReturn, Self
 import msgspec
 
 from ...errors import AIPError, Corrupt
-from ...private_file import cut_file, sync_folder, write_private
 from ...runtime.audit_note import PERSONAL
 from ...settings import Home
 from ...system import sync_data
+from ...system.private_file import cut_file, sync_folder, write_private
 from . import archive
 from .entry import ARCHIVED, DROPPED, ERASED, AuditChain, Batch
 from .erasure import Vault

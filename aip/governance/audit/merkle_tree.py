@@ -32,8 +32,8 @@ from pathlib import Path
 from typing import Protocol
 
 from ...errors import AIPError, Corrupt, UsageError
-from ...private_file import cut_file
 from ...system import sync_data
+from ...system.private_file import cut_file
 
 HASH_BYTES = 32
 TILE_HEIGHT = 8

@@ -34,7 +34,7 @@ from typing import Self
 import msgspec
 
 from ...errors import Corrupt
-from ...private_file import append_private, write_private
+from ...system.private_file import append_private, write_private
 from . import signed_note
 from .merkle_tree import (
     Tree,

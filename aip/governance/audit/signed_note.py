@@ -30,9 +30,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from ...at_rest import opener_at, write_file
 from ...at_rest.sealing import is_sealed
-from ...canonical_json import from_base64
 from ...errors import AIPError, UsageError
-from ...private_file import is_exposed
+from ...formats.canonical_json import from_base64
+from ...system.private_file import is_exposed
 from .merkle_tree import EMPTY_ROOT, HASH_BYTES, Unverified
 
 __all__ = [

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ...errors import AIPError, UsageError
-from ...private_file import append_private, write_private
+from ...system.private_file import append_private, write_private
 from .merkle_tree import EMPTY_ROOT, PROOF_HASHES_MAX, verify_consistency
 from .signed_note import Checkpoint, Signer, Unverified, Verifier, open_note, parse, verify
 

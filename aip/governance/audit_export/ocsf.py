@@ -30,7 +30,7 @@ from typing import Any
 
 import msgspec
 
-from ...canonical_json import canonical
+from ...formats.canonical_json import canonical
 from ...settings import VERSION
 from ..audit import entry_fields
 from ..audit.entry_fields import Entry

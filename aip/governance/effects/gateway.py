@@ -48,7 +48,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ...backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...errors import (
     AIPError,
     DeadlineExceeded,
@@ -61,6 +60,7 @@ from ...errors import (
     from_record,
     to_record,
 )
+from ...runtime.backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...runtime.credential import person_of
 from ...runtime.envelope import Envelope
 from ...runtime.ports import EffectGrant

@@ -25,8 +25,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
-from ...amounts import duration_s
 from ...errors import InvalidPayload
+from ...formats.amounts import duration_s
 from ...ids import id_of_number
 from .connector import EffectFailed
 from .request_auth import Stamp

@@ -36,8 +36,8 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Corrupt
-from ...private_file import append_whole, cut_file, write_private
 from ...system import allocate, allocate_ahead, sync_file
+from ...system.private_file import append_whole, cut_file, write_private
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 

@@ -42,9 +42,9 @@ from functools import lru_cache, total_ordering
 import msgspec
 
 from ...errors import Denied, UsageError
+from ...formats.spelling import identity, normal_name, shortened
 from ...ids import KEY, RUN, TYPE, base_type, check_address, name_in_plan, plain_type
 from ...runtime.envelope import Envelope
-from ...spelling import identity, normal_name, shortened
 
 PLATFORM = "platform"
 DRILL = "aip-drill"  # A reserved name without agents, for drills.

@@ -30,12 +30,12 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from ...canonical_json import canonical, from_base64
+from ...crypto.key_pair import PRIVATE_HEAD
 from ...errors import Corrupt, Denied, InvalidPayload, NotFound, UsageError
+from ...formats.canonical_json import canonical, from_base64
 from ...ids import KEY
-from ...key_pair import PRIVATE_HEAD
-from ...private_file import is_exposed, write_private
 from ...settings import Home
+from ...system.private_file import is_exposed, write_private
 from .orders import KillOrder, KillOrders, Level
 
 KIND = "aip.kill.reset/1"  # Signed too, so that a signature over another kind of document is not valid here.

@@ -22,11 +22,11 @@ from typing import Annotated, Any
 import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
-from ...amounts import DURATION_MAX_S, duration_s
 from ...errors import UsageError
-from ...private_file import write_private
+from ...formats.amounts import DURATION_MAX_S, duration_s
 from ...secret import is_reference
 from ...settings.file import Section
+from ...system.private_file import write_private
 from ..effects.destination import check_gateway
 from .orders import DRILL, KillOrder, KillOrders, new_order, stricter
 

@@ -13,8 +13,8 @@ from typing import Any
 import httpx2
 import msgspec
 
-from ...backoff import retry_after_s
-from ...notifications import NotDelivered, Notification, Send
+from ...runtime.backoff import retry_after_s
+from ...runtime.notifications import NotDelivered, Notification, Send
 from ..effects.connector import EffectFailed
 from ..effects.proxy import Proxy
 from ..effects.webhook import signatures

@@ -30,10 +30,10 @@ from typing import Any
 
 import msgspec
 
+from ...crypto.key_pair import name_of
 from ...errors import Corrupt, NotFound, UsageError
-from ...key_pair import name_of
-from ...private_file import write_private
 from ...settings import Home
+from ...system.private_file import write_private
 from . import bundle as bundles
 from .bundle import Bundle, pack, unpack
 from .decision import BundleRejected

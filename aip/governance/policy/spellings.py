@@ -1,4 +1,4 @@
-"""Decisions that hold under every spelling of a tool (`aip/spelling.py`). Pure.
+"""Decisions that hold under every spelling of a tool (`aip/formats/spelling.py`). Pure.
 
 Rules compare texts, and a policy may say `get-sum` where a message says `get_sum`. Two steps close that gap, without a change to
 any rule, so they also hold for policies that are stored already:
@@ -20,8 +20,8 @@ from typing import Any
 
 import msgspec
 
+from ...formats.spelling import identity, normal_name
 from ...runtime.envelope import OWN
-from ...spelling import identity, normal_name
 from .bundle import Bundle
 from .decision import Decision
 from .input import Input

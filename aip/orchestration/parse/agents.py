@@ -28,9 +28,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ...formats.spelling import identity, normal_name
+from ...formats.text_file import nearest
 from ...ids import OWN_CODE
-from ...spelling import identity, normal_name
-from ...text_file import nearest
 from ..cel import ExpressionInvalid
 from ..expression import Expression
 from ..plan import AgentSpec, Isolation, Restart
@@ -240,7 +240,7 @@ def _refuse_in_container(found: Section) -> None:
 
 def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """An entry of `models:`."""
-    from ...model_providers import PROVIDERS, with_defaults
+    from ...providers.names import PROVIDERS, with_defaults
 
     if isinstance(node.value, str):
         node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
@@ -360,7 +360,7 @@ def _agent_config(found: Section) -> Mapping[str, Any]:
     config = _constants(found, "config")
     if "use" not in found or str(found["use"].value) not in MODEL_AGENTS:
         return config
-    from ...model_providers import with_defaults
+    from ...providers.names import with_defaults
 
     # Here and not in the agent's process: the rules of projects and policies have to see its address and its key.
     return with_defaults(config)

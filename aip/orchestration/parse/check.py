@@ -32,9 +32,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from ...json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
-from ...spelling import normal_name
-from ...text_file import nearest, quoted_kind
+from ...formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
+from ...formats.spelling import normal_name
+from ...formats.text_file import nearest, quoted_kind
 from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import UsageError
-from ...json_schema import violations
-from ...text_file import nearest, quoted_kind
+from ...formats.json_schema import violations
+from ...formats.text_file import nearest, quoted_kind
 from ..plan import InputSpec, Plan
 from .document import Node
 from .problem import quoted
@@ -120,7 +120,10 @@ def _check_pattern(found: Section) -> None:
     text = found.text("pattern")
     if text is None:
         return
-    from ...pattern import PatternUnusable, pattern  # Brings pydantic's core, and few inputs have a pattern.
+    from ...formats.pattern import (  # Brings pydantic's core, and few inputs have a pattern.
+        PatternUnusable,
+        pattern,
+    )
 
     try:
         pattern(text)

@@ -24,11 +24,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ...amounts import duration_s
 from ...errors import InvalidPayload, UsageError
+from ...formats.amounts import duration_s
+from ...formats.text_file import nearest
 from ...ids import OWN_CODE
 from ...settings import DEFAULT_LIMITS, Limits
-from ...text_file import nearest
 from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...amounts import DURATION_FORM, SIZE_FORM
-from ...model_providers import PROVIDERS
+from ...formats.amounts import DURATION_FORM, SIZE_FORM
+from ...providers.names import PROVIDERS
 from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ...settings import DEFAULT_LIMITS
 from ..budget import AMOUNT_MAX

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ...errors import PlanInvalid
-from ...text_file import NotText, Stray, decoded, stray_in
+from ...formats.text_file import NotText, Stray, decoded, stray_in
 
 PROBLEMS_MAX = 100  # A generated plan can have the same mistake 20,000 times.
 EXCERPT_CHARS_MAX = 100  # A line of a minified plan can be megabytes long.

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ...amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
+from ...formats.amounts import DURATION_MAX_S, SIZE_BYTES_MAX, duration_s, size_bytes, usd_micro
+from ...formats.text_file import nearest, quoted_kind
 from ...settings import Limits
-from ...text_file import nearest, quoted_kind
 from ..budget import AMOUNT_MAX
 from ..cel import ExpressionInvalid
 from ..expression import Expression, Reference, Template, split

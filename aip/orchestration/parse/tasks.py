@@ -10,10 +10,10 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ...backoff import Backoff
+from ...formats.text_file import nearest
 from ...ids import COUNCIL
+from ...runtime.backoff import Backoff
 from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
-from ...text_file import nearest
 from ..expression import Template
 from ..plan import (
     CREDITS,

@@ -25,7 +25,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...json_schema import Compatibility, compatibility, items_of, list_of, members_of, with_definitions
+from ...formats.json_schema import (
+    Compatibility,
+    compatibility,
+    items_of,
+    list_of,
+    members_of,
+    with_definitions,
+)
 from ..parse.vocabulary import INPUT_TYPES, KNOWN
 from .capabilities import Capability
 from .draft import Draft, Result

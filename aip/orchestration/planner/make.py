@@ -39,9 +39,9 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from ...errors import AIPError, PlanInvalid, UsageError
-from ...json_schema import Compatibility, compatibility, items_of, list_of
+from ...formats.json_schema import Compatibility, compatibility, items_of, list_of
+from ...formats.text_file import nearest
 from ...settings import DEFAULT_LIMITS, Limits
-from ...text_file import nearest
 from ..expression import Template
 from ..parse import check, parse
 from ..parse.check import VOTE_OUTPUT

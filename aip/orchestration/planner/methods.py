@@ -32,8 +32,8 @@ from functools import lru_cache
 from typing import Any
 
 from ...errors import PlanInvalid
+from ...formats.text_file import nearest
 from ...settings import DEFAULT_LIMITS, Limits
-from ...text_file import nearest
 from ..parse.document import Node
 from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from ...errors import PlanInvalid, UsageError
-from ...json_schema import violations
+from ...formats.json_schema import violations
 from ...settings import DEFAULT_LIMITS, Limits
 from ..parse import check, parse
 from ..parse.problem import Problem

@@ -19,7 +19,7 @@ from .integers import restored
 from .legacy import task_json
 from .tasks import ENDED, status_of, task_of
 
-FORM = "a2a"  # The name of `notification` in `aip.actors.webhooks.FORMS`.
+FORM = "a2a"  # The name of `notification` in `aip.actors.broker.webhooks.FORMS`.
 CHARS_MAX = 4_000  # Of an id, a token or credentials: they are stored, and become headers.
 
 Json = Mapping[str, Any]

@@ -36,7 +36,6 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ... import secret
 from ...agent import Agent, Context
-from ...backoff import Backoff, retry_after_s
 from ...errors import AgentFailed, AIPError, DeadlineExceeded, Denied, InputDeclined, InputNeeded
 from ...governance.effects.connector import EffectFailed
 from ...governance.effects.destination import Url, named_range, resolve
@@ -45,7 +44,8 @@ from ...governance.effects.proxy import Proxy
 from ...governance.effects.vault import Vault
 from ...ids import capability_name
 from ...message import Message as WholeMessage
-from ...model_tools import digest
+from ...runtime.backoff import Backoff, retry_after_s
+from ...runtime.model_tools import digest
 from ...settings import Home
 from ..mcp.untrusted import clean
 from .card import BINDINGS, LEGACY, VERSION, WELL_KNOWN

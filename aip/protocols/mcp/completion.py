@@ -7,7 +7,7 @@ from typing import Any
 
 from mcp_types import Completion
 
-from ...json_schema import resolved
+from ...formats.json_schema import resolved
 
 VALUES_MAX = 100  # The protocol's limit.
 LEVELS_MAX = 4  # Of alternatives in alternatives. Recursive types lead back to themselves.

@@ -24,8 +24,8 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel
 
 from ...errors import InvalidPayload
-from ...model_tools import NAME_CHARS_MAX, free_name
-from ...spelling import shortened
+from ...formats.spelling import shortened
+from ...runtime.model_tools import NAME_CHARS_MAX, free_name
 from .schemas import Output
 from .untrusted import clean
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from ...json_schema import VALUE_DEPTH_MAX, SchemaUnusable, UntrustedSchema, resolved
+from ...formats.json_schema import VALUE_DEPTH_MAX, SchemaUnusable, UntrustedSchema, resolved
 
 Schema = Mapping[str, Any]
 

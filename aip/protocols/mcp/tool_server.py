@@ -35,11 +35,11 @@ from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
 from ...agent import Agent, Context
-from ...backoff import Backoff
 from ...errors import AgentFailed, DeadlineExceeded, EffectInDoubt, InputNeeded, InvalidPayload
-from ...model_tools import digest
+from ...runtime.backoff import Backoff
+from ...runtime.model_tools import digest
+from ...runtime.terms import Terms
 from ...secret import resolve
-from ...terms import Terms
 from .config import ServerConfig
 from .connection import Connection, ToolServerLost, ToolServerUnasked
 from .open_call import OpenCall

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ...amounts import dollars
+from ...formats.amounts import dollars
 from .errors import PaymentMalformed, PaymentNeeded
 
 REQUIRED, SIGNATURE, RESPONSE = "PAYMENT-REQUIRED", "PAYMENT-SIGNATURE", "PAYMENT-RESPONSE"

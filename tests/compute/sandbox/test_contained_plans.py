@@ -10,8 +10,8 @@ import pytest
 from sandbox_kit import here, image, needs_container
 
 from aip.actors import sandboxed
-from aip.actors.pool import PoolSpec
-from aip.actors.runs.spec import RunSpec
+from aip.actors.records.pool import PoolSpec
+from aip.actors.records.run_spec import RunSpec
 from aip.actors.sandboxed import SANDBOXED, SANDBOXED_REENTRANT, SandboxedConfig
 from aip.compute import sandbox
 from aip.compute.sandbox import Demand, HostFeature, HostFeatureMissing, ImageUnavailable

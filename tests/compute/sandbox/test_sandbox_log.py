@@ -14,8 +14,8 @@ import pytest
 from sandbox_kit import stranger
 
 import aip.testing
-from aip.actors.process import log_as_json
-from aip.actors.runs.log import RunLogHandler, RunLogs, RunLogStream, log_path
+from aip.actors.base.process import log_as_json
+from aip.actors.base.run_log import RunLogHandler, RunLogs, RunLogStream, log_path
 from aip.compute.sandbox import wire
 
 

@@ -14,7 +14,7 @@ from gate import collector, shelf
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aip.actors.runs.spec import RunSpec, write_spec
+from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.records import Records
 from aip.settings import Home
 from aip.testing import RUN, configured, platform

@@ -11,7 +11,8 @@ import msgspec
 import pytest
 from effects_kit import PLATFORM_KEY, Bell, Ring, Wish, World
 
-from aip.actors.kept_effects import KeptEffects, Offer
+from aip.actors.broker.kept_effects import KeptEffects
+from aip.actors.clients.broker import Offer
 from aip.errors import (
     AIPError,
     Denied,

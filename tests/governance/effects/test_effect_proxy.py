@@ -22,7 +22,7 @@ import pytest
 from certificates import make_certificate
 from pydantic import ValidationError
 
-from aip.actors.live_settings import LiveSettings
+from aip.actors.records.live_settings import LiveSettings
 from aip.governance.effects import destination, proxy
 from aip.governance.effects.configuration import make_connectors, parse_config
 from aip.governance.effects.connector import EffectFailed, NotAllowed
@@ -30,9 +30,9 @@ from aip.governance.effects.proxy import Proxy, ProxySettings
 from aip.governance.effects.vault import Vault
 from aip.governance.notify.senders import senders
 from aip.governance.notify.settings import NotifySettings
-from aip.notifications import NotDelivered, Notification
 from aip.protocols.x402.facilitator import Facilitator
 from aip.protocols.x402.payment import State
+from aip.runtime.notifications import NotDelivered, Notification
 from aip.settings import Home
 
 HERE, PUBLIC = "127.0.0.1", "127.77.0.1"

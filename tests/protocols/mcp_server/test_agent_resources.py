@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 import aip
 from aip.agent import capability, manifest
 from aip.errors import AgentFailed, NotFound, UsageError
+from aip.formats.uri_template import URI_CHARS_MAX, UriTemplate
 from aip.protocols.mcp.prompts import messages
 from aip.protocols.mcp.resources import AgentResources, contents
 from aip.protocols.mcp.tools import AgentTools
-from aip.uri_template import URI_CHARS_MAX, UriTemplate
 
 names = st.from_regex(r"[a-z]{1,8}", fullmatch=True)
 literals = st.from_regex(r"[a-z0-9.~-]{0,4}[/?&=:][a-z0-9.~-]{0,4}", fullmatch=True)

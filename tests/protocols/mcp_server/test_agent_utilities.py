@@ -10,7 +10,7 @@ import pytest
 from mcp.shared.exceptions import MCPError
 from test_agent_server import ERAS, connected
 
-from aip.actors.resource_updates import KEPT_MAX, ResourceUpdates
+from aip.actors.registry.resource_updates import KEPT_MAX, ResourceUpdates
 from aip.protocols.mcp.completion import VALUES_MAX, completion
 
 pytestmark = pytest.mark.usefixtures("fork_server")

@@ -27,7 +27,7 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.runs.spec import Addresses
+from aip.actors.records.run_spec import Addresses
 
 from .... import testing
 from ....agent import Agent, Capability, Context

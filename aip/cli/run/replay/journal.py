@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from aip.actors.runs.spec import RunSpec, folder, read_spec
+from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
 from ....at_rest import read_file
 from ....errors import AIPError, NotFound

@@ -1,0 +1,307 @@
+"""The process of the audit log: takes batches of entries, makes them durable, signs checkpoints, and has witnesses cosign them.
+
+    append       a producer's batch, written at once; with `durable`, answered after an fsync that many callers share
+    enter        the same for clients
+    checkpoint   a signed checkpoint over all entries so far, with the key to verify it
+    erase        destroys a person's key; the entry about it is durable first
+    retain       drops the bodies of old segments; the entry about it is durable first
+    archive      moves old segments into the archive; the entry about it is durable first
+    keys         requests to the keeper of the keys that nodes hold (`keys/keeper.py`)
+
+An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
+covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`nodes/witnesses.py`): a
+slow one delays nothing. Sealed segments are compressed in the background too.
+
+Personal values are sealed before they are written (`aip.governance.audit`). If the log does not open or its disk fails,
+`append` is not answered. Every effect waits for its record, so there are no effects then. On a full disk the last room
+is for durable entries, such as kill orders and removals; others wait with their producers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import Corrupt
+from aip.governance.audit import Batch, archive, settings
+from aip.governance.audit.compressed import compress, is_compressed
+from aip.governance.audit.entry import ARCHIVED, ERASED
+from aip.governance.audit.erasure import PersonKeyFolder, Vault
+from aip.governance.audit.index import AuditIndex
+from aip.governance.audit.log_writer import REASON_CHARS_MAX, LogUnwritable, LogWriter
+from aip.governance.audit.message_records import MessageRecordWriter
+from aip.governance.audit.segments import (
+    Retention,
+    active_first,
+    dropped_before,
+    log_path,
+    sealed_ranges,
+    unarchived_segments,
+)
+from aip.governance.audit.settings import MIB, AuditSettings
+from aip.governance.audit.signed_note import signer_of
+from aip.runtime.audit_note import PERSONAL
+from aip.runtime.disk_space import Reserve
+from aip.runtime.journal import DiskFull
+from aip.telemetry.metrics import Measure
+
+from ..base.process import Process, rpc
+from ..nodes.witnesses import Cosigner, witnesses_of
+from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
+from ..records.live_settings import LiveSettings
+
+if TYPE_CHECKING:
+    from ..keys.keeper import Keeper
+
+__all__ = ["AuditLog", "LogUnwritable"]
+
+CHECKPOINT_EVERY_S = 1.0  # An entry is protected by the hash chain alone until a signature covers it.
+CHECKPOINT_ENTRIES = 1_000
+INDEX_EVERY_S = 5.0  # A query updates the index itself; this keeps that short.
+COMPRESS_EVERY_S = 5.0
+COMPRESS_AGAIN_S = 60.0  # After a failure, such as a full disk.
+
+
+class AuditLog(Process):
+    role = "audit"
+
+    async def opened(self) -> None:
+        home = self.site.home
+        self._signer = signer_of(home.root / "keys" / "audit.key", "aip/audit", os.urandom)
+        self._writer = await asyncio.to_thread(LogWriter, home.audit, self._signer)
+        self._reserve = Reserve(home)
+        self._vault = Vault(PersonKeyFolder(home), os.urandom)
+        self._settings = LiveSettings(home, settings.NAME, AuditSettings(), self.feed.note)
+        self._message_records = MessageRecordWriter(
+            log_path(home.audit), self._settings.value.keep_messages_mib * MIB
+        )
+        self._message_records.trim()  # The setting may have become smaller.
+        self._messages_error = ""  # Why messages cannot be kept now, which is reported once.
+        self._batches = msgspec.msgpack.Decoder(Batch)
+        self._syncing, self._signing, self._sealing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
+        self._moving = asyncio.Lock()  # Held to compress, archive or drop segments.
+        self._many_unsigned = asyncio.Event()
+        there = witnesses_of(home, self.clock)
+        self._cosigning = Cosigner(
+            self.peers, self._signer.verifier, self._writer.tree, self.feed.note, there
+        )
+        self.methods["append"] = self._append
+        self.methods["writable"] = rpc(self._writable)
+        self.methods["enter"] = rpc(self._enter)
+        self.methods["checkpoint"] = rpc(self._checkpoint)
+        self.methods["erase"] = rpc(self._erase)
+        self.methods["retain"] = rpc(self._retain)
+        self.methods["archive"] = rpc(self._archive)
+        self.methods["keys"] = rpc(self._keys)
+        self._keeper: Keeper | None = None
+        self.feed._send = self._append_batch  # The log appends its own entries directly.
+
+    def begin(self) -> None:
+        self.task(self.feed.run())
+        self.task(self._sign_on())
+        self.task(self._cosign_on())
+        self.task(self._index_on(self.site.home.audit))
+        self.task(self._compress_on(log_path(self.site.home.audit)))
+        self.task(self._follow_settings())
+        if self.site.home.shared_keys:
+            self._start_keeper()
+
+    def _start_keeper(self) -> Keeper:
+        from ..keys.keeper import Keeper, ProvingLog
+
+        self._keeper = Keeper(self, ProvingLog(self._writer, self._signer, self._sync))
+        self._cosigning.holders = self._keeper.cosign
+        self.task(self._keeper.keep())
+        return self._keeper
+
+    async def _keys(self, **request: Any) -> Any:
+        return await (self._keeper or self._start_keeper()).answer(**request)
+
+    async def _follow_settings(self) -> None:
+        while True:
+            await asyncio.sleep(SETTINGS_EVERY_S)
+            if self._settings.poll():
+                self._message_records.limit(self._settings.value.keep_messages_mib * MIB)
+
+    def measures(self) -> Iterable[Measure]:
+        yield Measure("aip_audit_entries", self._writer.size)
+        yield Measure("aip_audit_unsigned", self._writer.size - self._writer.signed)
+
+    async def _append(self, payload: bytes) -> bytes:
+        await self._append_batch(self._batches.decode(payload))
+        return b""
+
+    async def _writable(self) -> None:
+        self._writer.check()
+
+    async def _enter(self, batch: Any) -> None:
+        """Take a batch from a client, in plain values."""
+        await self._append_batch(msgspec.convert(batch, Batch))
+
+    async def _append_batch(self, batch: Batch) -> None:
+        if not batch.durable and self._reserve.is_low():
+            raise DiskFull("the disk has no room for the audit log")
+        if any(PERSONAL in note.detail for note in batch.notes):
+            # In a thread: a person who is new to the log gets a key, which takes two fsyncs.
+            async with self._sealing:
+                sealed = await asyncio.to_thread(lambda: [self._vault.sealed(note) for note in batch.notes])
+            batch = msgspec.structs.replace(batch, notes=sealed)
+        first = self._writer.size
+        if self._writer.append(batch) and batch.flushes:
+            self._keep(first, batch.flushes)
+        if self._writer.size - self._writer.signed >= CHECKPOINT_ENTRIES:
+            self._many_unsigned.set()
+        if batch.durable:
+            await self._sync()
+
+    def _keep(self, first: int, flushes: dict[bytes, bytes]) -> None:
+        """Keep the messages behind the entries. If that fails, the log continues without them."""
+        try:
+            self._message_records.keep(first, flushes)
+        except OSError as error:
+            if not self._messages_error:
+                self.feed.note("audit.messages_not_kept", self.name, {"error": str(error)[:500]})
+            self._messages_error = str(error)
+        else:
+            self._messages_error = ""
+
+    async def _sync(self) -> None:
+        """Make all written entries durable; with replicas, on a majority."""
+        await (self._sync_disk() if self.replicas is None else self.replicas.majority(self._sync_disk()))
+
+    async def _sync_disk(self) -> None:
+        """One fsync serves all callers that wait."""
+        wanted = self._writer.size
+        async with self._syncing:
+            if self._writer.durable < wanted:
+                await asyncio.to_thread(self._writer.sync)
+
+    # Checkpoints
+
+    async def _checkpoint(self) -> dict[str, Any]:
+        note = await self._sign()
+        return {"note": note, "key": str(self._signer.verifier)}
+
+    async def _sign_on(self) -> None:
+        trouble = ""
+        while True:
+            try:
+                async with asyncio.timeout(CHECKPOINT_EVERY_S):
+                    await self._many_unsigned.wait()
+            except TimeoutError:
+                pass  # A second without many entries: sign for the few.
+            self._many_unsigned.clear()
+            if self._writer.size > self._writer.signed:
+                try:
+                    await self._sign()
+                    trouble = ""
+                except (OSError, LogUnwritable) as error:
+                    if not trouble:  # Reported once: a full disk has no room for a report every second.
+                        self.feed.note("audit.not_signed", self.name, {"error": str(error)[:500]})
+                    trouble = str(error)
+
+    async def _sign(self) -> str:
+        size = self._writer.size  # Later entries may be on this disk, and not on the replicas.
+        await self._sync()
+        async with self._signing:
+            if (statement := self._writer.statement(size)) is not None:
+                await asyncio.to_thread(self._writer.publish, *statement)
+                self._cosigning.latest(*statement)
+            return self._writer.note
+
+    async def _cosign_on(self) -> None:
+        while True:
+            note = await self._cosigning.next()
+            try:
+                keys = list(self._cosigning.keys.values())
+                await asyncio.to_thread(self._writer.publish_witnessed, note, keys)
+            except OSError as error:
+                self.feed.note("audit.not_signed", self.name, {"error": str(error)[:500]})
+
+    # Rare requests
+
+    async def _erase(self, person: str, by: str, reason: str) -> dict[str, Any]:
+        async with self._sealing:
+            key_id = self._vault.key_id(person)
+            if key_id is not None:
+                detail = {"by": by, "reason": reason[:REASON_CHARS_MAX]}
+                self._writer.enter(time.time(), ERASED, key_id, detail)
+                await self._sync()
+                await asyncio.to_thread(self._vault.erase, person)
+        return {"key": key_id}
+
+    async def _retain(self, keep_days: float, short: bool = False, by: str = "") -> dict[str, Any]:
+        """Drop old segments, a few at a time: a caller repeats this until none is dropped."""
+        await self._sign()
+        path = log_path(self.site.home.audit)
+        async with self._moving:
+            segments = await asyncio.to_thread(sealed_ranges, path)
+            end = dropped_before(segments, Retention(keep_days, short), time.time(), self._writer.signed)
+            going = await asyncio.to_thread(self._writer.droppable, end)
+            self._writer.drop(going, time.time(), by)
+        if going:
+            self._message_records.drop(going[-1].end)
+        return {"dropped": sum(segment.end - segment.first for segment in going)}
+
+    async def _archive(self, keep_days: float, by: str = "", dry_run: bool = False) -> dict[str, int]:
+        """Archive old segments, a few at a time: a caller repeats this until there are none. A `dry_run` counts all."""
+        path = log_path(self.site.home.audit)
+        async with self._moving:
+            going = await asyncio.to_thread(archive.due, path, keep_days, time.time(), self._writer.signed)
+            if not dry_run:
+                going = going[: archive.SEGMENTS_AT_ONCE_MAX]
+            found = await asyncio.to_thread(archive.summary, path, going)
+            if going and not dry_run:
+                self._writer.enter(time.time(), ARCHIVED, self._writer.origin, archive.detail(going, by))
+                await self._sync()
+                await asyncio.to_thread(archive.move, path, going)
+        return found
+
+    async def _compress_on(self, path: Path) -> None:
+        """Compress sealed segments: those from before the start, then each new one. A plain one is as good, only larger."""
+        done, trouble = 0, ""  # All segments before this entry are compressed.
+        while True:
+            await asyncio.sleep(COMPRESS_AGAIN_S if trouble else COMPRESS_EVERY_S)
+            try:
+                if (first := active_first(path)) is None or first == done:
+                    continue
+                for segment in await asyncio.to_thread(unarchived_segments, path):
+                    async with self._moving:
+                        if not is_compressed(segment.path) and segment.path.exists():
+                            await asyncio.to_thread(compress, segment.path)
+                done, trouble = first, ""
+            except OSError as error:
+                if not trouble:
+                    self.feed.note("audit.not_compressed", self.name, {"error": str(error)[:500]})
+                trouble = str(error)
+
+    async def _index_on(self, folder: Path) -> None:
+        """Keep the index up to date. The log does not depend on it: the index can be rebuilt from the log."""
+        seen = -1
+        while True:
+            await asyncio.sleep(INDEX_EVERY_S)
+            if (size := self._writer.size) != seen and not self._reserve.is_low():
+                try:
+                    await asyncio.to_thread(_catch_up, folder)
+                    seen = size
+                except (OSError, sqlite3.OperationalError):
+                    continue  # The disk is full, or the index busy.
+                except Corrupt as error:
+                    self.feed.note("audit.index_failed", self.name, {"error": error.message[:500]})
+                    return
+
+    async def closing(self) -> None:
+        await self._sign()
+        # The feed flushes after this, through `_append_batch`, and needs the open file.
+
+
+def _catch_up(folder: Path) -> None:
+    with AuditIndex(folder) as index:
+        index.catch_up()

@@ -1,0 +1,1 @@
+"""The bank: accounts of projects, sales, stakes and paid calls."""

@@ -1,0 +1,291 @@
+"""Paid calls: an anonymous client calls what is offered to anyone, and pays by x402 (`aip.protocols.x402`).
+
+    verify → hold → call the agent → settle → answer → the gateway has sent it
+
+The money enters the books through `outside:x402`. The payer's address is the key of his agent, so payers share no state.
+
+Guarantees
+  - One payment, one call: of two requests with the same payment one is refused, also if both come at once.
+  - An answer is handed over only when it is paid. A call that fails costs nothing, and its payment can be used again.
+  - A settlement without an answer is in doubt. It is on disk before it is asked for, and asked for again until it is answered.
+    Whoever sends the same request again meanwhile has his answer as soon as it is settled.
+  - If the gateway ends before it has sent an answer, the payer has it by sending the same request again. It must be the same
+    call, because a payment that was settled can be read on the chain.
+
+A refusal proves nothing once a settlement was in doubt: the facilitator may have settled it the first time, and call a signature
+that was used invalid. Then the platform's owner looks at the chain and decides (`aip bank doubts`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip import secret
+from aip.economy.bank import Entry, Settlement, account_of
+from aip.errors import AIPError, NotFound, UsageError
+from aip.governance.effects.proxy import Proxy
+from aip.governance.effects.vault import Vault
+from aip.projects.project import ANYONE
+from aip.protocols.x402.errors import FacilitatorFailed, PaymentNeeded, SettlementInDoubt
+from aip.protocols.x402.payment import Outcome, Payment, State
+from aip.protocols.x402.settings import NAME, FacilitatorSettings
+from aip.runtime.backoff import Backoff
+from aip.settings.file import FILE
+
+from ..records.live_settings import LiveSettings
+
+if TYPE_CHECKING:
+    from aip.protocols.x402.facilitator import Facilitator
+
+    from .process import Bank
+    from .sales import Sales
+
+ACCOUNT = "outside:x402"
+SETTLE_S = 30.0  # A payment must be good for so long after the call.
+AGAIN = Backoff(initial_s=5.0, max_s=3_600.0)
+SENT_WITHIN_S = 5.0  # An answer whose gateway has not reported until then is lost.
+ASKED_AT_ONCE = 10  # Settlements in doubt that are asked for in one round.
+
+
+class _Asked(msgspec.Struct, frozen=True):
+    """The last answer about a settlement, in words. Kept in memory."""
+
+    word: str = ""
+    failures: int = 0
+    next_at: float = 0.0
+
+
+class PaidCalls:
+    def __init__(self, bank: Bank, sales: Sales) -> None:
+        self._bank = bank
+        self._sales = sales
+        self._facilitators: dict[str, Facilitator] = {}  # By URL.
+        self._vault = Vault(partial(secret.resolve, home=bank.site.home), bank.clock)
+        self._fault = ""
+        self._in_use: set[str] = set()  # Payments of requests in progress.
+        self._settling: dict[str, asyncio.Task[Outcome]] = {}
+        self._asked: dict[str, _Asked] = {}
+        self._answered: dict[str, asyncio.Event] = {}  # Set when the answer is sent.
+
+    async def close(self) -> None:
+        for one in self._facilitators.values():
+            await one.close()
+
+    async def buy(
+        self,
+        offer: str,
+        buyer: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        payment: Mapping[str, Any],
+        facilitator: str,
+        timeout_s: float = 60.0,
+    ) -> dict[str, Any]:
+        """Call what `offer` (PROJECT/NAME) sells to anyone: the answer, what it cost, the transaction, and the sale for `sent`.
+
+        `buyer` and `key` are the payer and the id of the `payment`, which fits the terms that the gateway has named. Raises
+        `NotFound`, `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`, and the agent's error.
+        """
+        base = f"x402-{key}"
+        if base in self._in_use:
+            raise PaymentNeeded(
+                "a request with this payment is in progress",
+                hint="wait for its answer; if its connection has broken, send the same request again",
+                reason="in_use",
+                retry_after_s=SENT_WITHIN_S,
+            )
+        self._in_use.add(base)
+        try:
+            return await self._buy(offer, base, Payment(**payment), facilitator, arguments, timeout_s)
+        finally:
+            self._in_use.discard(base)
+
+    async def _buy(
+        self,
+        offer: str,
+        base: str,
+        payment: Payment,
+        facilitator: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float,
+    ) -> dict[str, Any]:
+        seller, sold = self._sales.projects.page().offer(offer, ANYONE)
+        bank, books, id = self._bank, self._bank.books, self._sales.attempt(base)
+        if (answered := self._answered.get(id)) is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(answered.wait(), SENT_WITHIN_S)
+        before, buyer = books.settlements.get(id), f"payer:{payment.payer}"
+        call = hashlib.sha256(msgspec.msgpack.encode([offer, arguments], order="deterministic")).digest()
+        if before is None:
+            if books.paid(id):
+                raise _used()
+            if payment.usd_micro != sold.usd_micro:
+                raise PaymentNeeded("the price has changed", hint="pay the new one", reason="amount")
+            timeout_s = min(timeout_s, payment.left_s(bank.clock(), SETTLE_S))
+            await self._facilitator(facilitator).verify(payment.request, payment.payer)
+            now = bank.clock()
+            account, until = account_of(seller.name), now + timeout_s + SETTLE_S
+            bank.write(books.hold(Entry(id, now, ACCOUNT, account, sold.usd_micro, offer, until=until)))
+            try:
+                asked = Settlement(
+                    id, now, facilitator, payment.request, offer, payment.payer, payment.network, call
+                )
+                settlement = books.settle(asked)
+                answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
+            except BaseException:
+                bank.write(books.void(id, bank.clock()))
+                raise
+            bank.write(settlement)
+            await self._settled(id, is_first=True)
+        else:
+            if before.call != call:
+                raise _used()
+            if id in books.held:
+                await self._settled(id)
+            answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
+        self._answered[id] = asyncio.Event()
+        transaction = self._asked.get(id, _Asked()).word
+        return {"answer": answer, "usd_micro": payment.usd_micro, "transaction": transaction, "sale": id}
+
+    def sent(self, sale: str) -> None:
+        """Close a sale whose payer has his answer."""
+        # The answer does not wait for this record: after a crash at this moment the payer can fetch his answer again.
+        self._bank.write(self._bank.books.close(sale))
+        if (answered := self._answered.pop(sale, None)) is not None:
+            answered.set()
+
+    # Settlements ----------------------------------------------------------------------------------------------------
+
+    async def _settled(self, id: str, *, is_first: bool = False) -> None:
+        """Return when the money has moved. Raises `PaymentNeeded`, `FacilitatorFailed`, `SettlementInDoubt`.
+
+        A settlement goes on when its request is cancelled.
+        """
+        outcome = await asyncio.shield(self._settle(id, is_first=is_first))
+        if outcome.state is State.REFUSED:
+            raise PaymentNeeded(
+                f"the payment was not settled: {outcome.word}",
+                hint="sign a new one",
+                reason="settlement",
+                word=outcome.word,
+            )
+        if outcome.state is State.UNSENT:
+            raise FacilitatorFailed(outcome.word)
+        if outcome.state is State.UNKNOWN:
+            raise SettlementInDoubt(
+                f"it is not known whether the payment was settled: {outcome.word}",
+                retry_after_s=AGAIN.initial_s,
+            )
+
+    def _settle(self, id: str, *, is_first: bool = False) -> asyncio.Task[Outcome]:
+        """Ask for a settlement, once at a time."""
+        task = self._settling.get(id)
+        if task is None:
+            task = self._settling[id] = self._bank.task(self._ask(id, is_first=is_first))
+            task.add_done_callback(lambda _: self._settling.pop(id))
+        return task
+
+    async def _ask(self, id: str, *, is_first: bool) -> Outcome:
+        bank, books = self._bank, self._bank.books
+        one, held = books.settlements[id], books.held[id]
+        facilitator = self._facilitator(one.url)
+        await bank.journal.durable()  # Whatever dies now: it is known that somebody may have paid.
+        outcome = await facilitator.settle(one.request, one.payer, one.network)
+        if is_first and outcome.state is State.UNKNOWN:
+            is_first = False  # Asked once more, as the official server does: it may be a matter of seconds.
+            outcome = await facilitator.settle(one.request, one.payer, one.network)
+        now = bank.clock()
+        if outcome.state is State.PAID:
+            self._asked[id] = _Asked(outcome.word)
+            bank.write(books.post(id, held.usd_micro, now))
+            await bank.journal.durable()
+            detail = {"buyer": one.payer, "usd_micro": held.usd_micro, "transaction": outcome.word, "id": id}
+            bank.feed.note("bank.sale", one.purpose, detail)
+        elif is_first:
+            bank.write([*books.void(id, now), *books.close(id)])
+        else:
+            failures = self._asked.get(id, _Asked()).failures + 1
+            self._asked[id] = _Asked(outcome.word, failures, now + AGAIN.pause_s(failures, bank.rng))
+            outcome = msgspec.structs.replace(outcome, state=State.UNKNOWN)
+        return outcome
+
+    def ask_again(self) -> None:
+        """Ask for settlements in doubt whose time has come."""
+        now, books = self._bank.clock(), self._bank.books
+        for known in (self._asked, self._answered):
+            for id in known.keys() - books.settlements.keys():
+                del known[id]
+        due = [id for id in self._in_doubt() if self._asked.get(id, _Asked()).next_at <= now]
+        for id in due[:ASKED_AT_ONCE]:
+            self._settle(id)
+
+    def _in_doubt(self) -> list[str]:
+        books = self._bank.books
+        return [
+            id for id in books.settlements if id in books.held and id.partition(".")[0] not in self._in_use
+        ]
+
+    def doubts(self) -> list[dict[str, Any]]:
+        """The settlements in doubt, the oldest first."""
+        books = self._bank.books
+        return [
+            {
+                "id": id,
+                "at": books.settlements[id].at,
+                "offer": books.settlements[id].purpose,
+                "payer": books.settlements[id].payer,
+                "usd_micro": books.held[id].usd_micro,
+                "word": self._asked.get(id, _Asked()).word,
+            }
+            for id in self._in_doubt()
+        ]
+
+    async def decide(self, id: str, is_paid: bool, by: str) -> None:
+        """End a doubt, as the platform's owner has found out."""
+        bank, books = self._bank, self._bank.books
+        if id not in self._in_doubt():
+            raise NotFound(f"no settlement {id[:80]!r} is in doubt", hint="see `aip bank doubts`")
+        if id in self._settling:
+            raise UsageError(f"{id} is being asked for at this moment", hint="try again in a minute")
+        now, one, usd_micro = bank.clock(), books.settlements[id], books.held[id].usd_micro
+        bank.write(books.post(id, usd_micro, now) if is_paid else [*books.void(id, now), *books.close(id)])
+        await bank.journal.durable()
+        bank.feed.note(
+            "bank.decided", one.purpose, {"id": id, "paid": is_paid, "usd_micro": usd_micro, "by": by}
+        )
+
+    def _facilitator(self, url: str) -> Facilitator:
+        from aip.protocols.x402.facilitator import Facilitator  # Its HTTP client takes time to import.
+
+        if url not in self._facilitators:
+            self._facilitators[url] = Facilitator(
+                url, self._login, Proxy(self._bank.site.home), self._note_fault
+            )
+        return self._facilitators[url]
+
+    def _login(self, url: str) -> dict[str, str]:
+        from aip.protocols.x402.login import login_headers  # So do its signatures.
+
+        self._settings.poll()
+        return login_headers(self._settings.value, self._vault, url, self._bank.clock())
+
+    @cached_property
+    def _settings(self) -> LiveSettings[FacilitatorSettings]:
+        return LiveSettings(self._bank.site.home, NAME, FacilitatorSettings(), self._bank.feed.note)
+
+    def _note_fault(self, error: AIPError) -> None:
+        """Note a fault once, however many strangers meet it."""
+        if error.message != self._fault:
+            self._fault = error.message
+            self._bank.feed.note("settings.refused", FILE, {"section": NAME, "error": str(error)})
+
+
+def _used() -> PaymentNeeded:
+    return PaymentNeeded("this payment was used", hint="sign a new one for each call", reason="used")

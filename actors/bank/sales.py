@@ -1,0 +1,216 @@
+"""Sales: a project calls an agent of another one, and pays for it.
+
+    offer → price → hold the buyer's money → call the agent, as a client of the seller's project → pay, or free the money
+
+Projects do not reach each other's agents (B7). What is sold begins anew: the seller's project pays for the work of its agent, by
+its own quota, and gets the price. The buyer's name is the agent's key, so buyers share no state. Strangers buy through
+`paid_calls.py`.
+
+Guarantees
+  - An answer is handed over only when it is paid. A call that fails costs nothing.
+  - The same idempotency key is never paid twice. After a crash, what had not been paid is free again.
+  - A seller with a stake pays for broken promises (`stakes.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import time
+from collections.abc import Awaitable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.economy.bank import Entry, account_of
+from aip.errors import PlatformUnavailable, Refused, UsageError
+from aip.formats.amounts import dollars
+from aip.ids import CALLS, project_account
+from aip.projects import ProjectStore
+from aip.projects.project import Offer, Project
+from aip.runtime.credential import Claims
+
+from ..clients.client_cell import ClientCell, OnDemandCell
+from ..ipc.platform_keys import credentials_of
+from ..records.name_resolution import resolve_type
+from .stakes import PromiseBroken, Stakes
+
+if TYPE_CHECKING:
+    from .process import Bank
+
+TIMEOUT_S_MAX = 3_600.0  # As an attempt of a message.
+GRACE_S = 30.0  # Between the end of a call and that of its hold.
+DEPTH, DEPTH_MAX = "sales", 4  # Label and limit: what is sold may need what others sell, but not in a circle.
+ATTEMPTS_MAX = 1_000  # Of one idempotency key.
+TYPES_FOR_S = 1.0  # A new version of an agent is sold after it at most.
+TYPES_MAX = 10_000  # Remembered so long.
+
+
+class PriceTooHigh(Refused):
+    """The offer costs more than the buyer wants to pay. Nothing was called."""
+
+    code = "refused.price"
+    default_hint = "raise price_max, or see `aip project show` for the price"
+
+
+class Sales:
+    def __init__(self, bank: Bank) -> None:
+        self._bank = bank
+        self.projects = ProjectStore(bank.site.home)
+        self.cell = OnDemandCell(self._client)
+        self.stakes = Stakes(bank, self.projects)
+        self._running: dict[str, asyncio.Task[Any] | None] = {}  # By buyer, offer and idempotency key.
+        self._types: dict[tuple[str, str], tuple[str, float]] = {}  # By name and project, and until when.
+
+    async def buy(
+        self,
+        offer: str,
+        buyer: str,
+        arguments: Mapping[str, Any],
+        key: str,
+        by: str,
+        price_max: int | None = None,
+        timeout_s: float = 60.0,
+        depth: int = 0,
+    ) -> dict[str, Any]:
+        """Call what `offer` (PROJECT/NAME) sells, for the project `buyer`: the answer, and what it cost.
+
+        `by` is the person on whose behalf it is bought, `depth` the number of sales from which this one follows.
+        Raises `NotFound`, `PriceTooHigh`, `NoFunds`, `OfferClosed`, `PromiseBroken`, and the agent's error.
+        """
+        if depth >= DEPTH_MAX:
+            raise UsageError(f"too many nested sales: the limit is {DEPTH_MAX}")
+        seller, sold = self.projects.page().offer(offer, buyer)
+        if price_max is not None and sold.usd_micro > price_max:
+            raise PriceTooHigh(f"{offer} costs {dollars(sold.usd_micro)}, more than {dollars(price_max)}")
+        timeout_s = min(timeout_s, TIMEOUT_S_MAX)
+        name = _name(buyer, offer, key)
+        id, is_paid = self._payment(name)
+        if is_paid:  # Its answer is fetched again, which breaks no promise.
+            sold = msgspec.structs.replace(sold, stake=0)
+        books, now, account = self._bank.books, self._bank.clock(), account_of(buyer)
+        pays, stake = sold.usd_micro > 0 and not is_paid, None
+        if pays:
+            until = now + timeout_s + GRACE_S
+            price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until)
+            stake = self.stakes.back(offer, sold, buyer, id, until) if sold.stake else None
+            self._bank.write([*books.hold(price), *(books.hold(stake) if stake else ())])
+
+        def end(paid: int, lost: int = 0) -> None:
+            """Pay the price or free it, and so with the stake."""
+            if pays:
+                now = self._bank.clock()
+                ended = [*books.post(id, paid, now), *(books.post(stake.id, lost, now) if stake else ())]
+                self._bank.write(ended)
+
+        try:
+            answer = await self.call(offer, seller, sold, account, arguments, timeout_s, key, depth, name)
+        except PromiseBroken as broken:
+            lost = stake.usd_micro if stake else 0
+            end(0, lost)
+            await self.stakes.settle(offer, buyer, by, id, lost, broken)
+            raise
+        except BaseException:
+            end(0)
+            raise
+        if pays:
+            end(sold.usd_micro)
+            await self._bank.journal.durable()
+            self._bank.feed.note(
+                "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
+            )
+        return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
+
+    def quote(self, offer: str, buyer: str) -> int:
+        """The price of an offer for a project, in micro-dollars. Raises `NotFound`, `OfferClosed`."""
+        _, sold = self.projects.page().offer(offer, buyer)
+        self.stakes.check(offer, sold)
+        return sold.usd_micro
+
+    def give_up(self, offer: str, buyer: str, key: str) -> None:
+        """End a sale whose buyer no longer waits."""
+        if running := self._running.get(_name(buyer, offer, key)):
+            running.cancel()
+
+    def _payment(self, base: str) -> tuple[str, bool]:
+        """The id of the payment for a call, and whether it has been paid."""
+        id = self.attempt(base)
+        if id in self._bank.books.held or base in self._running:
+            raise PlatformUnavailable(
+                "a call with this idempotency key is in progress", hint="wait for its answer"
+            )
+        return id, bool(self._bank.books.paid(id))
+
+    def attempt(self, base: str) -> str:
+        """The id of the newest payment for a call. A call that failed is paid under a new one."""
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            if self._bank.books.paid(id := f"{base}.{attempt}") != 0:
+                return id
+        raise UsageError(f"{ATTEMPTS_MAX} calls with this idempotency key have failed", hint="use a new one")
+
+    async def call(
+        self,
+        offer: str,
+        seller: Project,
+        sold: Offer,
+        buyer: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float,
+        key: str,
+        depth: int = 0,
+        name: str = "",
+    ) -> Any:
+        """The answer of the agent that is sold, for a buyer such as `project:beta`. `give_up` cancels the task that waits.
+
+        `name` is that of the sale, where the caller has it already.
+        """
+        tenant, own = seller.tenant, buyer.partition(":")[2]
+        pays = tenant or seller.quota.usd_a_day is not None
+        name = name or _name(own, offer, key)
+        self._running[name] = asyncio.current_task()
+        try:
+            async with self.cell as cell:
+                address = f"{await self._newest(cell, sold.agent, tenant)}/{own}"
+
+                def call(timeout_s: float) -> Awaitable[Any]:
+                    return cell.call(
+                        address,
+                        sold.capability,
+                        arguments,
+                        timeout_s,
+                        person=Claims(buyer, ("operator",), (), tenant),
+                        tenant=tenant,
+                        budget=f"{project_account(tenant)}/{CALLS}" if pays else "",
+                        idempotency_key=f"{own} {key}",
+                        labels=(("person", buyer), (DEPTH, str(depth + 1))),
+                    )
+
+                if not sold.stake:
+                    return await call(timeout_s)
+                return await self.stakes.judged(cell, offer, sold, buyer, address, arguments, timeout_s, call)
+        finally:
+            del self._running[name]
+
+    async def _newest(self, cell: ClientCell, name: str, tenant: str) -> str:
+        """The newest type of this name."""
+        known, until = self._types.get((name, tenant), ("", 0.0))
+        if time.monotonic() > until:
+            types = msgspec.msgpack.decode(await cell.ask("registry", "types"))
+            known = resolve_type(name, types, tenant)
+            if len(self._types) >= TYPES_MAX:
+                self._types.clear()
+            self._types[name, tenant] = known, time.monotonic() + TYPES_FOR_S
+        return known
+
+    def _client(self) -> ClientCell:
+        bank = self._bank
+        name = f"client-sales-{os.getpid()}-{bank.rng.getrandbits(24):06x}"
+        credentials, sockets = credentials_of(bank.site.home), Path(bank.site.sockets)
+        return ClientCell(sockets, name, bank.fence, bank.site.limits, credentials)
+
+
+def _name(buyer: str, offer: str, key: str) -> str:
+    """The id of a sale, with which those of its payments begin. A key may have any length."""
+    return f"{buyer} {offer} {hashlib.sha256(key.encode()).hexdigest()[:32]}"

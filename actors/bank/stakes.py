@@ -1,0 +1,196 @@
+"""Stakes: a seller promises answers that are in time and fit their schema, and pays for those that are not.
+
+    aip project offer acme translate translator.translate --price 0.002 --stake 5 --within 2s
+
+A broken promise costs the buyer nothing, and the seller ten times the price, which the buyer gets from the stake.
+
+Guarantees
+  - What a call may cost the seller is held before the call begins. An offer whose stake has less is closed.
+  - The sale measures the time itself, and checks the answer against the schema that the agent's type has declared.
+  - Calls of one buyer run one after the other, so none is late because of his others. His arguments can make one late: a seller
+    should limit them.
+  - A sale is compensated once, whatever is repeated under its idempotency key.
+  - A stake returns to its project when the offer is withdrawn and its last calls have ended.
+  - Each case is on disk in the audit log, with hashes of the arguments and the answer, and counts in the agent's reputation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from aip.economy.bank import Entry, account_of, stake_of
+from aip.errors import AgentFailed, AIPError, DeadlineExceeded, Refused
+from aip.formats.amounts import dollars
+from aip.formats.json_schema import UntrustedSchema
+from aip.identity.reputation import Beta, Evidence, Factor
+from aip.ids import new_id, type_of
+from aip.projects.project import PENALTY_TIMES
+from aip.runtime import codec
+
+from ..records.deployed_types import TypeRecord
+
+if TYPE_CHECKING:
+    from aip.projects import ProjectStore
+    from aip.projects.project import Offer
+
+    from ..clients.client_cell import ClientCell
+    from .process import Bank
+
+KEPT_MAX = 10_000  # Buyers and offers whose good answers are counted.
+LATE, INVALID = "late", "schema"
+
+_types = msgspec.msgpack.Decoder(list[TypeRecord])
+
+
+class OfferClosed(Refused):
+    """The offer's stake cannot back another call. Nothing was called."""
+
+    code = "refused.stake"
+    default_hint = "try again when other calls have ended; its seller adds to the stake with `aip project offer … --stake`"
+
+
+class PromiseBroken(AIPError):
+    """The answer came late, or broke its schema. The call is free, and the seller's stake has paid `usd_micro` to the buyer."""
+
+    code = "agent.promise_broken"
+    retryable = True
+
+
+class Stakes:
+    def __init__(self, bank: Bank, projects: ProjectStore) -> None:
+        self._bank = bank
+        self._projects = projects
+        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        # By type and capability. What a type has declared never changes.
+        self._schemas: dict[tuple[str, str], UntrustedSchema] = {}
+        self._kept: Counter[tuple[str, str]] = Counter()  # Good answers since the last bad one.
+
+    async def deposit(self, offer: str, usd_micro: int, by: str) -> None:
+        """Bring the stake of an offer to this amount, from or to the account of its project. Raises `NoFunds`."""
+        bank, now = self._bank, self._bank.clock()
+        stake, project = stake_of(offer), account_of(offer.partition("/")[0])
+        missing = usd_micro - bank.books.balance(stake).usd_micro
+        if missing:
+            payer, payee = (project, stake) if missing > 0 else (stake, project)
+            entry = Entry(new_id("b", now, bank.rng), now, payer, payee, abs(missing), f"{offer} stake")
+            bank.write(bank.books.transfer(entry))
+            await bank.journal.durable()
+            bank.feed.note("bank.stake", offer, {"usd_micro": usd_micro, "by": by})
+
+    def return_withdrawn(self) -> None:
+        """Pay back what backs no offer any more."""
+        bank, now, offers = self._bank, self._bank.clock(), self._projects.page()
+        for stake in bank.books.stakes():
+            offer, free = stake.account.partition(":")[2], stake.usd_micro - stake.held
+            seller, _, name = offer.partition("/")
+            known = offers.project(seller).offers.get(name) if seller in offers.projects else None
+            if free and (known is None or not known.stake):
+                id, project = new_id("b", now, bank.rng), account_of(seller)
+                bank.write(
+                    bank.books.transfer(Entry(id, now, stake.account, project, free, f"{offer} stake"))
+                )
+
+    def check(self, offer: str, sold: Offer) -> None:
+        """Raise `OfferClosed` if the stake does not back another call."""
+        stake, usd_micro = self._bank.books.balance(stake_of(offer)), PENALTY_TIMES * sold.usd_micro
+        if sold.stake and stake.usd_micro - stake.held < usd_micro:
+            raise OfferClosed(f"the stake of {offer} has less than the {dollars(usd_micro)} that back a call")
+
+    def back(self, offer: str, sold: Offer, buyer: str, payment: str, until: float) -> Entry | None:
+        """The part of the stake that is to be held for a call; None for a sale that was compensated. Raises `OfferClosed`."""
+        books, now = self._bank.books, self._bank.clock()
+        sale, _, attempt = payment.rpartition(".")
+        if any(books.paid(f"{sale}.{number} stake") for number in range(1, int(attempt))):
+            return None
+        self.check(offer, sold)
+        usd_micro, purpose = PENALTY_TIMES * sold.usd_micro, f"{offer} broken"
+        return Entry(f"{payment} stake", now, stake_of(offer), account_of(buyer), usd_micro, purpose, until)
+
+    async def judged(
+        self,
+        cell: ClientCell,
+        offer: str,
+        sold: Offer,
+        buyer: str,
+        address: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float,
+        call: Callable[[float], Awaitable[Any]],
+    ) -> Any:
+        """The answer of a `call` that gets its time limit. Raises `PromiseBroken`."""
+        turn = self._turns.setdefault((offer, buyer), asyncio.Lock())
+        until = time.monotonic() + timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                await turn.acquire()
+        except TimeoutError:
+            raise DeadlineExceeded(f"earlier calls of {buyer} to {offer} took too long") from None
+        try:
+            schema = await self._schema(cell, address.partition("/")[0], sold.capability)
+            began, left_s = time.monotonic(), until - time.monotonic()
+            proof = {"agent": address, "arguments_sha256": _sha256(arguments)}
+            try:
+                async with asyncio.timeout(sold.within_s or None) as limit:
+                    answer = await call(left_s)
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+                took_ms = round(1e3 * (time.monotonic() - began))
+                said = f"{offer} did not answer within {sold.within_s:g} s"
+                raise PromiseBroken(said, reason=LATE, took_ms=took_ms, **proof) from None
+            except AgentFailed as failed:  # Its own process has found the fault.
+                if failed.details.get("type") != "return":
+                    raise
+                raise _invalid(offer, failed.message, proof) from None
+            if problems := schema.problems(msgspec.to_builtins(answer, str_keys=True)):
+                raise _invalid(offer, problems[0], {**proof, "answer_sha256": _sha256(answer)})
+        finally:
+            turn.release()
+        if len(self._kept) < KEPT_MAX or (offer, buyer) in self._kept:
+            self._kept[offer, buyer] += 1
+        return answer
+
+    async def settle(
+        self, offer: str, buyer: str, by: str, payment: str, usd_micro: int, broken: PromiseBroken
+    ) -> None:
+        """Record a broken promise, whose compensation the books have."""
+        bank = self._bank
+        await bank.journal.durable()
+        detail = {"buyer": buyer, "by": by, "id": payment, "usd_micro": usd_micro, **broken.details}
+        await bank.feed.record("bank.promise_broken", offer, detail)
+        factor = Factor.RESPONSIVENESS if broken.details["reason"] == LATE else Factor.QUALITY
+        account = account_of(buyer)
+        marks = {type_of(broken.details["agent"]): {factor: Beta(self._kept.pop((offer, account), 0), 1.0)}}
+        evidence = Evidence(payment, account, bank.clock(), marks)
+        report = msgspec.msgpack.encode({"evidence": evidence})
+        await bank.peers.request_with_retry("registry", "report", report)
+        broken.details["usd_micro"] = usd_micro
+        paid = f", and the seller has paid {dollars(usd_micro)}" if usd_micro else ""
+        broken.hint = f"it costs nothing{paid}"
+
+    async def _schema(self, cell: ClientCell, kind: str, capability: str) -> UntrustedSchema:
+        """The schema that a type has declared for its answers."""
+        if (kind, capability) not in self._schemas:
+            types = {one.name: one.manifest for one in _types.decode(await cell.ask("registry", "manifests"))}
+            known = types.get(kind, {}).get("capabilities", {}).get(capability, {})
+            if len(self._schemas) >= KEPT_MAX:
+                self._schemas.clear()
+            self._schemas[kind, capability] = UntrustedSchema(known.get("output", {}))
+        return self._schemas[kind, capability]
+
+
+def _invalid(offer: str, problem: str, proof: Mapping[str, Any]) -> PromiseBroken:
+    said = f"the answer of {offer} breaks its schema: {problem}"
+    return PromiseBroken(said, reason=INVALID, problem=problem[:500], **proof)
+
+
+def _sha256(value: Any) -> str:
+    return hashlib.sha256(codec.encode(value)).hexdigest()

@@ -1,0 +1,99 @@
+"""The platform's time on other nodes: each node agent synchronises with that of the control node
+(`aip/runtime/platform_time.py`).
+
+The result is in a page that all processes of the node share. It is there before the platform's key, which every process needs
+to open, so that no process ever reads another time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping, MutableSequence
+from typing import Any
+
+from aip.errors import AIPError
+from aip.governance.kill.lease import boot_ns
+from aip.runtime.platform_time import OFF_S_TOLD, PlatformTime, verified_time
+from aip.runtime.ports import CellLost, Clock, NotSent
+from aip.settings import Home
+from aip.system import allocate
+
+from ..ipc.paths import CONTROL, NodePaths
+from ..ipc.peers import by_name
+
+QUESTIONS_FIRST = 4  # The first one also opens the connection; the fastest one counts.
+# Clocks drift apart by less than a millisecond meanwhile. If the control node's clock is changed, the next renewal of the
+# lease is refused, and the agent asks at once.
+ASK_EVERY_S = 5.0
+ASK_TIMEOUT_S = 5.0
+QUESTION_BYTES = 16
+
+Ask = Callable[[bytes], Awaitable[bytes]]
+
+
+def clock_of(site: NodePaths) -> Clock:
+    """The platform's time for a process. On the control node it is the wall clock."""
+    return time.time if site.is_control else PlatformTime(_words(site.home), boot_ns)
+
+
+class ClockSync:
+    """Synchronises the time of one node."""
+
+    def __init__(self, site: NodePaths, key: bytes, ask: Ask | None = None) -> None:
+        self._node = site.node
+        self._key = key
+        self._ask = ask or ask_control
+        self._time = PlatformTime(_words(site.home), boot_ns)
+        self._is_off = False
+
+    async def begin(self) -> None:
+        """Return once the time is known. Raises the errors of the requests."""
+        for _ in range(QUESTIONS_FIRST):
+            await self.sync()
+
+    async def sync(self) -> None:
+        question, asked_ns = os.urandom(QUESTION_BYTES), boot_ns()
+        async with asyncio.timeout(ASK_TIMEOUT_S):
+            answer = await self._ask(question)
+        heard_ns = boot_ns()
+        self._time.learn(asked_ns, verified_time(self._key, question, answer), heard_ns)
+
+    async def run(self, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
+        while True:
+            self.compare(note)
+            await asyncio.sleep(ASK_EVERY_S)
+            try:
+                await self.sync()
+            except (TimeoutError, AIPError, NotSent, CellLost):
+                continue  # The time continues. Lease and synchronisation report that the control node is away.
+
+    def ahead_s(self) -> float:
+        """How far this node's wall clock is ahead of the platform's time."""
+        return time.time() - self._time()
+
+    def compare(self, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
+        """Report once if the wall clock is wrong, and once if it is right again. Other programs of this node depend on it."""
+        ahead_s = self.ahead_s()
+        if (abs(ahead_s) > OFF_S_TOLD) != self._is_off:
+            self._is_off = not self._is_off
+            note("clock.off" if self._is_off else "clock.right", self._node, {"ahead_s": round(ahead_s, 3)})
+
+
+async def ask_control(question: bytes) -> bytes:
+    answer: bytes = await by_name(CONTROL, lambda agent: agent.tell_time.remote(question))
+    return answer
+
+
+def _words(home: Home) -> MutableSequence[int]:
+    path = home.platform / "time"
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        allocate(fd, mmap.PAGESIZE)
+        page = mmap.mmap(fd, mmap.PAGESIZE)
+    finally:
+        os.close(fd)
+    return memoryview(page).cast("q")  # type: ignore[return-value]  # One of words, but for its registration.

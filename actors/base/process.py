@@ -1,0 +1,384 @@
+"""The base of all actors: a name, a generation, an endpoint, a health page, an audit feed, and a way to be watched.
+
+open()    prepares the process; called once by its supervisor
+serve()   answers requests through Ray, which carry a seal; the Unix socket has the same methods
+watch()   returns at an orderly end only; the failure of this call tells the supervisor of any other end within about 10 ms
+leave()   ends the process in good order
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+import logging
+import os
+import random
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from aip.errors import AIPError, NotFound, PlatformUnavailable, Refused
+from aip.governance.audit import Batch
+from aip.governance.audit.feed import AuditFeed
+from aip.governance.kill import Fence, KillCheck
+from aip.governance.session_labels import SessionLabels
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import (
+    PEER,
+    VISITOR,
+    PeerIdentity,
+    PeerNotAuthenticated,
+    PeerProver,
+    PeerVerifier,
+    peer_key,
+)
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.replicated_journal import Replicas, use_replicas, within_patience
+from aip.runtime.turn import CURRENT
+from aip.telemetry.metrics import Measure
+
+from ..ipc.label_sync import METHOD as LABELS
+from ..ipc.label_sync import LabelSync, Position
+from ..ipc.link import Endpoint, Handler
+from ..ipc.paths import NodePaths
+from ..ipc.peers import NAMESPACE, NotOpen, Peers
+from ..ipc.platform_keys import is_admitted, link_key, write_client_key
+from ..ipc.request import Client, handlers_of, handles
+from ..records.health import HealthPage
+from .clock import clock_of
+from .metrics import MetricsReporter
+
+ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of that node.
+BEAT_S = 0.1
+REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
+REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
+AUDIT_LOG = "audit"
+# One per class: Ray pickles each new one, analyses it, and sends it to every worker.
+_REMOTE: dict[type[Process], Any] = {}
+
+_request = msgspec.msgpack.Decoder(tuple[str, bytes, bytes, Position])
+
+P = TypeVar("P")
+
+
+def _keep_unwrapped(cls: type[P]) -> type[P]:
+    """Keep Ray from wrapping private and synchronous methods, to trace calls through Ray, which they never get.
+
+    The wrapper takes as long as a short method. Ray leaves out what has this mark (`ray/util/tracing/tracing_helper.py`).
+    """
+    for name, method in vars(cls).items():
+        is_inner = name.startswith("_") or not inspect.iscoroutinefunction(method)
+        if is_inner and not name.endswith("__") and inspect.isfunction(method):
+            vars(method)["__ray_tracing_wrapped__"] = True
+    return cls
+
+
+@_keep_unwrapped
+class Process:
+    """Subclasses mark handlers with `@handles`, add those of their parts to `methods`, and override `opened` and `closing`."""
+
+    role = "process"
+    waits_for_replicas = True  # Whether requests may wait for a majority, and need a limit on that.
+
+    def __init_subclass__(cls) -> None:
+        _keep_unwrapped(cls)
+
+    def __init__(self, site: NodePaths, name: str, generation: int) -> None:
+        self.site = site.on(ray.get_runtime_context().get_node_id() if ray.is_initialized() else "")
+        self.name = name
+        self.generation = generation
+        self.rng = random.Random(os.urandom(16))
+        self.methods = handlers_of(self)
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._opened = False
+        self._has_gone_away = False
+        self._left = asyncio.Event()
+        self._refused: Counter[str] = Counter()  # Refused requests by reason, not yet in the audit log.
+        self._noting = False
+        self.replicas: Replicas | None = None
+
+    def __repr__(self) -> str:
+        return f"aip:{self.name}#{self.generation}"
+
+    async def open(self) -> dict[str, Any]:
+        """Prepare the process. A repeated call has no effect, since a restarted supervisor repeats it."""
+        if not self._opened:
+            if not self.site.is_control:
+                await self._admitted()
+            sockets = Path(self.site.sockets)
+            key = link_key(self.site.home)
+            write_client_key(sockets, key)
+            self.clock = clock_of(self.site)
+            self.verifier = PeerVerifier(self.name, key)
+            prover = PeerProver(
+                lambda: PeerIdentity(self.name, self.generation), lambda peer: peer_key(key, peer)
+            )
+            self.peers = Peers(sockets, prover, self.site.node, self.clock)
+            self.label_sync = self.peers.label_sync = LabelSync(
+                SessionLabels(self.site.home.state / "sessions"), self.site.node, self._ask_labels, sockets
+            )
+            self.fence = Fence(self.site.fence, self.name)
+            self.kill_check = KillCheck.at(self.fence, self.places())
+            self.feed = AuditFeed(f"{self.name}#{self.generation}", self._send_audit, self.clock)
+            self.meter = MetricsReporter(self)
+            log_as_json(self)
+            self.page = HealthPage(self.site.health, self.name)
+            self.page.blocked("")
+            if self.site.is_replicated and self.site.is_control:
+                self.replicas = Replicas(self.peers.flush_replicas)
+                use_replicas(self.replicas)
+            await self.opened()
+            if self.replicas is not None and self.waits_for_replicas:
+                self.methods.update(
+                    {name: partial(_limit_waiting, one) for name, one in self.methods.items()}
+                )
+            self.endpoint = Endpoint(self.methods, self.verifier, self._refuse)
+            await self.endpoint.open(self.peers.socket(self.name))
+            self.begin()
+            self.task(self._beat())
+            self.task(self.meter.run())
+            if self.name != AUDIT_LOG:
+                self.task(self.feed.run())
+            self._opened = True
+        return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
+
+    async def node_name(self) -> str:
+        """The node on which Ray has placed this process, known before `open`."""
+        return self.site.node
+
+    async def _admitted(self) -> None:
+        """Wait until the agent of another node has the platform's key and the policy."""
+        deadline = time.monotonic() + ADMITTED_WITHIN_S
+        while not is_admitted(self.site.home):
+            if time.monotonic() > deadline:
+                raise PlatformUnavailable(f"{self.site.node} has no agent that would admit {self.name}")
+            await asyncio.sleep(0.05)
+
+    async def _ask_labels(self, node: str, payload: bytes) -> bytes:
+        return await self.peers.request_with_retry(node, LABELS, payload, timeout_s=10.0)
+
+    async def opened(self) -> None:
+        """Restore state. The endpoint opens after this."""
+
+    def begin(self) -> None:
+        """Start own work, before the first request is handled."""
+
+    async def closing(self) -> None:
+        """Finish own work while the endpoint is still open."""
+
+    def places(self) -> tuple[str, ...]:
+        """The names that kill orders have for the place of this process."""
+        return (f"node:{self.site.node}",)
+
+    def counts(self) -> tuple[int, int, int, int]:
+        """Numbers of agents, turns, waiting messages and calls, for the health page."""
+        return 0, 0, 0, 0
+
+    def measures(self) -> Iterable[Measure]:
+        """Metrics of this kind of process, read once a second."""
+        return ()
+
+    async def serve(
+        self, method: str, payload: bytes, seal: bytes = b"", position: Position | None = None
+    ) -> tuple[bytes, Position]:
+        if not self._opened:
+            raise NotOpen(f"{self.name} is not open yet")
+        if (
+            self._has_gone_away
+        ):  # As GOAWAY on a socket (`ipc/link.py`): the request can go to the next process.
+            raise NotOpen(f"{self.name} is leaving")
+        try:
+            PEER.set(self.verifier.open(seal, method, payload, self.clock()))
+        except PeerNotAuthenticated as refusal:
+            self._refuse(refusal)
+            raise
+        handler = self.methods.get(method)
+        if handler is None:
+            raise NotFound(f"{self.name} has no method {method!r}")
+        if position is not None and method != LABELS:
+            try:
+                await self.label_sync.catch_up(position)
+            except (AIPError, NotSent, CellLost) as error:
+                raise NotOpen(f"{self.name} cannot learn what {position[0]} has seen") from error
+        answer = await handler(payload)
+        return answer, self.label_sync.position()
+
+    async def serve_encoded(self, request: bytes) -> bytes:
+        """`serve` with one value each way: Ray passes bytes as they are, and serialises all else, each argument apart."""
+        return msgspec.msgpack.encode(await self.serve(*_request.decode(request)))
+
+    def _refuse(self, refusal: Refused) -> None:
+        """Count a request whose sender proved no identity."""
+        if len(self._refused) < REASONS_NOTED_MAX or refusal.message in self._refused:
+            self._refused[refusal.message] += 1
+        if not self._noting:
+            self._note_refusals()
+
+    def _note_refusals(self) -> None:
+        """Enter the refusals since the last entry in the audit log, repeatedly while there are any."""
+        self._noting = bool(self._refused)
+        if self._noting:
+            self.feed.note(
+                "speaker.refused", self.name, {"code": PeerNotAuthenticated.code, "why": dict(self._refused)}
+            )
+            self._refused.clear()
+            asyncio.get_running_loop().call_later(REFUSALS_NOTED_EVERY_S, self._note_refusals)
+
+    async def watch(self) -> None:
+        await self._left.wait()
+
+    def depart(self) -> None:
+        """Leave by own decision. Ray lets an actor exit only within one of its calls."""
+        ray.get_runtime_context().current_actor.leave.remote()
+
+    async def leave(self) -> None:
+        await self.closing()
+        self._has_gone_away = True
+        await self.feed.flush()
+        await self.meter.tell()
+        await self.endpoint.close()
+        with contextlib.suppress(OSError):
+            self.page.path.unlink()
+        self._left.set()  # Ray ends an actor only when none of its calls is running, and `watch` always is.
+        ray.actor.exit_actor()
+
+    def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+        return task
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.feed.note(
+                "process.task_failed", self.name, {"error": f"{type(error).__name__}: {error}"[:2000]}
+            )
+            asyncio.get_running_loop().call_exception_handler(
+                {"message": f"{self.name}: a task failed", "exception": error}
+            )
+
+    @handles(Client.ping)
+    async def _ping(self, payload: bytes) -> bytes:
+        return payload
+
+    async def _beat(self) -> None:
+        while True:
+            self.page.write(self.generation, *self.counts())
+            await asyncio.sleep(BEAT_S)
+
+    async def _send_audit(self, batch: Batch) -> None:
+        await self.peers.request_with_retry(AUDIT_LOG, "append", msgspec.msgpack.encode(batch), timeout_s=5.0)
+
+
+def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
+    """Without a majority of the replicas a client gets an error. The platform's own processes wait, as for a slow disk."""
+    return within_patience(handler, payload) if PEER.get() == VISITOR else handler(payload)
+
+
+def spawn(
+    kind: type[Process], site: NodePaths, name: str, generation: int, *arguments: Any, **options: Any
+) -> Any:
+    """Start an actor, on the control node unless `options` name another.
+
+    Ray does not restart it (`max_restarts=0`): its supervisor decides.
+    """
+    settings: dict[str, Any] = {
+        "name": name,
+        "namespace": NAMESPACE,
+        "lifetime": "detached",
+        "num_cpus": 0,
+        "max_restarts": 0,
+        "max_concurrency": 10_000,
+        "enable_task_events": False,
+        "scheduling_strategy": NodeAffinitySchedulingStrategy(site.control, soft=False),
+    }
+    settings.update(options)
+    if kind not in _REMOTE:
+        _REMOTE[kind] = ray.remote(kind)
+    return _REMOTE[kind].options(**settings).remote(site, name, generation, *arguments)
+
+
+def rpc(handler: Callable[..., Coroutine[Any, Any, Any]]) -> Handler:
+    """Make a method of plain values: the arguments are one MessagePack map, the answer is one value."""
+
+    async def serve(payload: bytes) -> bytes:
+        arguments = msgspec.msgpack.decode(payload) if payload else {}
+        return msgspec.msgpack.encode(await handler(**arguments))
+
+    return serve
+
+
+TEXT_CHARS_MAX = 8_000  # Of a message, and of the end of a traceback. Collectors cut longer lines anywhere.
+
+
+class JsonLogHandler(logging.Handler):
+    """Writes warnings and errors as JSON lines to stderr, which is in Ray's log of the worker, where log collectors read it.
+
+        {"at": 1797487473.8, "level": "ERROR", "logger": "asyncio", "text": "…", "process": "cell-2b50-0", "generation": 3,
+         "node": "node-0", "run": "r-…", "task": "draft", "agent": "writer@…/r-….critic.0", "error": "Traceback …"}
+
+    `run`, `task` and `agent` are those of the current turn, and empty without one. Lower levels are in the run's log
+    (`run_log.py`), actions of the platform in the audit log. Output of a sandboxed agent goes to its run's log only, since
+    this log has no limit and untrusted code could fill the disk.
+    """
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(logging.WARNING)
+        self._process = process
+        self._trace = logging.Formatter()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        turn = CURRENT.get()
+        if getattr(record, "sandboxed", False) and turn is not None and turn.run:
+            return
+        try:
+            line = json.dumps(self._entry(record), ensure_ascii=False)
+        except Exception:  # noqa: BLE001 - logging itself reports a message that does not fit its arguments
+            self.handleError(record)
+            return
+        print(line, file=sys.__stderr__, flush=True)
+
+    def _entry(self, record: logging.LogRecord) -> dict[str, Any]:
+        process, turn = self._process, CURRENT.get()
+        own_run = process.name.removeprefix("run-") if process.role == "run" else ""
+        entry = {
+            "at": round(record.created, 3),
+            "level": record.levelname,
+            "logger": record.name,
+            "text": record.getMessage()[:TEXT_CHARS_MAX],
+            "process": process.name,
+            "generation": process.generation,
+            "node": process.site.node,
+            "run": own_run if turn is None else turn.run,
+            "task": "" if turn is None else turn.labels.get("task", ""),
+            "agent": "" if turn is None else turn.agent,
+        }
+        if record.exc_info:
+            entry["error"] = self._trace.formatException(record.exc_info)[-TEXT_CHARS_MAX:]
+        return entry
+
+
+def log_as_json(process: Process) -> None:
+    """Log this process's warnings and errors as JSON from now on."""
+    root = logging.getLogger()
+    for handler in [one for one in root.handlers if isinstance(one, JsonLogHandler)]:
+        root.removeHandler(handler)
+    root.addHandler(JsonLogHandler(process))
+
+
+def only_clients(what: str) -> None:
+    """Raises `SenderNotAllowed` for a process of the platform, such as a cell."""
+    peer = PEER.get()
+    if peer is not None and peer != VISITOR:
+        raise SenderNotAllowed(f"{peer.name} may not {what}")

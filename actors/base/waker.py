@@ -1,0 +1,41 @@
+"""Starts a cell for messages whose pool has none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+
+from aip.errors import NotFound, Refused
+from aip.runtime.cell import Cell
+
+from .process import Process
+
+ROOT = "orchestrator"
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Waker:
+    """Has the orchestrator start a cell for messages to a pool without cells; at most once a second for each address."""
+
+    PAUSE_S = 1.0
+
+    def __init__(self, process: Process, cell: Callable[[], Cell]) -> None:
+        self._process = process
+        self._cell = cell  # Where the messages wait.
+        self._waking: set[str] = set()
+
+    def wake(self, address: str) -> None:
+        if address not in self._waking:
+            self._waking.add(address)
+            self._process.task(self._wake(address))
+
+    async def _wake(self, address: str) -> None:
+        try:
+            await self._process.peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
+            await asyncio.sleep(self.PAUSE_S)
+        except (Refused, NotFound) as refusal:
+            self._cell().router.give_up(address, refusal)
+        finally:
+            self._waking.discard(address)

@@ -1,0 +1,1 @@
+"""The broker: durable messages, queues, topics, approvals and chat."""

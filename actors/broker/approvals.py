@@ -1,0 +1,137 @@
+"""Requests to the broker about work that waits: it takes calls over, lists approvals and questions, and takes decisions.
+
+    decide     the approver's role → audit log, synced → journal, synced → the next attempt
+
+`aip.messaging.approvals` has the rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, NotFound, from_record
+from aip.messaging import Message, NewMessage, State, approvals, views
+from aip.messaging.messages import Progress
+from aip.projects import ProjectStore
+from aip.results.messages import MessageView
+from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
+from aip.runtime.question import decode_answers, encode_answers
+
+from ..base.process import only_clients, rpc
+from ..clients.broker import BrokerClient
+from ..clients.client_cell import sender_of
+from ..ipc.request import handles
+from ..runs.people import roles_of
+
+if TYPE_CHECKING:
+    from .process import Broker, ProjectMessages
+
+
+class BrokerApprovals:
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._book = ProjectStore(broker.site.home)
+        self._deciding = asyncio.Lock()  # Of two decisions at once, only the one that counts is logged.
+        self.methods = {"take_over": rpc(self._take_over)}
+
+    async def _take_over(self, error: Any, answers: bytes, **call: Any) -> MessageView:
+        """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
+        only_clients("hand a call over")
+        broker, record = self._broker, msgspec.convert(error, ErrorRecord)
+        (message,) = await broker.admitted([NewMessage(**call)])
+        if isinstance(message, AIPError):
+            raise message
+        project = broker.project(message.tenant)
+        messages, delivery, now = project.messages, project.delivery, broker.clock()
+        if not (id := messages.known(message)):
+            if approvals.asked_in(record):
+                approvals.check_room(messages)
+            id = message.id
+            delivery.write(*messages.accept(message))
+            delivery.write(messages.move(id, State.WORKING, now, answers=answers))
+            delivery.fail(id, from_record(record))
+        elif (progress := messages.get(id)[1]).state is State.ASKING:
+            known = decode_answers(progress.answers)
+            if (given := known | decode_answers(answers)) != known:
+                delivery.write(messages.answer(id, encode_answers(given), now))
+        await project.journal.durable()
+        delivery.serve(message.line)
+        return views.whole(*messages.get(id))
+
+    @handles(BrokerClient.waiting)
+    async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[dict[str, Any]]:
+        found = []
+        for project in self._broker.projects_of(tenant):
+            for id in (*project.messages.held, *project.messages.asking):
+                message, progress = project.messages.get(id)
+                is_mine = self.is_asked(message, progress, by, role)
+                found.append({**views.waiting(message, progress), "mine": is_mine})
+        return sorted(found, key=lambda one: one["asked_at"])
+
+    def is_asked(self, message: Message, progress: Progress, by: str, role: str) -> bool:
+        """Whether a person may decide the approval, or answer the question, for which a message waits."""
+        if asked := approvals.awaited(progress):
+            return bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
+        return message.sender == sender_of(by)
+
+    @handles(BrokerClient.decide)
+    async def decide(
+        self,
+        id: str,
+        approval: str,
+        approve: bool,
+        by: str,
+        role: str = "",
+        comment: str = "",
+        tenant: str | None = None,
+    ) -> dict[str, Any]:
+        only_clients("decide an approval")
+        broker, decision = self._broker, "approve" if approve else "deny"
+        async with self._deciding:
+            project = self._find(id, tenant)
+            message, progress = project.messages.get(id)
+            asked = approvals.awaited(progress)
+            roles = self._roles(message, asked, by, role) if asked else ()
+            approvals.decide(project.messages, id, approval, approve, by, roles, comment, broker.clock())
+            assert asked is not None
+            detail = {
+                **views.audited(message, asked),
+                "decision": decision,
+                "by": by,
+                "role": "" if by in asked.approvers else approvals.approver(asked, by, roles),
+                "comment": comment[:COMMENT_CHARS_MAX],
+            }
+            await broker.feed.record("approval.decided", id, detail)
+            try:  # It may have expired or been cancelled meanwhile.
+                messages = self._find(id, tenant).messages
+                project.delivery.write(
+                    approvals.decide(messages, id, approval, approve, by, roles, comment, broker.clock())
+                )
+            except AIPError as error:
+                broker.feed.note("approval.void", id, {**detail, "error": error.message})
+                raise
+            state = str(project.messages.get(id)[1].state)
+        await project.journal.durable()
+        project.delivery.serve(message.line)
+        return {"message": id, "approval": approval, "decision": decision, "by": by, "state": state}
+
+    @handles(BrokerClient.approved)
+    async def _approved(self, id: str, digest: str) -> list[str]:
+        found = (one.messages.get(id)[1] for one in self._broker.projects_of(None) if id in one.messages)
+        at_work = (one for one in found if one.state is State.WORKING)
+        return [grant.by for one in at_work for grant in one.approved if grant.digest == digest]
+
+    def _find(self, id: str, tenant: str | None) -> ProjectMessages:
+        for project in self._broker.projects_of(tenant):
+            if id in project.messages:
+                return project
+        raise NotFound(f"there is no message {id[:80]!r}", hint="`aip approve` lists your pending approvals")
+
+    def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:
+        policy, of_call = self._broker.guard.policy, asked.approvers if asked.agent else ()
+        return roles_of(
+            self._book, message.tenant, policy.credentials.owner, policy.members(), by, role, of_call
+        )

@@ -1,0 +1,91 @@
+"""The broker's part of retention (`actors/retention`): what its messages still need, and the end of idle conversations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from aip.ids import is_standing, type_of
+from aip.messaging.chats import Chat
+from aip.messaging.messages import ENDED, Messages, State
+from aip.runtime.conversations import HASH_CHARS, conversation_owner
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER
+
+from ..clients.broker import BrokerClient
+from ..ipc.request import handles
+from ..records.pool import run_of
+
+if TYPE_CHECKING:
+    from .process import ProjectMessages
+
+
+class BrokerExpiry:
+    """A conversation is named by its mark, the hash in its agent's key."""
+
+    def __init__(self, projects: Mapping[str, ProjectMessages]) -> None:
+        self._projects = projects
+
+    @handles(BrokerClient.in_use)
+    async def _in_use(self) -> dict[str, set[str]]:
+        _only_orchestrator()
+        runs, recipients, types = set[str](), set[str](), set[str]()
+        for project in self._projects.values():
+            for message, progress in project.messages.listed():
+                if progress.state is not State.DONE:
+                    types.update(map(type_of, (message.sender, message.recipient)))
+                    recipients.add(_run_of(message.recipient))
+                if progress.state not in ENDED:
+                    runs.update((message.run, _run_of(message.sender), _run_of(message.recipient)))
+            for subscription in project.messages.topics.all():
+                types.add(type_of(subscription.to))
+        return {"runs": runs, "recipients": recipients, "types": types}
+
+    @handles(BrokerClient.idle_chats)
+    async def _idle_chats(self, before_s: float) -> list[str]:
+        _only_orchestrator()
+        return [_mark(chat) for one in self._projects.values() for chat in _idle(one.messages, before_s)]
+
+    @handles(BrokerClient.expire_chats)
+    async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
+        _only_orchestrator()
+        gone = set(marks)
+        for project in list(self._projects.values()):
+            messages = project.messages
+            if idle := [chat for chat in _idle(messages, before_s) if _mark(chat) in gone]:
+                expired = set(map(_mark, idle))
+                ids = [one.id for one, _ in messages.listed() if _mark_of(one.recipient) in expired]
+                project.delivery.write(*map(messages.chats.delete, idle), *map(messages.forget, ids))
+                await project.journal.compact()
+            await project.journal.durable()
+            gone.difference_update(map(_mark, messages.chats.all()))
+        return sorted(gone)
+
+
+def _idle(messages: Messages, before_s: float) -> Iterator[Chat]:
+    """The conversations whose last turn, message and timer had ended by then."""
+    old = [chat for chat in messages.chats.all() if chat.changed_at < before_s and chat.first_open() is None]
+    busy = {
+        _mark_of(address)
+        for message, progress in (messages.listed() if old else ())
+        if progress.state not in ENDED or progress.at >= before_s
+        for address in (message.sender, message.recipient)
+    }
+    return (chat for chat in old if _mark(chat) not in busy)
+
+
+def _mark(chat: Chat) -> str:
+    return chat.key[-HASH_CHARS:]
+
+
+def _mark_of(address: str) -> str:
+    return address.rpartition("+")[2][:HASH_CHARS] if conversation_owner(address) else ""
+
+
+def _run_of(address: str) -> str:
+    return "" if is_standing(address) else run_of(address)
+
+
+def _only_orchestrator() -> None:
+    if (peer := PEER.get()) is not None and peer.name != "orchestrator":
+        raise SenderNotAllowed(f"{peer.name} may not apply retention")

@@ -1,0 +1,289 @@
+"""The broker's checks of a message: its sender, the capability that takes it, and the guard.
+
+The guard judges each message as a call of its sender: when it is accepted, and again before each attempt and each lease. One
+that needs an approval is accepted, and held at its first attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from operator import attrgetter
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+
+from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
+from aip.ids import check_address, is_channel, is_well_known, new_id, project_account, type_of, well_known
+from aip.message import is_message
+from aip.messaging import Message, NewMessage, addressed
+from aip.messaging.addresses import is_url
+from aip.runtime import codec
+from aip.runtime.approval import APPROVED, Grant, label
+from aip.runtime.credential import CredentialInvalid, end_after
+from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.guard import Guard
+from aip.runtime.peer_identity import PEER, VISITOR
+from aip.runtime.placement import Membership, Placement
+
+from ..base.process import Process
+from ..guard.local_policy import LocalPolicy
+from ..guard.principal import PrincipalCheck
+from ..ipc.peers import Peers
+from ..records.deployed_types import TypeRecord, current_types
+from ..records.name_resolution import unknown
+
+REGISTRY = "registry"
+ATTEMPT_S = 3_600.0  # The deadline of one attempt. Longer work belongs in a run.
+TYPES_FOR_S = 1.0
+RECIPIENTS_MAX = 10_000  # Of which it is remembered what follows from their addresses.
+LOOK_EVERY_S = 1.0  # For messages that are due again, or whose lease or pause has ended.
+
+_decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
+_parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
+
+
+class TypeCache:
+    """The descriptions of the deployed types, as the registry had them a moment ago."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self._types: dict[str, TypeRecord] = {}
+        self._read_at = float("-inf")  # Without an answer of the registry.
+        self._tried_at = float("-inf")
+        self._reading = asyncio.Lock()
+
+    async def read(self, recipients: Iterable[str]) -> None:
+        """Read the descriptions of the deployed types again, if they are old or lack that of one of these agents.
+
+        Without the registry the known ones stay: the description of a type never changes.
+        """
+        wanted = {described_type(one) for one in recipients} - {""}
+        if wanted and (self._is_old() or not wanted <= self._types.keys()):
+            await self._read()
+
+    def _is_old(self) -> bool:
+        return time.monotonic() - self._read_at > TYPES_FOR_S
+
+    async def current(self, project: str, name: str) -> TypeRecord:
+        """The newest version of a type by the name that people use for it. Raises `NotFound`."""
+        found = None if self._is_old() else current_types(self._types.values(), project).get(name)
+        if found is None:
+            await self._read()
+            found = current_types(self._types.values(), project).get(name)
+        if found is None:
+            if self._read_at < 0:
+                raise PlatformUnavailable(f"the registry did not answer whether {name[:80]!r} is deployed")
+            raise unknown(name[:80])
+        return found
+
+    async def _read(self) -> None:
+        """Requests that come during one read share the next."""
+        asked_at = time.monotonic()
+        async with self._reading:
+            if self._tried_at > asked_at:
+                return
+            self._tried_at = time.monotonic()
+            try:
+                found = _decode_types(await self._peers.request_with_retry(REGISTRY, "manifests"))
+            except PlatformUnavailable:
+                self._read_at = float("-inf")
+                return
+            self._types = {one.name: one for one in found}
+            self._read_at = time.monotonic()
+
+    def manifest(self, kind: str) -> Mapping[str, Any]:
+        """The description of a type, among those that were read. Raises `NotFound`."""
+        if kind in self._types:
+            return self._types[kind].manifest
+        if self._read_at < 0:
+            raise PlatformUnavailable(f"the registry did not answer whether {kind!r} is deployed")
+        if is_well_known(kind):  # Its first message deploys it.
+            return {"type": kind, "open_ended": True, "capabilities": {}}
+        raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
+
+    async def streams(self, message: Message) -> bool:
+        """Whether the agent's answer comes in parts."""
+        kind = type_of(message.recipient)
+        if kind not in self._types:  # A type's description never changes.
+            await self.read([message.recipient])
+        return bool(self.manifest(kind)["capabilities"].get(message.capability, {}).get("kind") == "stream")
+
+
+class BrokerGuard:
+    """`placement` is that of the broker's present client cell."""
+
+    def __init__(self, broker: Process, types: TypeCache) -> None:
+        self._broker = broker
+        self._types = types
+        self.placement = Placement(Membership(epoch=0))
+        self.policy = LocalPolicy(
+            broker.site.home,
+            broker.feed.note,
+            lambda agent: self.placement.isolation(agent),  # noqa: PLW0108 - the placement is replaced
+            known=lambda agent: self.placement.known(agent),  # noqa: PLW0108
+            level=broker.kill_check.level,
+            epoch=broker.kill_check.epoch,
+            clock=broker.clock,
+        )
+
+    async def open(self) -> None:
+        kill_check = self._broker.kill_check
+        await self.policy.open()
+        self._broker.task(self.policy.follow())
+        principal = PrincipalCheck(self.policy.credentials, kill_check.credential)
+        self._guard = Guard(kill_check, again=(principal, self.policy.check))
+
+    def admit(self, given: Sequence[NewMessage]) -> list[Message | AIPError]:
+        """Check what the present peer sends: each message as its recipient takes it, or the error that refuses it."""
+        checked: list[Message | AIPError] = []
+        for _, group in itertools.groupby(given, _parties):
+            alike = list(group)
+            first = alike[0]
+            try:
+                self._check_sender(first.sender, first.run, first.budget, first.tenant)
+                _known_address(first.recipient)
+                checked += self.checked(alike)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to these messages alone
+                if isinstance(error, SenderNotAllowed):
+                    self._note_refusal(first, error)
+                checked += [_typed(error)] * len(alike)
+        return checked
+
+    def checked(self, alike: Sequence[NewMessage]) -> list[Message | AIPError]:
+        """As `admit`, for messages that have the same `_parties` and whose sender is proven."""
+        sender, recipient, tenant, credential, budget, run = _parties(alike[0])  # One copy in memory for all.
+        kind, judged = described_type(recipient), judged_recipient(recipient, tenant)
+        now, rng = self._broker.clock(), self._broker.rng
+        checked: list[Message | AIPError] = []
+        for given in alike:
+            try:
+                capability, payload = given.capability, given.content
+                content = codec.decode(payload)
+                is_whole = not given.work and is_message(content)
+                cancels = given.timer is not None and given.timer.cancels
+                if given.work:
+                    self._types.manifest(kind)
+                elif kind and not cancels:
+                    capability, arguments = addressed(self._types.manifest(kind), capability, content)
+                    payload = codec.encode(arguments, self._broker.site.limits)
+                made = Message(
+                    given.id or new_id("m", now, rng),
+                    sender,
+                    recipient,
+                    capability,
+                    payload,
+                    now,
+                    given.key,
+                    given.work,
+                    tenant,
+                    credential,
+                    budget,
+                    run,
+                    content.get("conversation", "") if is_whole else given.conversation,
+                    (given.content,) if is_whole else (),
+                    timer=given.timer,
+                )
+                if not cancels:
+                    try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
+                        self._check(made, judged, credential, now)
+                    except ApprovalNeeded:
+                        pass
+                checked.append(made)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer to this message alone
+                checked.append(_typed(error))
+        return checked
+
+    def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
+        """A new credential for an attempt, for which the guard has checked the message again. Raises what refuses it."""
+        now = self._broker.clock()
+        credential = self.policy.credentials.renewed(message.credential, end_after(now + ATTEMPT_S))
+        self._check(message, judged_recipient(message.recipient, message.tenant), credential, now, approved)
+        return credential
+
+    def holds_back(self, message: Message) -> bool:
+        """Whether a kill order lets the message wait, as in the mailbox of an agent."""
+        now, judged = self._broker.clock(), judged_recipient(message.recipient, message.tenant)
+        return self._guard.fence.waits(_envelope(message, judged, "", now), now)
+
+    def _check_sender(self, sender: str, run: str, budget: str, tenant: str) -> None:
+        """A cell sends for the agents of its pool, a client outside of runs; both pay as for a call (B3).
+
+        Raises `SenderNotAllowed`.
+        """
+        peer = PEER.get()
+        if peer is None:
+            return
+        if run if peer == VISITOR else not self.placement.hosts(peer.name, sender):
+            raise SenderNotAllowed(f"{peer.name} may not send as {sender}{f' for {run}' if run else ''}")
+        if budget and budget.partition("/")[0] not in (run, project_account(tenant)):
+            raise SenderNotAllowed(
+                f"{sender} would pay from {budget}, which is not an account of its run or project"
+            )
+
+    def _check(
+        self, message: Message, judged: str, credential: str, now: float, approved: Sequence[Grant] = ()
+    ) -> None:
+        """The guard, as where the sender is. Raises what refuses the message."""
+        envelope = _envelope(message, judged, credential, now)
+        if approved:
+            envelope = msgspec.structs.replace(envelope, labels=((APPROVED, label(approved)),))
+        if (refusal := self._guard.arrives(envelope, now)) is not None:
+            if not isinstance(refusal, ApprovalNeeded):
+                self._note_refusal(message, refusal)
+            raise refusal
+
+    def _note_refusal(self, message: Message | NewMessage, refusal: AIPError) -> None:
+        detail = {"code": refusal.code, "id": message.id, "run": message.run, "sender": message.sender}
+        if message.tenant:
+            detail["tenant"] = message.tenant
+        if message.credential:
+            with suppress(CredentialInvalid):  # It proves no person.
+                detail["person"] = self.policy.credentials.verify(message.credential).claims.person
+        self._broker.feed.note("message.refused", message.recipient, detail)
+
+
+def _envelope(message: Message, judged: str, credential: str, now: float) -> Envelope:
+    """A message as the guard judges it."""
+    return Envelope(
+        message.id,
+        Kind.CALL,
+        message.sender,
+        judged,
+        message.capability,
+        message.payload,
+        deadline=now + ATTEMPT_S,
+        run=message.run,
+        credential=credential,
+        tenant=message.tenant,
+    )
+
+
+def _typed(error: Exception) -> AIPError:
+    return error if isinstance(error, AIPError) else from_record(to_record(error))
+
+
+_known_address = lru_cache(RECIPIENTS_MAX)(check_address)
+
+
+@lru_cache(RECIPIENTS_MAX)
+def described_type(recipient: str) -> str:
+    """The type of agents whose description says what the recipient takes; "" for a queue, a topic and a URL."""
+    return "" if is_channel(recipient) or is_url(recipient) else type_of(recipient)
+
+
+@lru_cache(RECIPIENTS_MAX)
+def judged_recipient(recipient: str, tenant: str) -> str:
+    """The recipient as the guard judges it: a queue, a topic and a URL are like an agent of the project."""
+    if is_url(recipient):
+        return f"{well_known('webhook', tenant)}/{urlsplit(recipient).hostname}"
+    if is_channel(recipient):
+        kind, name = recipient.split("/")
+        return f"{well_known(kind, tenant)}/{name}"
+    return recipient

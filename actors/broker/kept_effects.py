@@ -1,0 +1,184 @@
+"""Effects that the broker keeps until their receivers take them (`aip/governance/effects/keeping.py`).
+
+    effect gateway    keep        → a message to `effects/CONNECTOR`, in the journal; fsync before the answer
+    broker            send_kept   → the effect gateway, which alone has connectors and secrets
+
+A kept effect is a message of its agent. So those of one agent through one connector leave in order, people see them, cancel them
+and send them again with `aip messages`, and a restarted broker goes on with them. While a receiver cannot be reached, `AT_ONCE`
+effects try, and all others wait behind them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, Killed, PlatformUnavailable, to_record
+from aip.governance.effects.connector import ConnectorBusy, KeyedSemaphore
+from aip.governance.effects.keeping import KeptEffect, NotTaken, key_reused
+from aip.governance.effects.request_auth import Stamp
+from aip.messaging import Message
+from aip.runtime.backoff import Backoff
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER
+from aip.telemetry.metrics import Measure
+
+from ..base.process import rpc
+from ..clients.broker import BrokerClient, Offer
+from ..ipc.request import handlers_of, handles
+
+if TYPE_CHECKING:
+    from .process import Broker, ProjectMessages
+
+ROOT, GATEWAY = "orchestrator", "effects"
+EFFECTS = "effects"  # `effects/CONNECTOR` is the recipient of what is kept.
+AT_ONCE = 4  # Through one connector: a receiver that is back is not flooded by all its senders.
+BACKOFF = Backoff(initial_s=0.5, max_s=15.0)  # While a receiver cannot be reached.
+LOOK_EVERY_S = 1.0  # For kill orders that are lowered: shared memory wakes nobody.
+
+_encode = msgspec.msgpack.Encoder().encode
+_kept = msgspec.msgpack.Decoder(KeptEffect)
+
+
+class KeptEffects:
+    """The part of the broker that keeps effects."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        project: Callable[[str], ProjectMessages],
+        projects: Mapping[str, ProjectMessages],
+        accept: Callable[[Sequence[Message]], Awaitable[Sequence[str | AIPError]]],
+    ) -> None:
+        """`project` makes the messages of a project that has none yet. `accept` journals new messages and has them sent."""
+        self._broker = broker
+        self._project = project
+        self._projects = projects
+        self._accept = accept
+        self._places = KeyedSemaphore(AT_ONCE)
+        self._away: dict[str, str] = {}  # Recipients that cannot be reached, and why.
+        self._has_gateway = False
+        broker.methods.update(handlers_of(self), kept=rpc(self._list))
+
+    @handles(BrokerClient.keep)
+    async def _keep(self, offers: list[Offer]) -> list[bool | ErrorRecord]:
+        peer = PEER.get()
+        if peer is not None and peer.name != GATEWAY:
+            raise SenderNotAllowed(f"{peer.name} does not queue effects")
+        ids: list[str] = []  # "" for an effect that may be sent now.
+        offered: dict[str, Message] = {}
+        for offer in offers:
+            message = self._message(offer)
+            if offer.may_leave and not self._must_wait(message):
+                ids.append("")
+                continue
+            if offer.away:
+                self._away.setdefault(message.recipient, offer.away)
+            ids.append(message.id)
+            offered.setdefault(message.id, message)
+        known = {id: first for id, one in offered.items() if (first := self._known(one)) is not None}
+        fresh = [one for id, one in offered.items() if id not in known]
+        kept = dict(zip((one.id for one in fresh), await self._accept(fresh), strict=True))
+        for id, first in known.items():  # The agent repeats it, or a crash has cut off the first answer.
+            await self._project(first.tenant).journal.durable()
+            effect = _kept.decode(offered[id].payload)
+            if effect.request != _kept.decode(first.payload).request:
+                kept[id] = key_reused(effect.stamp)
+        refused = {id: to_record(one) for id, one in kept.items() if isinstance(one, AIPError)}
+        return [refused.get(id, bool(id)) for id in ids]
+
+    def _message(self, offer: Offer) -> Message:
+        effect = _kept.decode(offer.effect)
+        stamp = effect.stamp
+        return Message(
+            id=effect.id,
+            sender=stamp.agent,
+            recipient=f"{EFFECTS}/{stamp.connector}",
+            capability="",
+            payload=offer.effect,
+            accepted_at=self._broker.clock(),
+            tenant=stamp.tenant,
+            credential=offer.credential,
+            run=stamp.run,
+            keep_s=effect.keep_s,
+        )
+
+    def _known(self, message: Message) -> Message | None:
+        messages = self._project(message.tenant).messages
+        return messages.get(message.id)[0] if message.id in messages else None
+
+    def _must_wait(self, message: Message) -> bool:
+        """Whether an effect is here already, would overtake others of its agent, or has a receiver that is known to be away."""
+        is_first = self._project(message.tenant).messages.head(message.line) is None
+        return not is_first or self._known(message) is not None or message.recipient in self._away
+
+    def _count(self) -> Counter[str]:
+        """The number of kept effects by connector."""
+        found: Counter[str] = Counter()
+        for project in self._projects.values():
+            for recipient, count in project.messages.waiting().items():
+                kind, _, connector = recipient.partition("/")
+                if kind == EFFECTS:
+                    found[connector] += count
+        return found
+
+    def measures(self) -> Iterable[Measure]:
+        return (Measure("aip_effects_kept", count, connector) for connector, count in self._count().items())
+
+    async def _list(self) -> dict[str, dict[str, Any]]:
+        """The number of kept effects by connector, and why its receiver cannot be reached, if so."""
+        return {
+            connector: {"kept": count, "away": self._away.get(f"{EFFECTS}/{connector}", "")}
+            for connector, count in self._count().items()
+        }
+
+    async def send(self, message: Message) -> None:
+        """Send a kept effect, as soon as its receiver can be reached. Raises the error that ended the attempt."""
+        effect, failures = _kept.decode(message.payload), 0
+        request = _encode((effect, message.credential))
+        if (
+            pause_s := min(effect.not_before, message.accepted_at + message.keep_s) - self._broker.clock()
+        ) > 0:
+            await asyncio.sleep(pause_s)
+        await self._released(effect.stamp)
+        async with self._places.acquire(message.recipient):
+            while True:
+                if self._broker.clock() >= message.accepted_at + message.keep_s:
+                    raise NotTaken(f"not sent: {self._away.get(message.recipient, 'its time is over')}")
+                try:
+                    await self._ask_gateway(request)
+                except NotTaken as error:
+                    if not error.details.get("away"):
+                        self._away.pop(message.recipient, None)
+                        raise
+                    self._away[message.recipient] = error.message
+                except ConnectorBusy as error:
+                    await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
+                    continue
+                except Killed:
+                    if not self._broker.kill_check.waits(effect.stamp.as_envelope(), self._broker.clock()):
+                        raise
+                    raise PlatformUnavailable("a kill order holds it back") from None
+                else:
+                    self._away.pop(message.recipient, None)
+                    return
+                failures += 1
+                await asyncio.sleep(BACKOFF.pause_s(failures, self._broker.rng))
+
+    async def _ask_gateway(self, request: bytes) -> None:
+        """Have the effect gateway send an effect. It is started by its first use."""
+        if not self._has_gateway:
+            await self._broker.peers.request_with_retry(ROOT, "want_effects")
+        self._has_gateway = False
+        await self._broker.peers.request_with_retry(GATEWAY, "send_kept", request)
+        self._has_gateway = True
+
+    async def _released(self, stamp: Stamp) -> None:
+        """Wait while a kill order holds the effect back, as messages in a mailbox do."""
+        envelope = stamp.as_envelope()
+        while self._broker.kill_check.waits(envelope, self._broker.clock()):  # noqa: ASYNC110 - as `LOOK_EVERY_S` says
+            await asyncio.sleep(LOOK_EVERY_S)

@@ -1,0 +1,312 @@
+"""Requests of people and protocols to the broker: they read, answer and cancel messages, and use queues, topics and webhooks.
+
+A `tenant` of None is the platform's owner, who sees all projects. With a `sender`, the messages of others are not found.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import AIPError, NotFound, UsageError
+from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
+from aip.messaging import NewMessage, Webhook, queues, views
+from aip.messaging.addresses import is_url
+from aip.messaging.topics import Subscription
+from aip.results.messages import MessageRow, MessageView
+from aip.runtime import codec
+from aip.runtime.conversations import is_of
+from aip.runtime.question import encode_answers
+
+from ..base.process import rpc
+from ..clients.broker import BrokerClient
+from ..clients.client_cell import sender_of
+from ..ipc.request import handles
+from .guard import LOOK_EVERY_S
+
+if TYPE_CHECKING:
+    from .process import Broker, ProjectMessages
+
+LISTED_MAX = 1_000
+WAIT_S = 5.0  # Of one request for a message that does not change: less than a client tries to reach the next broker.
+
+
+class BrokerRequests:
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self.methods = {"exchange": rpc(self._exchange)}
+
+    async def _exchange(
+        self, wait: bool = True, webhook: dict[str, Any] | None = None, **message: Any
+    ) -> MessageView:
+        """Accept a message as `Broker.accept` does, and return it; with `wait` when it has ended or asks, or after `WAIT_S`.
+
+        `webhook` has the arguments of `_add_webhook`. Where it may not be there, the message is not accepted.
+        """
+        tenant = message.get("tenant", "")
+        if webhook:
+            await self._broker.webhook_sender.check(tenant, webhook["url"])
+        (id,) = await self._broker.accept([NewMessage(**message)])
+        if isinstance(id, AIPError):
+            raise id
+        if webhook:
+            await self._add_webhook(id, tenant=tenant, **webhook)
+        return await (self._settled(id, tenant) if wait else self._show(id, tenant))
+
+    def _find(self, id: str, tenant: str | None, sender: str = "") -> ProjectMessages:
+        """Raises `NotFound`, also for a message of another project, or of another sender than this one."""
+        projects = self._broker.projects_of(tenant)
+        found = next((one for one in projects if id in one.messages), None)
+        if found is None or sender not in ("", found.messages.get(id)[0].sender):
+            raise NotFound(f"there is no message {id[:80]!r}", hint="see `aip messages list`")
+        return found
+
+    @handles(BrokerClient.messages)
+    async def _list(
+        self, tenant: str | None = None, state: str = "", limit: int = LISTED_MAX
+    ) -> list[MessageRow]:
+        found = [
+            views.listed(message, progress)
+            for project in self._broker.projects_of(tenant)
+            for message, progress in itertools.islice(project.messages.listed(state), min(limit, LISTED_MAX))
+        ]
+        return sorted(found, key=lambda one: one["accepted_at"], reverse=True)[:limit]
+
+    @handles(BrokerClient.message)
+    async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
+        return views.whole(*self._find(id, tenant, sender).messages.get(id))
+
+    @handles(BrokerClient.settled)
+    async def _settled(
+        self, id: str, tenant: str | None = None, sender: str = "", wait_s: float = WAIT_S
+    ) -> MessageView:
+        await self._find(id, tenant, sender).updates.settled(id, min(wait_s, WAIT_S))
+        return await self._show(id, tenant)
+
+    @handles(BrokerClient.sent)
+    async def _sent(
+        self,
+        sender: str,
+        tenant: str | None = None,
+        type: str = "",
+        conversation: str = "",
+        states: Sequence[str] = (),
+        since: float = 0.0,
+        before: tuple[float, str] | None = None,
+        limit: int = LISTED_MAX,
+    ) -> dict[str, Any]:
+        found = [
+            (message, progress)
+            for project in self._broker.projects_of(tenant)
+            for message, progress in project.messages.of_sender(sender)
+            if progress.at >= since
+            and (not type or base_type(message.recipient) == type)
+            and (not conversation or message.conversation == conversation)
+            and (not states or progress.state in states)
+        ]
+        found.sort(key=lambda one: (one[1].at, one[0].id), reverse=True)
+        later = found if before is None else [one for one in found if (one[1].at, one[0].id) < tuple(before)]
+        shown = [views.whole(*one) for one in later[: min(limit, LISTED_MAX)]]
+        return {"messages": shown, "total": len(found), "more": len(later) > len(shown)}
+
+    @handles(BrokerClient.watch)
+    async def _watch(self, id: str, tenant: str | None = None, sender: str = "") -> dict[str, Any]:
+        project = self._find(id, tenant, sender)
+        parts = [codec.decode(part) for part in project.updates.parts(id)]
+        return {
+            **views.whole(*project.messages.get(id)),
+            "parts": parts,
+            "number": project.updates.position(id),
+        }
+
+    @handles(BrokerClient.updates)
+    async def _updates(
+        self, id: str, after: int, tenant: str | None = None, sender: str = ""
+    ) -> list[dict[str, Any]]:
+        project = self._find(id, tenant, sender)
+        found = await project.updates.after(id, after, WAIT_S)
+        message = project.messages.get(id)[0] if id in project.messages else None
+        return [
+            {
+                "number": one.number,
+                "message": views.whole(message, one.progress) if message and one.progress else None,
+                "text": one.text,
+                "part": codec.decode(one.part) if one.part else None,
+            }
+            for one in found
+        ]
+
+    @handles(BrokerClient.cancel)
+    async def _cancel(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
+        project = self._find(id, tenant, sender)
+        project.delivery.cancel(id)
+        await project.journal.durable()
+        return await self._show(id, tenant)
+
+    @handles(BrokerClient.retry)
+    async def _retry(self, id: str, tenant: str | None = None, budget: str = "") -> MessageView:
+        again = self._find(id, tenant).messages.again(id, self._broker.clock(), self._broker.rng, budget)
+        (made,) = await self._broker.keep([again])
+        if isinstance(made, AIPError):
+            raise made
+        return await self._show(made, tenant)
+
+    @handles(BrokerClient.answer)
+    async def _answer(
+        self,
+        id: str,
+        answers: dict[str, Any],
+        tenant: str | None = None,
+        sender: str = "",
+        said: Sequence[Any] = (),
+        wait: bool = False,
+    ) -> MessageView:
+        project = self._find(id, tenant, sender)
+        known = project.messages.get(id)[1].answers
+        given = {**(codec.decode(known) if known else {}), **answers}
+        written = [project.messages.answer(id, encode_answers(given), self._broker.clock())]
+        if said:
+            written.append(project.messages.say(id, *map(codec.encode, said)))
+        project.delivery.write(*written)
+        await project.journal.durable()
+        project.delivery.serve(project.messages.get(id)[0].line)
+        return await (self._settled(id, tenant) if wait else self._show(id, tenant))
+
+    @handles(BrokerClient.erase_conversations)
+    async def _erase_conversations(self, person: str, tenant: str) -> int:
+        project = self._broker.project(tenant)
+        ids = [
+            message.id
+            for message, _ in project.messages.listed()
+            if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
+        ]
+        chats = project.messages.chats
+        project.delivery.write(*map(chats.delete, chats.of(sender_of(person))))
+        await project.delivery.erase(ids)
+        await project.journal.compact()
+        return len(ids)
+
+    # Queues and topics ----------------------------------------------------------------------------------------------
+
+    @handles(BrokerClient.take)
+    async def _take(
+        self,
+        queue: str,
+        count: int = 1,
+        lease_s: float = queues.LEASE_S,
+        wait_s: float = 0.0,
+        tenant: str = "",
+    ) -> list[dict[str, Any]]:
+        project, until = self._broker.project(tenant), time.monotonic() + min(wait_s, WAIT_S)
+        while True:
+            now = self._broker.clock()
+            project.delivery.write(*queues.overdue(project.messages, now, self._broker.rng))
+            found = queues.take(project.messages, queue, count, lease_s, now, self._broker.rng)
+            taken = [id for id, record in found.items() if self._hand_out(project, id, record)]
+            if taken or time.monotonic() >= until:
+                break
+            await project.change(min(LOOK_EVERY_S, until - time.monotonic()))
+        await project.journal.durable()
+        return [views.taken(*project.messages.get(id)) for id in taken]
+
+    def _hand_out(self, project: ProjectMessages, id: str, lease: tuple[int, bytes]) -> bool:
+        """Lease a message to a consumer, unless a kill order holds it back, or the guard refuses it now."""
+        message, progress = project.messages.get(id)
+        if self._broker.guard.holds_back(message):
+            return False
+        project.delivery.write(lease)
+        try:
+            self._broker.guard.renewed(message, progress.approved)
+        except AIPError as refusal:
+            project.delivery.fail(id, refusal)
+            return False
+        return True
+
+    @handles(BrokerClient.settle)
+    async def _settle(self, id: str, lease: str, error: str = "", tenant: str | None = None) -> MessageView:
+        project = self._find(id, tenant)
+        project.delivery.write(
+            queues.settle(project.messages, id, lease, error, self._broker.clock(), self._broker.rng)
+        )
+        await project.journal.durable()
+        return await self._show(id, tenant)
+
+    @handles(BrokerClient.subscribe)
+    async def _subscribe(
+        self, topic: str, to: str, capability: str = "", by: str = "", tenant: str = ""
+    ) -> dict[str, Any]:
+        if is_url(to):
+            await self._broker.webhook_sender.check(tenant, to)
+        elif type_of(to) != QUEUE:
+            await self._broker.types.read([check_address(to)])
+            self._broker.types.manifest(type_of(to))
+        project, wanted = (
+            self._broker.project(tenant),
+            Subscription(check_name(topic, TOPIC), to, capability, by),
+        )
+        project.delivery.write(*project.messages.topics.subscribe(wanted))
+        await project.journal.durable()
+        return msgspec.structs.asdict(wanted)
+
+    @handles(BrokerClient.unsubscribe)
+    async def _unsubscribe(self, topic: str, to: str, tenant: str = "") -> None:
+        project = self._broker.project(tenant)
+        if not (written := project.messages.topics.unsubscribe(topic, to)):
+            raise NotFound(f"{to} has not subscribed to {topic}", hint="see `aip messages subscriptions`")
+        project.delivery.write(*written)
+        await project.journal.durable()
+
+    @handles(BrokerClient.subscriptions)
+    async def _subscriptions(self, topic: str = "", tenant: str = "") -> list[dict[str, Any]]:
+        found = self._broker.project(tenant).messages.topics
+        return [msgspec.structs.asdict(one) for one in (found.of(topic) if topic else found.all())]
+
+    # Webhooks -------------------------------------------------------------------------------------------------------
+
+    @handles(BrokerClient.add_webhook)
+    async def _add_webhook(
+        self,
+        id: str,
+        url: str,
+        form: str = "messages",
+        config: dict[str, Any] | None = None,
+        webhook: str = "",
+        tenant: str | None = None,
+        sender: str = "",
+    ) -> dict[str, Any]:
+        project = self._find(id, tenant, sender)
+        await self._broker.webhook_sender.check(project.messages.get(id)[0].tenant, url)
+        made = Webhook(
+            id, webhook or new_id("w", self._broker.clock(), self._broker.rng), url, form, config or {}
+        )
+        project.delivery.write(project.messages.webhooks.add(made, self._broker.clock()))
+        project.notifications.wake()
+        await project.journal.durable()
+        return views.webhook(made)
+
+    @handles(BrokerClient.webhooks)
+    async def _webhooks(self, id: str, tenant: str | None = None, sender: str = "") -> list[dict[str, Any]]:
+        return [views.webhook(one) for one in self._find(id, tenant, sender).messages.webhooks.of(id)]
+
+    @handles(BrokerClient.remove_webhook)
+    async def _remove_webhook(
+        self, id: str, webhook: str, tenant: str | None = None, sender: str = ""
+    ) -> dict[str, Any]:
+        project = self._find(id, tenant, sender)
+        found = project.messages.webhooks.get(f"{id}/{webhook}")
+        if found is None:
+            raise NotFound(f"message {id} has no webhook {webhook[:80]!r}")
+        project.delivery.write(project.messages.webhooks.remove(found))
+        await project.journal.durable()
+        return views.webhook(found)
+
+
+def check_name(address: str, kind: str) -> str:
+    """Return the address of a queue or topic, or raise `UsageError`."""
+    if type_of(check_address(address)) != kind:
+        raise UsageError(f"not a {kind}: {address[:80]!r}", hint=f"write {kind}/NAME")
+    return address

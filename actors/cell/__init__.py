@@ -1,0 +1,1 @@
+"""A cell: the process that hosts agents."""

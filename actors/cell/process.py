@@ -1,0 +1,354 @@
+"""The process of a cell (`aip/runtime/cell.py`), with the agents of one pool.
+
+It implements the cell's ports: frames over `Peers`, checkpoints in the shard, the registry behind a short cache. All agents of
+one process are of one version of one code, whose folder is on its import path.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError
+from aip.identity.reputation import Bounds
+from aip.ids import is_well_known, project_of_pool
+from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
+from aip.orchestration.budget import BudgetCheck
+from aip.runtime.activation import AgentType
+from aip.runtime.cell import Cell
+from aip.runtime.context_propagation import contain
+from aip.runtime.drain import CellDrain, Step, Work
+from aip.runtime.executor import executor_of
+from aip.runtime.guard import Check, Guard, Permit
+from aip.runtime.peer_identity import PeerIdentity
+from aip.runtime.placement import Membership, Placement
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.trial import Tally
+from aip.telemetry.metrics import Measure
+
+from ..base.metrics import cell_measures
+from ..base.process import Process, rpc
+from ..base.run_log import capture
+from ..base.waker import Waker
+from ..clients.checkpoints import SHARD, ShardCheckpoints
+from ..clients.effects import StampedEffects
+from ..clients.ledger import LedgerClient
+from ..clients.quota import AgentQuota
+from ..clients.resolver import REGISTRY, RegistryResolver
+from ..clients.steps import ShardSteps
+from ..guard.local_policy import LocalPolicy
+from ..guard.principal import PrincipalCheck
+from ..ipc.peers import PeerTransport
+from ..records.membership import adopt
+from ..records.pool import PoolSpec, is_sandboxed
+from .watchdog import Watchdog
+
+ROOT = "orchestrator"
+REPORT_EVERY_S = 1.0
+REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
+FLUSH_S = (
+    4.0  # For the last answers and hand-overs: a first frame to another node can take more than a second.
+)
+LISTED_MAX = 10_000
+
+_encode = msgspec.msgpack.Encoder().encode
+_beaten = msgspec.msgpack.Decoder(tuple[bool, Bounds | None])
+
+
+def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:
+    """The guard of a cell, with its checks in order: kill, principal, breaker, policy, budget.
+
+    Principal and policy check the messages of other cells again, whose guards may have been patched.
+    """
+    breakers = Breakers(BreakerConfig(), process.rng)
+    principal = PrincipalCheck(policy.credentials, process.kill_check.credential)
+    checks: list[Check | Permit] = [
+        principal,
+        BreakerCheck(breakers),
+        policy.check,
+        BudgetCheck(ledger.leases),
+    ]
+    return Guard(process.kill_check, checks, again=(principal, policy.check)), breakers
+
+
+def _holds(condition: str, arguments: Any) -> bool:
+    from aip.orchestration.conditions import holds  # Few agents have a condition, and need its engine.
+
+    return holds(condition, arguments)
+
+
+class CellProcess(Process):
+    role = "cell"
+    waits_for_replicas = False
+
+    def __init__(self, site: Any, name: str, generation: int, pool: PoolSpec) -> None:
+        super().__init__(site, name, generation)
+        self.pool = pool
+        self._joined = asyncio.Event()
+
+    async def opened(self) -> None:
+        # For `Home.find` in agents. Neither an external Ray nor another node has it, and ~/.aip may be another platform's.
+        os.environ["AIP_HOME"] = self.site.root
+        if not self.site.is_control:
+            self._ask_control_for_secrets()
+        self._code_root = await self._here(self.pool.code_root)
+        if self._code_root and self._code_root not in sys.path:
+            sys.path.insert(0, self._code_root)
+        limits = self.site.limits
+        self.placement = Placement(Membership(epoch=0))
+        self.peers.where = self.placement.node
+        self.ledger = LedgerClient(self.peers, f"{self.name}#{self.generation}")
+        self.waker = Waker(self, lambda: self.cell)
+        self.policy = LocalPolicy(
+            self.site.home,
+            self.feed.note,
+            self.placement.isolation,
+            known=self.placement.known,
+            budget=self.ledger.left,
+            level=self.kill_check.level,
+            epoch=self.kill_check.epoch,
+            clock=self.clock,
+        )
+        await self.policy.open()
+        guard, self.breakers = guard_of(self, self.policy, self.ledger)
+        self.quota = (
+            AgentQuota(self.peers, self.name, lambda: self.cell.host.agents)
+            if project_of_pool(self.pool.pool)
+            else None
+        )
+        resolver = RegistryResolver(self.peers, self.rng)
+        self.cell = Cell(
+            self.name,
+            self.generation,
+            types=await self._made(self.pool.types, self.pool.configs),
+            locator=self.placement,
+            transport=PeerTransport(self.peers),
+            checkpoints=ShardCheckpoints(self.peers),
+            audit=self.feed,
+            guard=guard,
+            clock=self.clock,
+            rng=self.rng,
+            executor=executor_of(limits),
+            resolver=resolver,
+            budgets=self.ledger,
+            effects=StampedEffects(
+                self.peers,
+                self.site.home,
+                self.name,
+                self.generation,
+                self.kill_check.epoch,
+                self.kill_check,
+                self.clock,
+                names=lambda agent: self.placement.known(agent).names,
+                left=self.policy.left,
+                reputation=self.policy.reputation_of,
+            ),
+            credentials=self.policy.credentials,
+            labels=self.policy,
+            steps=ShardSteps(self.peers, SHARD),
+            holds=_holds,
+            quota=self.quota,
+            wake=self.waker.wake,
+            limits=limits,
+        )
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(
+            executor_of(limits)
+        )  # Of `asyncio.to_thread`, whose calls may be given up as well.
+        contain(loop)
+        self.cell.start()
+        self._cell_drain = CellDrain(self.cell)
+        capture(self.site.home.runs, self.clock)
+        self.watchdog = Watchdog(self.page, limits.loop_warn_s, limits.loop_fatal_s, self._blocked)
+        self.methods.update(
+            deliver=self._deliver,
+            membership=self._membership,
+            agents=rpc(self._agents),
+            agent=rpc(self._agent),
+            release_run=rpc(self._release_run),
+            forget_plan=rpc(resolver.forget_plan),
+            retire=rpc(self._retire),
+            count=rpc(self._count),
+            types=rpc(self._types),
+            breakers=rpc(self._open_circuits),
+            overrun=rpc(self._overrun),
+            drain=rpc(self._drain),
+        )
+        self.task(self._report())
+        self.task(self.policy.follow())
+        if self.quota is not None:
+            self.task(self.quota.keep())
+
+    def _ask_control_for_secrets(self) -> None:
+        # Imported late: most platforms have one node, and their cells need no cryptography.
+        from aip import secret
+
+        from ..ipc.platform_keys import prover_of
+        from ..nodes.secrets import ControlSecrets
+
+        identity = PeerIdentity(self.name, self.generation)
+        secret.elsewhere = ControlSecrets(prover_of(self.site.home, identity), self.clock)
+
+    def places(self) -> tuple[str, ...]:
+        return (*super().places(), f"pool:{self.pool.pool}")
+
+    def counts(self) -> tuple[int, int, int, int]:
+        self.watchdog.beat()
+        host = self.cell.host
+        # Of busy agents only: an idle one has no mail.
+        waiting = sum(len(turn.activation.mailbox) for turn in host.turns.values())
+        return len(host.agents), len(host.turns), waiting, len(self.cell.calls)
+
+    def measures(self) -> Iterable[Measure]:
+        return cell_measures(self.cell, self.breakers)
+
+    async def _deliver(self, frame: bytes) -> bytes:
+        if not self._joined.is_set():
+            await self._joined.wait()  # Without a membership this cell would not know what it owns.
+        return await self.cell.receive(frame)
+
+    async def _membership(self, payload: bytes) -> bytes:
+        if adopt(self.placement, self.cell, payload):
+            self._joined.set()
+        return b""
+
+    def _blocked(self, agent: str, where: str, silent_s: float) -> None:
+        self.feed.note("agent.blocked_loop", agent, {"where": where, "seconds": round(silent_s, 2)})
+
+    async def _report(self) -> None:
+        """The heartbeat: renews this cell's leases in the registry, and reports its load to the orchestrator."""
+        known: set[str] = set()
+        reputation = 0  # The revision of the reputations that the policy uses.
+        while True:
+            live = set(self.cell.host.agents)
+            beat = {
+                "cell": self.name,
+                "generation": self.generation,
+                "types": sorted(self.pool.types),
+                "started": sorted(live - known)[:LISTED_MAX],
+                "stopped": sorted(known - live)[:LISTED_MAX],
+                "whole": not known,
+                "reputation": reputation,
+            }
+            try:
+                is_known, bounds = _beaten.decode(await self.peers.request(REGISTRY, "beat", _encode(beat)))
+                known = live if is_known else set()
+                if bounds is not None:
+                    reputation = bounds.revision
+                    self.placement.rate(bounds.table)
+                load = {"cell": self.name, "agents": len(live), "turns": len(self.cell.host.turns)}
+                epoch = msgspec.msgpack.decode(await self.peers.request(ROOT, "load", _encode(load)))
+                if epoch > self.placement.epoch:
+                    await self._membership(await self.peers.request(ROOT, "membership"))
+            except (AIPError, NotSent, CellLost):
+                known = set()  # Its successor knows nothing: report everything again.
+            await asyncio.sleep(REPORT_EVERY_S)
+
+    async def _types(self, types: dict[str, str], configs: dict[str, dict[str, Any]]) -> None:
+        """Add agent types of the code that this cell hosts."""
+        for name, kind in (await self._made(types, configs)).items():
+            self.cell.host.types.setdefault(name, kind)
+
+    async def _made(
+        self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]
+    ) -> dict[str, AgentType]:
+        made = {}
+        for name, entry in types.items():
+            config = dict(configs.get(name, {}))
+            if is_sandboxed(entry):
+                config["code_root"] = await self._here(config["code_root"])
+            made[name] = AgentType(name, entry, self._code_root, config=config)
+        return made
+
+    async def _here(self, code_root: str) -> str:
+        """The folder on this node of code that is stored on the control node."""
+        if not code_root:
+            return ""
+        if self.site.is_control:
+            copied = (
+                self.site.home.code / Path(code_root).name
+            )  # The home may lie elsewhere since the pool was stored.
+            return str(copied) if copied.is_dir() else code_root
+        digest = _encode({"digest": Path(code_root).name})
+        place: str = msgspec.msgpack.decode(
+            await self.peers.request_with_retry(self.site.node, "code", digest)
+        )
+        return place
+
+    async def _release_run(self, run: str) -> None:
+        """Stop the agents of a run that has ended, with `on_stop`."""
+        for activation in list(self.cell.host.agents.values()):
+            # A memory takes a while to start, and other runs need it soon.
+            if activation.run == run and not is_well_known(activation.address):
+                self.cell.tasks.start(self.cell.host.stop(activation))
+
+    async def _retire(self, agents: list[str]) -> list[str]:
+        """Stop those of these agents that are idle: their newer versions wait for them. Returns the agents that are not here."""
+        host = self.cell.host
+        for address in agents:
+            if (activation := host.agents.get(address)) is not None and host.is_idle(activation):
+                self.cell.tasks.start(host.stop(activation))
+        return [address for address in agents if address not in host.agents]
+
+    async def _count(self, kind: str, since_s: float) -> Tally | None:
+        return self.cell.host.count(kind, since_s)
+
+    async def _agents(self, run: str = "", limit: int = LISTED_MAX) -> list[dict[str, Any]]:
+        found = []
+        for activation in self.cell.host.agents.values():
+            if not run or activation.run == run:
+                found.append(activation.describe(self.name))
+                if len(found) >= limit:
+                    break
+        return found
+
+    async def _agent(self, address: str) -> dict[str, Any] | None:
+        activation = self.cell.host.agents.get(address)
+        return None if activation is None else activation.describe(self.name)
+
+    async def _overrun(self) -> list[str]:
+        return self.cell.host.overrun(self.clock())
+
+    async def _open_circuits(self) -> list[dict[str, Any]]:
+        """The circuit breakers of this cell that are not closed."""
+        now = self.clock()
+        found = []
+        for breaker in self.breakers:
+            shown = breaker.snapshot(now)
+            if shown.state is not BreakerState.CLOSED:
+                found.append(
+                    {
+                        "name": shown.name,
+                        "state": str(shown.state),
+                        "cell": self.name,
+                        "failure_percent": shown.failure_percent,
+                        "refused": shown.refused,
+                        "due_in_s": None if shown.due_at is None else max(0.0, shown.due_at - now),
+                    }
+                )
+        return found
+
+    async def _drain(self, step: int) -> Work:
+        work = await self._cell_drain.take(Step(step))
+        if step == Step.FLUSH:
+            await asyncio.gather(self._report_trials(), self.feed.flush())
+        return work
+
+    async def closing(self) -> None:
+        self.cell.router.frames.flush_s = FLUSH_S
+        await self.cell.stop()
+        await self._report_trials()
+        self.watchdog.leave()
+
+    async def _report_trials(self) -> None:
+        if on_trial := self.cell.host.on_trial:
+            report = {"cell": self.name, "generation": self.generation, "tallies": on_trial}
+            with contextlib.suppress(AIPError):  # Then it counts as a crash.
+                await self.peers.request_with_retry(SHARD, "counted", _encode(report), REPORTED_WITHIN_S)

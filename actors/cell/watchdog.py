@@ -1,0 +1,127 @@
+"""The watchdog of a cell: a thread that notices when the event loop stands still, and names the agent that blocks it.
+
+An agent that computes or sleeps inside `async def` stops every agent of its cell. After `loop_warn_s` without a heartbeat the
+thread reads the loop's stack, finds the turn and the line of the agent's code, and reports them: on the health page, on stderr,
+and in the audit log once the loop runs again. If it finds different agents each time, the loop is busy with many short turns,
+and is not blocked. After `loop_fatal_s` it ends the process: the other agents continue from their checkpoints, and the caller
+of the blocking agent gets an error. Code that holds the interpreter lock stops this thread too; then the node agent, another
+process, ends the cell.
+
+A callback that calls `sys.exit()` or `loop.stop()` ends the loop. The thread notices it and runs the loop again in a new
+thread, where all pending work continues. (Tasks are contained by `aip/runtime/executor.py`.)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+
+from aip.runtime.turn import CellTurn
+
+from ..records.health import HealthPage
+
+LOOK_EVERY_S = 0.1
+EXIT_BLOCKED = 77
+
+
+class Hold:
+    """Tracks which agent blocks the loop, and for how long. Pure."""
+
+    def __init__(self) -> None:
+        self._holder, self._since_s = "", 0.0
+
+    def seen(self, agent: str, now_s: float, beat_s: float) -> float:
+        """Note an agent on the loop, which last beat at `beat_s`. Returns for how long this agent has held it."""
+        if agent != self._holder:
+            # The first agent may have held it since the last heartbeat; a later one has not.
+            self._since_s = now_s if self._holder else beat_s
+            self._holder = agent
+        return now_s - self._since_s
+
+    def let_go(self) -> None:
+        self._holder = ""
+
+
+class Watchdog:
+    def __init__(
+        self, page: HealthPage, warn_s: float, fatal_s: float, on_blocked: Callable[[str, str, float], None]
+    ) -> None:
+        self._page = page
+        self._warn_s = warn_s
+        self._fatal_s = fatal_s
+        self._on_blocked = on_blocked
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._beat = time.monotonic()
+        self._leaving = False
+        threading.Thread(target=self._watch, name="aip-watchdog", daemon=True).start()
+
+    def beat(self) -> None:
+        self._beat = time.monotonic()
+
+    def leave(self) -> None:
+        """Stop watching: the process is ending in good order."""
+        self._leaving = True
+
+    def _watch(self) -> None:
+        hold, named = Hold(), ""
+        runner: threading.Thread | None = None
+        while not self._leaving:
+            time.sleep(LOOK_EVERY_S)
+            if not (self._loop.is_running() or (runner and runner.is_alive()) or self._leaving):
+                print("aip: a callback ended this cell's loop; it goes on", file=sys.__stderr__, flush=True)
+                runner = threading.Thread(target=self._run_again, name="aip-loop", daemon=True)
+                runner.start()
+            now = time.monotonic()
+            if now - self._beat < self._warn_s / 2:
+                hold.let_go()
+                if named:
+                    self._page.blocked("")
+                    named = ""
+                continue
+            agent, where = self._blocking_agent()
+            held_s = hold.seen(agent, now, self._beat)
+            if held_s >= self._warn_s and agent != named:
+                named = agent
+                text = f"{agent} blocks its cell's loop at {where}"
+                self._page.blocked(text)
+                print(f"aip: {text}", file=sys.__stderr__, flush=True)
+                self._loop.call_soon_threadsafe(self._on_blocked, agent, where, held_s)
+            if held_s >= self._fatal_s:
+                print(
+                    f"aip: {agent} held the loop for {held_s:.0f} s; this cell ends",
+                    file=sys.__stderr__,
+                    flush=True,
+                )
+                os._exit(EXIT_BLOCKED)
+
+    def _run_again(self) -> None:
+        self._loop_thread = threading.get_ident()
+        with contextlib.suppress(SystemExit, KeyboardInterrupt):  # The next such callback may raise them.
+            self._loop.run_forever()
+
+    def _blocking_agent(self) -> tuple[str, str]:
+        """The agent whose turn is on the loop's stack, and its current line."""
+        frame = sys._current_frames().get(self._loop_thread)
+        innermost = frame
+        while frame is not None:
+            turn = frame.f_locals.get("self")
+            if frame.f_code is CellTurn.perform.__code__ and isinstance(turn, CellTurn):
+                return turn.agent, self._line(innermost, turn.activation.kind.code_root)
+            frame = frame.f_back
+        return "something that is no agent", self._line(innermost, "")
+
+    @staticmethod
+    def _line(frame: object, code_root: str) -> str:
+        lines = traceback.extract_stack(frame)  # type: ignore[arg-type]
+        own = [line for line in lines if code_root and line.filename.startswith(code_root)]
+        if not lines:
+            return "an unknown line"
+        line = (own or list(lines))[-1]
+        return f"{os.path.basename(line.filename)}:{line.lineno}"

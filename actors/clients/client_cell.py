@@ -1,0 +1,453 @@
+"""The cell of a client: a process without Ray that calls agents.
+
+It hosts no agents. It has an endpoint for replies, the kill fence and an audit feed, so that its messages are checked and
+recorded like those of agents. A call that has to wait for an approval or a time goes on as a message (`waiting_calls.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import random
+import secrets
+import time
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip.errors import (
+    AIPError,
+    ApprovalNeeded,
+    InputNeeded,
+    NotFound,
+    PlatformUnavailable,
+    Refused,
+    Sleeping,
+    Upgraded,
+)
+from aip.governance.audit import Batch
+from aip.governance.audit.feed import AuditFeed
+from aip.governance.kill import Fence, KillCheck
+from aip.ids import is_well_known, key_of
+from aip.runtime import codec
+from aip.runtime.caller_log import LogReader
+from aip.runtime.calls import Listener
+from aip.runtime.cell import Cell
+from aip.runtime.checkpoint import MemoryCheckpoints
+from aip.runtime.credential import CALL, Claims, Credentials, condition, end_after, person_of
+from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.guard import Guard
+from aip.runtime.host import INNER_CLIENTS
+from aip.runtime.peer_identity import PeerProver
+from aip.runtime.placement import Placement
+from aip.runtime.question import encode_answers
+from aip.runtime.succession import MOVES_MAX
+from aip.settings import Limits
+
+from ..guard.principal import PrincipalCheck
+from ..ipc.link import Endpoint
+from ..ipc.peers import Peers, PeerTransport
+from ..records.membership import adopt, decode
+from . import waiting_calls
+from .broker import BrokerClient
+from .ready_gate import ROOT, ReadyGate
+
+BANK, AUDIT_LOG = "bank", "audit"
+RENEW_EVERY_S = 5.0
+WAKE_AGAIN_S = 1.0  # A message that still waits then may be for a cell that has ended meanwhile.
+ACCEPTED_WITHIN_S = 60.0  # The broker issues credentials of its own for later.
+PERSONS_MAX = 10_000  # In the cache of their addresses.
+ASK_TIMEOUT_S = 10.0  # An actor that was killed is back within some seconds.
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@lru_cache(PERSONS_MAX)
+def sender_of(person: str) -> str:
+    """The address as whose messages those of a person are sent."""
+    return f"client/{key_of(person)}"
+
+
+async def buy(peers: Peers, offer: str, buyer: str, key: str, timeout_s: float, **more: Any) -> Any:
+    """Have the bank buy an offer (`Sales.buy`). Cancelling this ends the sale."""
+    await _want_bank(peers)
+    sale = {"offer": offer, "buyer": buyer, "key": key}
+    try:
+        asked = codec.encode({**sale, "timeout_s": timeout_s, **more})
+        return codec.decode(await peers.request_with_retry(BANK, "buy", asked, timeout_s))
+    except asyncio.CancelledError:
+        with contextlib.suppress(AIPError):  # The bank has ended, and the sale with it.
+            await asyncio.shield(peers.request_with_retry(BANK, "give_up", _encode(sale), ASK_TIMEOUT_S))
+        raise
+
+
+async def price_of(peers: Peers, offer: str, buyer: str) -> int:
+    """The price of an offer in micro-dollars (`Sales.quote`)."""
+    await _want_bank(peers)
+    asked = _encode({"offer": offer, "buyer": buyer})
+    return msgspec.msgpack.decode(await peers.request_with_retry(BANK, "quote", asked), type=int)
+
+
+async def _want_bank(peers: Peers) -> None:
+    if not peers.is_connected(BANK):
+        await peers.request_with_retry(ROOT, "want_bank")
+
+
+class OnDemandCell:
+    """A client cell that joins when it is needed, and leaves when it is not: as long as it is there, it keeps the platform up."""
+
+    def __init__(self, make: Callable[[], ClientCell]) -> None:
+        self._make = make
+        self._cell: ClientCell | None = None
+        self._users = 0  # At this time.
+        self._used_at = time.monotonic()
+        self._changing = asyncio.Lock()
+
+    @property
+    def is_there(self) -> bool:
+        return self._cell is not None
+
+    async def __aenter__(self) -> ClientCell:
+        """The cell, which stays until the block ends."""
+        if self._cell is None:
+            async with self._changing:
+                if self._cell is None:
+                    cell = self._make()
+                    await cell.join()
+                    self._cell = cell
+        self._users += 1
+        return self._cell
+
+    async def __aexit__(self, *_: object) -> None:
+        self._users -= 1
+        self._used_at = time.monotonic()
+
+    async def leave(self, after_s: float) -> None:
+        """Leave if it was not used for `after_s`."""
+        async with self._changing:
+            if self._cell is not None and not self._users and time.monotonic() - self._used_at >= after_s:
+                cell, self._cell = self._cell, None
+                await cell.leave()
+
+
+class ClientCell:
+    def __init__(
+        self,
+        sockets: Path,
+        name: str,
+        fence: Fence,
+        limits: Limits,
+        credentials: Credentials,
+        prover: PeerProver | None = None,
+    ) -> None:
+        """`prover` proves the name. Without one the cell is any client."""
+        self.name = name
+        self._credentials = credentials
+        self._limits = limits
+        self.address = f"client/{name}"
+        self._peers = Peers(sockets, prover)
+        self._fence = fence
+        self.gate = ReadyGate(self._peers, lambda: self._placement.membership)
+        self._sequence = 0
+        # For messages without one: their request is repeated when the broker ends meanwhile.
+        self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
+        self._broker = BrokerClient(self._peers, timeout_s=ASK_TIMEOUT_S)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._waking: dict[str, asyncio.Task[None]] = {}  # By address.
+
+    async def join(self) -> None:
+        payload = await self._join()
+        self._placement = Placement(decode(payload))
+        self._peers.where = self._placement.node
+        self._feed = AuditFeed(self.name, self._send_audit, time.time)
+        self._kill_check = KillCheck(self._fence.revision, self._fence.orders)
+        self._cell = Cell(
+            self.name,
+            1,
+            types={},
+            locator=self._placement,
+            transport=PeerTransport(self._peers),
+            checkpoints=MemoryCheckpoints(),
+            audit=self._feed,
+            guard=Guard(self._kill_check, [PrincipalCheck(self._credentials, self._kill_check.credential)]),
+            clock=time.time,
+            rng=random.Random(os.urandom(16)),
+            credentials=self._credentials,
+            wake=self._wake,
+            limits=self._limits,
+        )
+        self._cell.start()
+        self._endpoint = Endpoint({"deliver": self._cell.receive, "membership": self._membership})
+        await self._endpoint.open(self._peers.socket(self.name))
+        self._tasks = [asyncio.ensure_future(self._feed.run()), asyncio.ensure_future(self._renew())]
+
+    @property
+    def placement(self) -> Placement:
+        return self._placement
+
+    async def call(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any] | msgspec.Raw,
+        timeout_s: float,
+        *,
+        person: Claims | None = None,
+        may: Sequence[str] = (),
+        on_progress: Listener | None = None,
+        log: LogReader | None = None,
+        answers: Mapping[str, Any] | None = None,
+        **fields: Any,
+    ) -> Any:
+        """Call an agent on behalf of a `person`, limited to the capabilities in `may`; without one, of the platform's owner.
+
+        `on_progress` gets the agent's progress, `log` its log lines. Cancelling the task that waits here cancels the call at the
+        agent. `fields` go into the envelope, such as `tenant` and `idempotency_key`. `InputNeeded` has the key to repeat the call
+        with, and with `answers`. `ApprovalNeeded` and `Sleeping` have it too, and the `message_id` under which the work goes on.
+        """
+        if self.gate.is_closed:
+            timeout_s = await self.gate.admit(timeout_s)
+        await self._catch_up(target)
+        fields |= self._credential(person, may, timeout_s)
+        if answers:
+            fields["answers"] = encode_answers(answers)
+        if log is not None:
+            fields["log_level"] = log.level
+        envelope = self._envelope(Kind.CALL, target, capability, arguments, timeout_s, fields)
+        try:
+            answer = await self._cell.follow(envelope, on_progress, log)
+        except InputNeeded as needed:
+            needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
+            raise
+        except (ApprovalNeeded, Sleeping) as waits:
+            return await self._hand_over(envelope, waits)
+        return codec.decode(answer or b"\xc0")
+
+    async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
+        if self.name.startswith(
+            INNER_CLIENTS
+        ):  # The broker has the message, and a sale is paid only for an answer.
+            raise waits
+        sender = sender_of(person_of(call.credential) or self._credentials.owner)
+        return await waiting_calls.outcome(self._broker, sender, call, waits)
+
+    async def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any] | msgspec.Raw,
+        timeout_s: float,
+        *,
+        person: Claims | None = None,
+        may: Sequence[str] = (),
+        answers: Mapping[str, Any] | bytes | None = None,
+        **fields: Any,
+    ) -> AsyncGenerator[Any, None]:
+        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call.
+
+        `answers` may be encoded already.
+        """
+        timeout_s = await self.gate.admit(timeout_s)
+        await self._catch_up(target)
+        fields |= self._credential(person, may, timeout_s)
+        if answers:
+            fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
+        count = chars = 0
+        for move in range(MOVES_MAX + 1):
+            envelope = self._envelope(Kind.STREAM, target, capability, arguments, timeout_s, fields)
+            try:
+                async with aclosing(self._cell.dispatch_stream(envelope)) as parts:
+                    async for part in parts:
+                        value = codec.decode(part)
+                        count, chars = count + 1, chars + (len(value) if isinstance(value, str) else 0)
+                        yield value
+                return
+            except (ApprovalNeeded, Sleeping) as waits:
+                for value in waiting_calls.rest(await self._hand_over(envelope, waits), count, chars):
+                    yield value
+                return
+            except InputNeeded as needed:
+                needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
+                raise
+            except Upgraded as moved:  # An agent that has moved sends no part.
+                if move == MOVES_MAX:
+                    raise
+                target = moved.details["address"]
+
+    def send(self, target: str, message: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
+        """Have the broker accept a message (`new_message` has its fields): done with its id.
+
+        Messages that are sent without waiting in between go together, in their order.
+        """
+        return self._broker.submit(self.new_message(target, message, **fields))
+
+    async def send_all(self, messages: Iterable[Mapping[str, Any] | AIPError]) -> list[str | AIPError]:
+        """Send messages together, each with the arguments of `send`: their ids, or the errors that refuse them.
+
+        An error among the messages stays in its place.
+        """
+        sent: list[asyncio.Future[str] | AIPError] = []
+        for message in messages:
+            try:
+                if isinstance(message, AIPError):
+                    sent.append(message)
+                else:
+                    sent.append(self._broker.submit(self.new_message(**message)))
+            except AIPError as refusal:
+                sent.append(refusal)
+        answers: list[str | AIPError] = []
+        try:
+            for one in sent:  # Most are done when the first one is, so that `gather` would only cost time.
+                try:
+                    answers.append(one if isinstance(one, AIPError) else await one)
+                except AIPError as refusal:
+                    answers.append(refusal)
+            return answers
+        finally:
+            for one in sent[len(answers) :]:  # The caller was cancelled.
+                if not isinstance(one, AIPError):
+                    one.cancel()
+
+    async def exchange(
+        self, target: str, message: str | Mapping[str, Any], options: Mapping[str, Any], **fields: Any
+    ) -> Any:
+        """Send a message and get it as it is then. `options` are those of the broker's method of this name."""
+        return await self._broker.ask("exchange", **options, **self.new_message(target, message, **fields))
+
+    def new_message(
+        self,
+        target: str,
+        message: str | Mapping[str, Any],
+        capability: str = "",
+        *,
+        by: str,
+        person: Claims | None = None,
+        may: Sequence[str] = (),
+        tenant: str = "",
+        budget: str = "",
+        key: str = "",
+        conversation: str = "",
+    ) -> dict[str, Any]:
+        """A message of the person `by`, whose rights are as for `call`, for the broker (`aip.messaging.NewMessage`)."""
+        sender = sender_of(by)
+        made = {
+            "sender": sender,
+            "recipient": target,
+            "content": codec.encode(message, self._limits),
+            "key": f"{sender} {key or next(self._idempotency_keys)}",
+        }
+        if capability or tenant or budget or conversation:
+            made |= {
+                "capability": capability,
+                "tenant": tenant,
+                "budget": budget,
+                "conversation": conversation,
+            }
+        if person is not None:
+            made |= self._credential(person, may, ACCEPTED_WITHIN_S)
+        return made
+
+    async def ask_broker(self, method: str, /, **arguments: Any) -> Any:
+        """The answer of the broker to an idempotent request."""
+        return await self._broker.ask(method, **arguments)
+
+    async def buy(self, offer: str, buyer: str, key: str, timeout_s: float, **more: Any) -> Any:
+        return await buy(self._peers, offer, buyer, key, timeout_s, **more)
+
+    def _credential(self, person: Claims | None, may: Sequence[str], timeout_s: float) -> dict[str, str]:
+        """The field `credential` of an envelope; none for the platform's owner."""
+        if person is None:
+            return {}
+        claims = msgspec.structs.replace(
+            person, epoch=self._kill_check.epoch(), expires_at=end_after(time.time() + timeout_s)
+        )
+        return {"credential": self._credentials.issue(claims, [condition(CALL, may)] if may else [])}
+
+    async def ask(self, name: str, method: str, /, **arguments: Any) -> bytes:
+        """The encoded answer of one of the platform's own actors to an idempotent request. Raises `PlatformUnavailable`."""
+        return await self._peers.request_with_retry(name, method, _encode(arguments), ASK_TIMEOUT_S)
+
+    def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
+        """Write an entry into the audit log."""
+        self._feed.note(kind, subject, detail)
+
+    def _envelope(
+        self,
+        kind: Kind,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any] | msgspec.Raw,
+        timeout_s: float,
+        fields: Mapping[str, Any],
+    ) -> Envelope:
+        self._sequence += 1
+        return self._cell.request(
+            self.address,
+            self._sequence,
+            target,
+            capability,
+            arguments,
+            kind=kind,
+            timeout_s=timeout_s,
+            **fields,
+        )
+
+    async def _join(self) -> bytes:
+        payload: bytes = msgspec.msgpack.decode(
+            await self._peers.request_with_retry(ROOT, "join", _encode({"name": self.name}))
+        )
+        return payload
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_EVERY_S)
+            try:
+                adopt(self._placement, self._cell, await self._join())
+            except PlatformUnavailable:
+                continue  # The orchestrator restarts for longer than usual. Calls meanwhile end in an error.
+
+    async def _catch_up(self, target: str) -> None:
+        """Ask for the membership if it lacks the target's type: the push that has a new type may be late, or lost."""
+        kind = target.partition("/")[0]
+        if kind not in self._placement.membership.types and not is_well_known(kind):
+            adopt(self._placement, self._cell, await self._join())
+
+    async def _membership(self, payload: bytes) -> bytes:
+        adopt(self._placement, self._cell, payload)
+        return b""
+
+    def _wake(self, address: str) -> None:
+        if address not in self._waking:
+            self._waking[address] = asyncio.ensure_future(self._wake_now(address))
+
+    async def _wake_now(self, address: str) -> None:
+        """Have the orchestrator start what the agent needs; at most once in `WAKE_AGAIN_S` for each address."""
+        try:
+            await self._peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
+            await asyncio.sleep(WAKE_AGAIN_S)
+        except (Refused, NotFound) as refusal:
+            self._cell.router.give_up(address, refusal)
+        finally:
+            del self._waking[address]
+
+    async def _send_audit(self, batch: Batch) -> None:
+        await self._peers.request_with_retry(AUDIT_LOG, "append", _encode(batch), timeout_s=5.0)
+
+    async def leave(self) -> None:
+        for task in (*self._tasks, *self._waking.values()):
+            task.cancel()
+        try:
+            await self._feed.flush()
+        except AIPError:
+            self._feed.dropped += (
+                1  # The platform is gone; the log will show the gap when this client returns.
+            )
+        await self._endpoint.close()
+        await self._cell.stop()
+        self._peers.close()

@@ -1,0 +1,143 @@
+"""A cell's client of the effect gateway. Each request has a stamp that proves which cell asks, and for which agent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from aip.errors import DeadlineExceeded, PlatformUnavailable
+
+# These modules also define the errors of the gateway, which arrive as their own class only where it is imported.
+from aip.governance.effects.connector import KeyedSemaphore
+from aip.governance.effects.request_auth import Stamp, signed, stamp_of
+from aip.governance.kill import KillCheck
+from aip.runtime import codec
+from aip.runtime.envelope import Envelope
+from aip.runtime.ports import Clock
+from aip.settings import Home
+
+from ..ipc.peers import Peers
+from ..ipc.platform_keys import cell_stamp_key
+
+GATEWAY = "effects"
+ROOT = "orchestrator"
+# Effects of a connector that one cell sends at once. Those of four cells fit the gateway's queue.
+AT_ONCE = 200
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class StampedEffects:
+    """`Effects` of one generation of one cell.
+
+    The cell's key is issued when the cell opens, and again after an order that revoked it was lowered. It is not renewed
+    earlier, since stamps under a revoked key stay refused.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        home: Home,
+        cell: str,
+        generation: int,
+        revision: Callable[[], int],
+        check: KillCheck,
+        clock: Clock,
+        *,
+        names: Callable[[str], tuple[str, ...]],
+        left: Callable[[str], tuple[tuple[str, int], ...]],
+        reputation: Callable[[str, Envelope], float],
+    ) -> None:
+        """Facts for the gateway's policy that only a cell knows: `names` and `reputation` of an agent, the budget `left`."""
+        self._peers = peers
+        self._home = home
+        self._check = check
+        self._clock = clock
+        self._names = names
+        self._left = left
+        self._reputation = reputation
+        self._cell = cell
+        self._generation = generation
+        self._revision = revision
+        self._issue()
+        self._wanted = False
+        self._places = KeyedSemaphore(AT_ONCE)
+        self._count = 0  # Makes each stamp under one key unique.
+
+    def _issue(self) -> None:
+        self._issued = self._check.orders.epoch
+        self._key = cell_stamp_key(self._home, self._cell, self._generation, self._issued)
+
+    async def perform(
+        self,
+        cause: Envelope,
+        agent: str,
+        incarnation: int,
+        connector: str,
+        request: Any,
+        key: str,
+        until: float,
+    ) -> Any:
+        if not self._wanted:
+            await self._peers.request_with_retry(ROOT, "want_effects")
+            self._wanted = True
+        body = codec.encode(request)
+        try:
+            async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
+                # The timeout was for the semaphore. The gateway has its own for the effect.
+                waiting.reschedule(None)
+                return await self._ask(cause, agent, incarnation, connector, body, key, until)
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
+
+    async def _ask(
+        self,
+        cause: Envelope,
+        agent: str,
+        incarnation: int,
+        connector: str,
+        body: bytes,
+        key: str,
+        until: float,
+    ) -> Any:
+        """Send a request. It is stamped now, since an older stamp would be stale."""
+        self._count += 1
+        stamp = stamp_of(
+            cause,
+            cell=self._cell,
+            generation=self._generation,
+            agent=agent,
+            incarnation=incarnation,
+            epoch=self._revision(),
+            at=self._clock(),
+            nonce=str(self._count),
+            connector=connector,
+            key=key,
+            deadline=until,
+            names=self._names(agent),
+            left=self._left(cause.budget),
+            reputation=self._reputation(agent, cause),
+        )
+        stamp = self._issued_for(stamp)
+        frame = _encode((signed(stamp, self._key, body), body))
+        left_s = max(1.0, until - stamp.at)
+        try:
+            return codec.decode(
+                await self._peers.request_at_most_once(GATEWAY, "effect", frame, timeout_s=left_s)
+            )
+        except PlatformUnavailable:
+            self._wanted = False
+            raise
+
+    def _issued_for(self, stamp: Stamp) -> Stamp:
+        """The stamp under the current key, or under a new one if that was revoked and the order has been lowered."""
+        envelope = stamp.as_envelope()
+        void = self._check.credential(envelope, self._issued) is not None
+        if void and self._check.peek(envelope, stamp.at) is None:
+            self._issue()
+        return msgspec.structs.replace(stamp, issued=self._issued)

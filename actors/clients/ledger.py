@@ -1,0 +1,214 @@
+"""A cell's leases of budget, from the ledgers of runs and of the orchestrator (`runs/budget.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from itertools import count
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record
+from aip.ids import PROJECT_PAYS
+from aip.orchestration.budget import (
+    Amounts,
+    BudgetLease,
+    BudgetLeases,
+    LeaseGrant,
+    LeaseRequest,
+    LeaseReturn,
+    Reservation,
+)
+
+from .run import Requests, ask_run
+
+ROOT = "orchestrator"
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The answer to a request for a lease."""
+
+    id: str
+    account: str
+    holder: str
+    amounts: dict[str, int]
+    spent: dict[str, int]
+    refusal: ErrorRecord | None = None
+    left: dict[str, int] = {}
+
+
+class LedgerClient:
+    """Spends a cell's budget leases, and renews them from the ledger of the run or project that pays.
+
+    A lease is renewed in the background when it runs low. A message waits for the ledger only if its account is new, or if it
+    spends faster than the ledger answers.
+    """
+
+    def __init__(self, peers: Requests, holder: str) -> None:
+        self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
+        self._holder = holder
+        self._peers = peers
+        # Kept while they are in use.
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
+        self._numbers = count(1)
+        self._holds: dict[str, dict[str, Amounts]] = {}  # By account and name.
+        self._unholding: dict[str, set[asyncio.Task[AIPError | None]]] = {}  # By account.
+
+    async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
+        """Spend from an account. Raises `BudgetExceeded`."""
+        while self.leases.of(account).spend(amounts) is not None:
+            await self.fill(account, amounts)
+
+    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
+        """Reserve at the ledger, which has journaled it when this returns. Raises `BudgetExceeded`."""
+        await self._unheld(account)  # The rest of an earlier hold may be the room for this one.
+        name = f"{self._holder}+{next(self._numbers)}"
+        asked = {"name": name, "account": account, "amounts": dict(amounts)}
+        try:
+            refusal = await self._ask(account, "hold", asked)
+            if refusal is not None and self.leases.find(account) is not None:
+                await self._close_lease(account)  # So may the unused part of this cell's lease.
+                refusal = await self._ask(account, "hold", asked)
+        except BaseException:
+            self._unhold_soon(account, name, {})  # The ledger may have granted it.
+            raise
+        if refusal is not None:
+            raise from_record(msgspec.convert(refusal, ErrorRecord))
+        self._holds.setdefault(account, {})[name] = dict(amounts)
+
+    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
+        holds = self._holds[account]
+        name = next(
+            name for name, amounts in holds.items() if amounts == held
+        )  # Equal holds stand for each other.
+        del holds[name]
+        if not holds:
+            del self._holds[account]
+        if (lease := self.leases.find(account)) is not None:
+            lease.spent_beside(spent)
+        self._unhold_soon(account, name, spent)
+
+    def _unhold_soon(self, account: str, name: str, spent: Mapping[str, int]) -> None:
+        """Report in a task of its own, so that the cancellation of a turn cannot prevent it."""
+
+        async def report() -> AIPError | None:
+            try:
+                await self._ask(account, "unhold", {"name": name, "account": account, "spent": dict(spent)})
+            except AIPError as error:
+                return (
+                    None if isinstance(error, NotFound) else error
+                )  # A run that has ended has charged it in full.
+            finally:
+                tasks.discard(task)
+                if not tasks:
+                    del self._unholding[account]
+            return None
+
+        tasks = self._unholding.setdefault(account, set())
+        tasks.add(task := asyncio.get_running_loop().create_task(report()))
+
+    async def _unheld(self, account: str) -> AIPError | None:
+        """Wait for the reports of the account's holds that have ended, and return the error of one that failed."""
+        if not (tasks := self._unholding.get(account)):
+            return None
+        done, _ = await asyncio.wait(tasks)
+        return next((task.result() for task in done if not task.cancelled() and task.result()), None)
+
+    def left(self, account: str) -> Mapping[str, int]:
+        """The rest of an account as far as this cell knows, for policies. Empty for an account without a lease."""
+        lease = self.leases.find(account)
+        return {} if lease is None else lease.left_in_all()
+
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
+        await self._ask(account, "split", {"account": account, "part": part, "limits": dict(limits)})
+
+    async def fill(self, account: str, need: Mapping[str, int]) -> None:
+        """Renew a lease until it covers this need. Raises `BudgetExceeded`."""
+        async with self._lock(account):
+            lease = self.leases.of(account)
+            if lease.covers(need):
+                return  # The last request covered this one too.
+            draw = lease.request(need)
+            assert draw is not None, "the lock allows one request at a time"
+            refusal = await self._request(lease, draw)
+            if refusal is not None and not lease.covers(need):
+                raise refusal
+
+    def _renew_ahead(self, account: str) -> None:
+        if account not in self._ahead:
+            self._ahead[account] = asyncio.get_running_loop().create_task(self._renewed_ahead(account))
+
+    async def _renewed_ahead(self, account: str) -> None:
+        try:
+            async with self._lock(account):
+                lease = self.leases.find(account)
+                if lease is not None and (draw := lease.request()) is not None:
+                    await self._request(lease, draw)
+        except AIPError:
+            return  # Nothing waits for it. The next request reports the error.
+        finally:
+            del self._ahead[account]
+
+    async def _request(self, lease: BudgetLease, draw: LeaseRequest) -> BudgetExceeded | None:
+        try:
+            drawn = await self._draw(draw)
+        except BaseException:
+            lease.request_failed()
+            raise
+        return lease.granted(drawn)
+
+    async def close(self, account: str) -> None:
+        """Report the spending of a turn to the ledger, before the turn is answered."""
+        failed = await self._unheld(account)
+        await self._close_lease(account)
+        if failed is not None:
+            raise failed
+
+    async def _close_lease(self, account: str) -> None:
+        lease = self.leases.find(account)
+        if lease is None:
+            return
+        async with self._lock(account):
+            if lease.has_unreported and (draw := lease.request()) is not None:
+                await self._request(lease, draw)
+            given = lease.close()
+            if given is not None:
+                await self._give_back(account, given)
+                lease.closed()
+            if lease.idle:
+                self.leases.forget_idle()
+
+    def _lock(self, account: str) -> asyncio.Lock:
+        lock = self._locks.get(account)
+        if lock is None:
+            lock = self._locks[account] = asyncio.Lock()
+        return lock
+
+    async def _draw(self, draw: LeaseRequest) -> LeaseGrant:
+        answer = await self._ask(draw.account, "draw", msgspec.to_builtins(draw))
+        granted = msgspec.convert(answer, Grant)
+        given = Reservation(granted.id, granted.account, granted.holder, granted.amounts, granted.spent)
+        error = None if granted.refusal is None else from_record(granted.refusal)
+        return LeaseGrant(given, error if isinstance(error, BudgetExceeded) else None, granted.left)
+
+    async def _give_back(self, account: str, given: LeaseReturn) -> None:
+        settled = {
+            "account": account,
+            "holder": self._holder,
+            "reservation": given.reservation,
+            "spent": dict(given.spent),
+        }
+        try:
+            await self._ask(account, "settle", settled)
+        except NotFound:
+            return  # The run is over, with its ledger.
+
+    async def _ask(self, account: str, method: str, arguments: Any) -> Any:
+        payer, payload = account.partition("/")[0], _encode(arguments)
+        if payer.startswith(PROJECT_PAYS):
+            return msgspec.msgpack.decode(await self._peers.request_with_retry(ROOT, method, payload))
+        return msgspec.msgpack.decode(await ask_run(self._peers, payer, method, payload))

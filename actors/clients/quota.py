@@ -1,0 +1,73 @@
+"""A cell's share of its project's quota of agents (`root/project_quotas.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Container
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, from_record
+from aip.projects import (
+    QuotaExceeded,
+)
+from aip.runtime.batcher import Batcher
+
+from ..ipc.peers import Peers
+
+REPORT_EVERY_S = 1.0
+AGENTS_LEFT_WITHIN_S = 1.5  # By then every cell has reported agents that stopped or moved.
+
+ROOT = "orchestrator"
+_encode = msgspec.msgpack.Encoder().encode
+_answers = msgspec.msgpack.Decoder(list[ErrorRecord | None])
+
+
+class AgentQuota:
+    """Asks the orchestrator whether one more agent of a project may start in this cell.
+
+    Requests that come together share a message, and each message reports the current `agents`. So the orchestrator's count is
+    the cells' last report, and a lost answer changes nothing. Cells without a project do not ask.
+    """
+
+    def __init__(self, peers: Peers, cell: str, agents: Callable[[], Container[str]]) -> None:
+        self._peers = peers
+        self._cell = cell
+        self._agents = agents
+        self._admitted: dict[str, str] = {}  # Address -> run, of admitted agents.
+        self._admissions = Batcher(self._ask)
+        self._reporting = asyncio.Lock()
+
+    async def admit(self, address: str, run: str) -> None:
+        """Return when this agent may start here. Raises `QuotaExceeded`."""
+        try:
+            await self._admissions.submit(_encode((address, run)))
+        except QuotaExceeded:
+            await asyncio.sleep(AGENTS_LEFT_WITHIN_S)
+            await self._admissions.submit(_encode((address, run)))
+
+    async def keep(self) -> None:
+        """Report the agents once a second, even without requests."""
+        while True:
+            await asyncio.sleep(REPORT_EVERY_S)
+            try:
+                async with self._reporting:
+                    await self._report([])
+            except AIPError:
+                continue  # The orchestrator is away, and receives the next report.
+
+    async def _ask(self, requests: list[bytes]) -> list[AIPError | None]:
+        wanted = [msgspec.msgpack.decode(request, type=tuple[str, str]) for request in requests]
+        async with self._reporting:
+            answers = await self._report([run for _, run in wanted])
+            for (address, run), answer in zip(wanted, answers, strict=True):
+                if answer is None:
+                    self._admitted[address] = run
+        return [None if answer is None else from_record(answer) for answer in answers]
+
+    async def _report(self, runs: list[str]) -> list[ErrorRecord | None]:
+        agents = self._agents()
+        self._admitted = {address: run for address, run in self._admitted.items() if address in agents}
+        report = {"cell": self._cell, "inside": Counter(self._admitted.values()), "runs": runs}
+        return _answers.decode(await self._peers.request_with_retry(ROOT, "lodge", _encode(report)))

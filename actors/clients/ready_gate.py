@@ -1,0 +1,74 @@
+"""Holds new work back while the platform is not ready for it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from aip.errors import AIPError, DeadlineExceeded, from_record, to_record
+from aip.runtime.placement import Membership
+
+from ..ipc.peers import Peers
+
+ASK_AGAIN_S = 1.0
+
+ROOT = "orchestrator"
+
+
+class ReadyGate:
+    """Keeps new work from beginning while the membership is closed (`root/readiness.py`). The orchestrator is asked only then."""
+
+    def __init__(self, peers: Peers, membership: Callable[[], Membership]) -> None:
+        self._peers = peers
+        self._membership = membership
+        self._asking: asyncio.Future[AIPError | None] | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        """Also while earlier work waits here, which later work must not overtake."""
+        return self._membership().is_closed or self._asking is not None
+
+    async def admit(self, timeout_s: float) -> float:
+        """Return the rest of the time once work may begin. Raises the reason why it may not."""
+        if not self.is_closed:
+            return timeout_s
+        began_s = time.monotonic()
+        try:
+            async with asyncio.timeout(timeout_s):
+                refusal = await self.refusal()
+        except TimeoutError:
+            raise DeadlineExceeded("the audit log did not start in time", hint="see `aip status`") from None
+        if refusal is not None:
+            raise from_record(to_record(refusal))
+        return timeout_s - (time.monotonic() - began_s)
+
+    async def until_open(self, *, is_known_closed: bool = False) -> None:
+        """Wait until work may begin, however long that takes. The caller may know of it before the membership comes."""
+        if not (is_known_closed or self.is_closed):
+            return
+        while await self.refusal() is not None:  # noqa: ASYNC110 - a push may be missed
+            await asyncio.sleep(ASK_AGAIN_S)
+
+    async def refusal(self) -> AIPError | None:
+        """The orchestrator's verdict. Callers at the same time share one request."""
+        if self._asking is None:
+            self._asking = asyncio.ensure_future(self._ask())
+        return await asyncio.shield(self._asking)
+
+    async def is_disk_full(self) -> bool:
+        """Have the orchestrator look now, after a write that has found no room."""
+        try:
+            await self._peers.request_with_retry(ROOT, "ready")
+        except AIPError as error:
+            return error.code == "journal.disk_full"
+        return False
+
+    async def _ask(self) -> AIPError | None:
+        try:
+            await self._peers.request_with_retry(ROOT, "admit")
+        except AIPError as error:
+            return error
+        finally:
+            self._asking = None
+        return None

@@ -1,0 +1,88 @@
+"""Finds agents by capability in the registry, and by name in the plan of a run."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from aip.errors import NotFound
+from aip.identity.reputation import Beta
+from aip.runtime import codec
+
+from ..ipc.peers import Peers
+from .broker import BrokerClient
+from .run import ask_run
+
+REGISTRY = "registry"
+RESOLVED_FOR_S = 5.0
+RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
+PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
+_candidates = msgspec.msgpack.Decoder(list[tuple[str, Beta]])
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str]:
+    """The agents with the highest sample of their reputation (Thompson sampling). Those with equal evidence share one."""
+    if len(candidates) == 1:
+        return next(iter(candidates.values()))
+    return candidates[max(candidates, key=lambda evidence: evidence.sample(rng))]
+
+
+class RegistryResolver:
+    """`Resolver` over the registry, whose answers are cached for some seconds, and over the runs, until one is updated."""
+
+    def __init__(self, peers: Peers, rng: random.Random) -> None:
+        self._peers = peers
+        self._rng = rng
+        self._broker = BrokerClient(peers)
+        # By capability and person: until when, and the candidates' addresses by the evidence on them.
+        self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
+        self._plans: dict[
+            str, dict[str, list[str]]
+        ] = {}  # run -> name in its plan -> addresses of its replicas
+
+    async def resolve(self, capability: str, person: str = "") -> str:
+        known = self._known.get((capability, person))
+        if known is None or known[0] < time.monotonic():
+            request = _encode({"capability": capability, "person": person})
+            candidates: dict[Beta, list[str]] = {}
+            for address, evidence in _candidates.decode(
+                await self._peers.request_with_retry(REGISTRY, "find", request)
+            ):
+                candidates.setdefault(evidence, []).append(address)
+            if len(self._known) >= RESOLVED_MAX:
+                self._known.clear()
+            known = self._known[capability, person] = (time.monotonic() + RESOLVED_FOR_S, candidates)
+        return self._rng.choice(choose(known[1], self._rng))
+
+    async def named(self, run: str, name: str) -> str:
+        plan = self._plans.get(run)
+        if plan is None or name not in plan:  # An update may have added it just now.
+            answer = await ask_run(self._peers, run, "addresses")
+            plan = msgspec.msgpack.decode(answer, type=dict[str, list[str]])
+            while len(self._plans) >= PLANS_MAX:
+                del self._plans[next(iter(self._plans))]
+            self._plans[run] = plan
+        addresses = plan.get(name)
+        if not addresses:
+            raise NotFound(
+                f"the plan of this run has no agent {name!r}", hint=f"it has: {', '.join(sorted(plan))}"
+            )
+        return addresses[0] if len(addresses) == 1 else self._rng.choice(addresses)
+
+    async def forget_plan(self, run: str) -> None:
+        self._plans.pop(run, None)
+
+    async def resource_updated(self, uri: str) -> None:
+        await self._peers.request_with_retry(REGISTRY, "resource_updated", _encode({"uri": uri}))
+
+    async def send(self, message: Mapping[str, Any]) -> str:
+        return await self._broker.submit(message)
+
+    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
+        await ask_run(self._peers, run, "add_tasks", codec.encode({"attempt": attempt, "tasks": tasks}))

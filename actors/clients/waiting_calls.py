@@ -1,0 +1,96 @@
+"""Calls of a client that have to wait for an approval or a time. The broker takes each over as a message, and goes on with it.
+
+A call that is repeated under its idempotency key goes to the agent like any other. If it ends at the same place, the broker finds
+the message that it has, and the call gets the outcome of that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from aip.errors import (
+    AIPError,
+    ApprovalNeeded,
+    Cancelled,
+    DeadlineExceeded,
+    ErrorRecord,
+    NotFound,
+    from_record,
+    to_record,
+)
+from aip.ids import base_type
+from aip.runtime.envelope import Envelope
+
+from .broker import BrokerClient
+
+UNDER_WAY = ("accepted", "working")
+AGAIN = "the work then continues by itself, and `aip messages show {id}` has its outcome"
+HINTS = {
+    "held": "decide it with `aip approve {id}/{digest}`: " + AGAIN,
+    "scheduled": "wait until then: " + AGAIN,
+}
+
+
+async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPError) -> Any:
+    """Hand over a call that has ended in `waits`: the answer, if its message has one. Raises the error that it has otherwise."""
+    work = call.idempotency_key or call.id
+    waits.details["idempotency_key"] = work
+    if isinstance(waits, ApprovalNeeded) and "approval" not in waits.details:
+        raise waits  # An agent's own error, which names no approver.
+    # One key may be given to several calls, and stays the same across an upgrade.
+    to = base_type(call.recipient), call.recipient.partition("/")[2]
+    key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
+    try:
+        message = await broker.ask(
+            "take_over",
+            error=to_record(waits),
+            answers=call.answers,
+            sender=sender,
+            recipient=call.recipient,
+            content=call.payload,
+            capability=call.capability,
+            key=f"{sender}/call {key}",
+            tenant=call.tenant,
+            credential=call.credential,
+            budget=call.budget,
+            work=work,
+        )
+    except NotFound:
+        waits.hint = "only the work of a deployed agent can wait: this one lives in a program's own process"
+        raise waits from None
+    while message["state"] in UNDER_WAY and time.time() < call.deadline:
+        left_s = call.deadline - time.time()
+        message = await broker.ask("settled", id=message["message"], tenant=call.tenant, wait_s=left_s)
+    if message["state"] == "done":
+        return message["answer"]
+    error = _error_of(message)
+    error.details |= {"message_id": message["message"], "idempotency_key": work}
+    raise error from None
+
+
+def _error_of(message: Mapping[str, Any]) -> AIPError:
+    id, state = message["message"], message["state"]
+    if state in UNDER_WAY:
+        hint = f"it continues: see `aip messages show {id}`"
+        return DeadlineExceeded(f"the work of this call has not ended in time, as message {id}", hint=hint)
+    if state == "cancelled" or message["error"] is None:
+        return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")
+    error = from_record(ErrorRecord(**message["error"]))
+    if state in HINTS:
+        error.hint = HINTS[state].format(id=id, digest=(message["approval"] or {}).get("approval"))
+    return error
+
+
+def rest(answer: Any, parts: int, chars: int) -> Iterator[Any]:
+    """The parts of a message's answer that follow those of which a stream has had so many, with so much text."""
+    if isinstance(answer, list):
+        yield from answer[parts:]
+    elif not isinstance(answer, str):
+        yield answer
+    elif answer[chars:]:
+        yield answer[chars:]

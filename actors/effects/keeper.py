@@ -1,0 +1,32 @@
+"""Hands effects to the broker, which queues them until their receivers take them (`broker/kept_effects.py`)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from aip.errors import AIPError, from_record
+from aip.governance.effects.keeping import KeptEffect
+from aip.runtime.batcher import Batcher
+
+from ..clients.broker import BrokerClient, Offer
+from ..ipc.peers import Peers
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class BrokerKeeper:
+    """`Keeper` of the effect gateway. Effects that come at the same time share a request, a write and an fsync."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._broker = BrokerClient(peers)
+        self._offers: Batcher[Offer, bool] = Batcher(self._send, lambda offer: len(offer.effect))
+
+    async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:
+        return await self._offers.submit(Offer(_encode(effect), credential, may_leave=True))
+
+    async def keep(self, effect: KeptEffect, credential: str, away: str) -> None:
+        await self._offers.submit(Offer(_encode(effect), credential, away=away))
+
+    async def _send(self, offers: list[Offer]) -> list[bool | AIPError]:
+        answers = await self._broker.keep(offers)
+        return [one if isinstance(one, bool) else from_record(one) for one in answers]

@@ -1,0 +1,267 @@
+"""The process of the effect gateway, which alone has the connectors, their secrets and their sockets.
+
+`aip.governance.effects.gateway` defines the order of an effect. This module has its ports: the checkpoint shard as the ledger
+of effects, the kill fence, the audit log, effects.yaml, the effects that plans grant, the key that verifies cells, and the OPA
+server of aip.yaml.
+
+The stamp key is made at the first start, in a folder that only its owner can read. A cell reads it once when it opens, and
+keeps only the key derived for itself. Code in a sandbox cannot read that folder, and so cannot stamp effects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip import secret
+from aip.errors import AIPError, NotFound
+from aip.governance.effects.commit_barrier import CommitPage
+from aip.governance.effects.configuration import (
+    FILE_NAME,
+    EffectsConfig,
+    EffectsInvalid,
+    make_connectors,
+    parse_yaml,
+)
+from aip.governance.effects.connector import Connector
+from aip.governance.effects.gateway import Gateway
+from aip.governance.effects.identity import Identities
+from aip.governance.effects.keeping import KeptEffect, NotTaken
+from aip.governance.effects.proxy import Proxy
+from aip.governance.effects.request_auth import Granted, Stamp, StampVerifier, check_granted, granted
+from aip.governance.effects.vault import Vault
+from aip.governance.kill import KillCheck
+from aip.ids import KEY, type_of
+from aip.orchestration.parse import parse
+from aip.runtime.envelope import Envelope
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER
+from aip.runtime.ports import EffectGrant
+from aip.settings import Home
+from aip.telemetry.metrics import Measure
+
+from ..base.process import Process, rpc
+from ..clients.broker import BrokerClient
+from ..clients.checkpoints import ShardCheckpoints
+from ..guard.central_opa import CentralOpa
+from ..guard.local_policy import LocalPolicy
+from ..ipc.peers import Peers
+from ..ipc.platform_keys import identity_key, platform_key
+from ..records.run_spec import read_spec, spec_version
+from .keeper import BrokerKeeper
+
+NAME = "effects"
+RUNS_KEPT_MAX = 256  # Runs whose grants are cached.
+LEAVE_S = 10.0  # Running effects may finish; the ledger marks longer ones as in doubt.
+
+_stamped = msgspec.msgpack.Decoder(tuple[Stamp, bytes])
+_kept = msgspec.msgpack.Decoder(tuple[KeptEffect, str])
+_persons = msgspec.msgpack.Decoder(list[str])
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class ShardLedger:
+    """Intents and outcomes in the checkpoint shard, which knows the cell that holds each agent."""
+
+    def __init__(self, peers: Peers, *, soon: bool = False) -> None:
+        self._checkpoints = ShardCheckpoints(peers, soon=soon)
+
+    def begin_effect(
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+    ) -> Awaitable[EffectGrant]:
+        return self._checkpoints.begin_for(cell, agent, incarnation, key, idempotent)
+
+    def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]:
+        return self._checkpoints.end(agent, key, result)
+
+
+class RunGrants:
+    """The effects that plans grant, from the specifications of runs.
+
+    A specification is on disk before its run begins, or continues with other code.
+    """
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._known: dict[str, tuple[tuple[int, int], asyncio.Future[Granted]]] = {}
+
+    async def check(self, stamp: Stamp) -> None:
+        grants = await self._of(stamp.run) if stamp.run else None
+        if grants is not None and type_of(stamp.agent) not in grants:
+            self._known.pop(stamp.run, None)  # The run may have gone on with other code.
+            grants = await self._of(stamp.run)
+        check_granted(stamp, grants)
+
+    async def _of(self, run: str) -> Granted:
+        version = spec_version(self._home, run)  # An update may take a grant back.
+        read, known = self._known.get(run, (None, None))
+        if known is None or read != version:
+            while len(self._known) >= RUNS_KEPT_MAX:
+                del self._known[next(iter(self._known))]
+            # Many agents of a new run ask at once; the plan is read once for all.
+            known = asyncio.ensure_future(asyncio.to_thread(self._read, run))
+            self._known[run] = version, known
+        try:
+            return known.result() if known.done() else await asyncio.shield(known)
+        except AIPError:
+            self._known.pop(run, None)
+            raise
+
+    def _read(self, run: str) -> Granted:
+        if not KEY.match(run):  # It becomes a folder name, and comes from a cell.
+            raise NotFound("there is no such run")
+        spec = read_spec(self._home, run)
+        plan = parse(spec.plan_source, spec.plan_file)
+        effects = {name: agent.effects for name, agent in plan.agents.items()}
+        # A turn that began before an update ends under its older type, with the grants of now.
+        before = {name: older[0] for name, older in spec.earlier.items()}
+        return granted(before, effects) | granted(spec.types, effects)
+
+
+class OneFence:
+    """The kill fence for the gateway."""
+
+    def __init__(self, check: KillCheck, page: Any) -> None:
+        self._check = check
+        self._page = page
+
+    def revision(self) -> int:
+        return int(self._page.revision())
+
+    def against(self, envelope: Envelope, now: float) -> AIPError | None:
+        return self._check.effect(envelope, now)
+
+
+class EffectGateway(Process):
+    role = "effects"
+
+    async def opened(self) -> None:
+        home = self.site.home
+        self.vault = Vault(lambda reference: secret.resolve(reference, home), time.time)
+        self._file = home.root / FILE_NAME
+        self._unreadable: AIPError | None = None
+        self._config = await self._first_configuration()
+        self.policy = LocalPolicy(
+            home, self.feed.note, lambda _: "process", level=self.kill_check.level, approvals=self._approvals
+        )
+        await self.policy.open()
+        self.task(self.policy.follow())
+        self.opa = CentralOpa(home, self.policy, self.vault.resolve, self.feed.note)
+        await self.opa.ask()
+        self.task(self.opa.follow())
+        self.gateway = Gateway(
+            self._connected(),
+            stamps=StampVerifier(platform_key(home), self.kill_check.epoch, self.kill_check.credential),
+            grants=RunGrants(home),
+            policy=self.policy,
+            fence=OneFence(self.kill_check, self.fence),
+            ledger=ShardLedger(self.peers),
+            audit=self.feed,
+            vault=self.vault,
+            clock=time.time,
+            step=CommitPage(self.site.fence, self.name).step,
+            keeper=BrokerKeeper(self.peers),
+            ledger_of_kept=ShardLedger(self.peers, soon=True),
+        )
+        self.methods.update(
+            effect=self._effect,
+            send_kept=self._send_kept,
+            describe=rpc(self._describe),
+            connectors=rpc(self._connectors),
+            reload=rpc(self._reload),
+        )
+
+    def _connected(self) -> dict[str, Connector]:
+        """The configured connectors. Without an `issuer` no identity is sent, and no key for it is made."""
+        identities = None
+        if self._config.issuer is not None:
+            identities = Identities(identity_key(self.site.home), self.policy.credentials)
+        return make_connectors(self._config, self.vault, identities=identities, proxy=Proxy(self.site.home))
+
+    async def _approvals(self, run: str, attempt: str, digest: str) -> Sequence[str]:
+        """Approvals from the run or the broker itself: those in an agent's message are only the claim of its cell.
+
+        `attempt` is that of a task, or the id of a message.
+        """
+        if not attempt.startswith(f"{run}/"):
+            asked = _encode({"id": attempt, "digest": digest})
+            return (
+                _persons.decode(await self.peers.request_with_retry(BrokerClient.process, "approved", asked))
+                if attempt
+                else ()
+            )
+        asked = _encode({"attempt": attempt, "digest": digest})
+        return _persons.decode(await self.peers.request_with_retry(f"run-{run}", "approved", asked))
+
+    def counts(self) -> tuple[int, int, int, int]:
+        return 0, self.gateway.under_way, 0, 0
+
+    def measures(self) -> Iterable[Measure]:
+        return (Measure("aip_effects_under_way", self.gateway.under_way),)
+
+    async def _first_configuration(self) -> EffectsConfig:
+        """The configuration at the start.
+
+        An invalid file must not keep this process from starting, or its supervisor would restart it repeatedly and give up.
+        """
+        try:
+            return await asyncio.to_thread(_configuration, self._file)
+        except (EffectsInvalid, OSError) as error:
+            self.feed.note("effect.connectors_refused", self.name, {"error": str(error)[:2_000]})
+            self._unreadable = (
+                error if isinstance(error, AIPError) else EffectsInvalid(f"{FILE_NAME}: {error}")
+            )
+            return EffectsConfig()
+
+    async def _effect(self, payload: bytes) -> bytes:
+        if self._unreadable is not None:
+            raise self._unreadable
+        stamp, request = _stamped.decode(payload)
+        return _encode(await self.gateway.perform(stamp, request))
+
+    async def _send_kept(self, payload: bytes) -> bytes:
+        """Send an effect that the broker has kept. An unreadable effects.yaml loses none."""
+        peer = PEER.get()
+        if peer is not None and peer.name != BrokerClient.process:
+            raise SenderNotAllowed(f"{peer.name} has no queued effects")
+        if self._unreadable is not None:
+            raise NotTaken(self._unreadable.message, away=True)
+        await self.gateway.send_kept(*_kept.decode(payload))
+        return b""
+
+    async def _describe(self, connector: str, request: Any) -> str:
+        if self._unreadable is not None:
+            raise self._unreadable
+        return await self.gateway.describe(connector, request)
+
+    async def _connectors(self) -> dict[str, Any]:
+        """The configured connectors as in the file, with secrets by name."""
+        return self._config.model_dump(mode="json")["connectors"]  # type: ignore[no-any-return]
+
+    async def _reload(self) -> list[str]:
+        """Apply effects.yaml as a whole, or not at all. Secrets are read again within a minute."""
+        self._config = await asyncio.to_thread(_configuration, self._file)
+        self._unreadable = None
+        self.gateway.replace(self._connected())
+        names = sorted(self._config.connectors)
+        self.feed.note("effect.connectors", self.name, {"connectors": names})
+        return names
+
+    async def closing(self) -> None:
+        deadline = time.monotonic() + LEAVE_S
+        while self.gateway.under_way and time.monotonic() < deadline:  # noqa: ASYNC110 - at an end only
+            await asyncio.sleep(0.02)
+        await self.opa.close()
+
+
+def _configuration(path: Path) -> EffectsConfig:
+    try:
+        return parse_yaml(path.read_bytes())
+    except FileNotFoundError:
+        # A platform without connectors: every effect through the gateway is `NotFound`.
+        return EffectsConfig()

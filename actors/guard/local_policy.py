@@ -1,0 +1,587 @@
+"""The policy in one process. The guard checks every message against it, and a new version replaces it at run time.
+
+    AIP_HOME/policy/versions.json   checked ten times a second (one `stat`); a new version is prepared in a thread, then activated
+
+Obligations of a decision are met here, or the message is refused:
+
+    label           the session has seen data with these labels, for good (`session_labels.py`)
+    isolation       the target's isolation was part of the input, so the decision implies it
+    record_before   the effect gateway always does so
+    notice          text for people; nothing to do
+    approval        refused until a person has approved this very message (`governance/policy/approval.py`)
+
+Changing facts are part of the input only if the active rules read them, and cost nothing otherwise:
+
+    rates           messages of the sender in this second, counted by this process
+    budget          what is left on the message's account, as far as it is known here
+    kill.level      the strictest order that covers the message and lets it pass
+    now_s           the second
+    subject         for a spawn: the depth in the agent's family, and the number of children
+    names, outside  the names that plans give sender and recipient, and whether the recipient is an outside system
+    reputation      the upper bound of the sender's reputation with the person behind the message
+    approved        who has approved; for a message by its attempt, for an effect by the run itself
+
+Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one decision.
+
+Effects may need a decision of the organisation's OPA server too (`ask_also`), which is asked after this policy has allowed
+them.
+
+Without an active policy every message is refused. If a new version cannot be prepared, the former one stays active and the
+audit log says so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+
+import msgspec
+
+from aip.errors import AIPError, ApprovalNeeded, Corrupt, PlatformUnavailable, UsageError
+from aip.governance.policy import approval, rollout
+from aip.governance.policy.decision import Decision, PolicyError
+from aip.governance.policy.enforcement import PolicyCheck, format_reason
+from aip.governance.policy.facts import RateMeter, SpawnCounts, round_down
+from aip.governance.policy.input import (
+    DATA_LABEL,
+    KINDS,
+    Input,
+    Kill,
+    Kind,
+    Level,
+    Principal,
+    Session,
+    Subject,
+    Target,
+    from_envelope,
+)
+from aip.governance.policy.load_gate import Prepared, Trial, prepare
+from aip.governance.policy.own_calls import PolicyWithOwnCalls
+from aip.governance.session_labels import LABELS_MAX, SessionLabels
+from aip.ids import base_type, owner_of_memory, person_name
+from aip.runtime import codec
+from aip.runtime.approval import APPROVED, claimed, digest, digest_of, given
+from aip.runtime.envelope import OWN, Envelope
+from aip.runtime.placement import NO_FACTS, AgentFacts
+from aip.settings import Home
+
+from ..ipc.platform_keys import credentials_of
+from .principal import PERSONS
+
+if TYPE_CHECKING:
+    from aip.governance.effects.gateway import Proposal, Ruling
+
+LOOK_EVERY_S = 0.1
+FIRST_S = 60.0  # A new home may have to compare policy engines first.
+# Met by the decision itself, or by the message path.
+MET = frozenset({"isolation", "record_before", "notice"})
+RULED_MAX = 4_096  # At some 500 bytes each.
+BIRTH = "aip.start"  # The request that spawns an agent; a person's agents are not its children.
+RIGHTS_MAX = 10_000  # Credentials in use, each valid for about an hour.
+
+_encode = msgspec.msgpack.Encoder(order="deterministic").encode
+
+Isolation = Literal["cell", "process", "container"]
+# A person as far as the rules read them: id, roles, attributes.
+Rights = tuple[bytes, tuple[str, ...], bytes]
+Elsewhere = Callable[[Input], Awaitable[Decision]]  # The organisation's own policy.
+Note = Callable[[str, str, Mapping[str, Any]], None]
+Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
+Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
+Knows = Callable[
+    [str], AgentFacts
+]  # Address -> what the input of a policy says of an agent besides its type.
+Covered = Callable[[Envelope], str]  # The level of the strictest order on a message, or `none`.
+
+
+class UnknownObligation(PolicyError):
+    """The policy demands an obligation that this version of AIP does not know."""
+
+    code = "policy.obligation"
+    default_hint = "this version of AIP cannot meet the policy's obligations"
+
+
+class Facts(NamedTuple):
+    """The facts that make up the input of a message: equal facts give equal inputs."""
+
+    kind: Kind
+    sender: str  # The address where the rules read it, else the type; so is the recipient.
+    sender_facts: AgentFacts
+    recipient: str
+    recipient_facts: AgentFacts
+    foreign: bool  # The recipient is the memory of another person.
+    capability: str
+    run: str
+    tenant: str
+    data: str  # Labels of the data in the message, as they travel.
+    # All labels, if the rules read tags, since each attempt of a task has its own label.
+    tags: tuple[tuple[str, str], ...]
+    seen: tuple[str, ...]
+    isolation: Isolation
+    rate: int
+    budget: tuple[tuple[str, int], ...]
+    level: str
+    second: int
+    depth: int
+    children: int
+    approved: tuple[str, ...]
+    rights: Rights
+    reputation: float
+    is_own: bool  # Sender and recipient are one agent, which needs no grant.
+
+
+async def no_approvals(run: str, attempt: str, digest: str) -> Sequence[str]:
+    """For processes that ask no run for approvals."""
+    return ()
+
+
+def no_budget(account: str) -> Mapping[str, int]:
+    """For processes that know no budgets."""
+    return {}
+
+
+def no_names(address: str) -> AgentFacts:
+    """For processes without a membership."""
+    return NO_FACTS
+
+
+def no_order(envelope: Envelope) -> str:
+    return "none"
+
+
+class LocalPolicy:
+    """`check` is part of the guard; `follow` is a task that activates new versions."""
+
+    def __init__(
+        self,
+        home: Home,
+        note: Note,
+        isolation: Callable[[str], Isolation],
+        *,
+        known: Knows = no_names,
+        budget: Budget = no_budget,
+        level: Covered = no_order,
+        epoch: Callable[[], int] = lambda: 0,
+        approvals: Approvals = no_approvals,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._home = home
+        self._note = note
+        self._isolation = isolation
+        self._serving = PolicyWithOwnCalls()
+        self._labels = SessionLabels(home.state / "sessions")
+        self._stamp: tuple[int, int] | None = None
+        self.credentials = credentials_of(home, epoch)  # `epoch`: the newest kill order's.
+        # By credential, project, and whether the person speaks.
+        self._rights: dict[tuple[str, str, bool], Rights] = {}
+        self._known = known
+        self._budget = budget
+        self._level = level
+        self._approvals = approvals
+        self._clock = clock
+        self._rates = RateMeter()
+        self._descent = SpawnCounts(home.state / "kill" / "lineage")
+        # Rulings that allowed an effect without open obligations, by its facts.
+        self._ruled: dict[tuple[Any, ...], Ruling] = {}
+        self._elsewhere: Elsewhere | None = None
+        self.number = -1
+        self._serve_with(frozenset())
+        self.check = PolicyCheck(self._serving, self, self._oblige)
+
+    def ask_also(self, elsewhere: Elsewhere | None) -> None:
+        """Have `elsewhere` decide on effects too, after the active policy has allowed them."""
+        self._elsewhere, self._ruled = elsewhere, {}
+        self._serve_with(self._serving.reads)
+
+    def _serve_with(self, reads: frozenset[tuple[str, ...]]) -> None:
+        """Note which facts the active rules read."""
+        self._rights = {}
+        self._reads_senders = ("subject", "address") in reads
+        self._reads_recipients = ("target", "address") in reads
+        self._reads_tags = ("tags",) in reads
+        ends = ("subject", "names"), ("target", "names"), ("target", "outside")
+        self._reads_known = not reads.isdisjoint(ends)
+        self._reads_foreign = ("target", "foreign") in reads
+        self._reads_reputation = ("reputation",) in reads
+        self._reads_rates = ("rates",) in reads
+        self._reads_budget = ("budget",) in reads
+        self._reads_level = ("kill", "level") in reads
+        self._reads_descent = ("subject", "depth") in reads or ("subject", "children") in reads
+        self._reads_time = ("now_s",) in reads
+        self._reads_approved = ("approved",) in reads
+        if self._elsewhere is not None:  # It is not known which facts the server reads, so it receives all.
+            self._reads_rates = self._reads_budget = self._reads_level = self._reads_reputation = True
+            self._reads_known = self._reads_time = self._reads_approved = self._reads_foreign = True
+
+    @property
+    def revision(self) -> str:
+        return self._serving.revision
+
+    def decide(self, input: Input, id: str) -> Decision:
+        return self._serving.decide(input, id=id)
+
+    async def open(self) -> None:
+        """Wait for an active policy. Raises `PlatformUnavailable` if there is none."""
+        deadline = time.monotonic() + FIRST_S
+        while self.number < 0:
+            await self._look()
+            if self.number < 0:
+                if time.monotonic() > deadline:
+                    raise PlatformUnavailable(
+                        "no policy came into force", hint="see `aip policy show`, `aip audit tail`"
+                    )
+                await asyncio.sleep(LOOK_EVERY_S)
+
+    async def follow(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            await self._look()
+
+    async def _look(self) -> None:
+        stamp = _stamp_of(rollout.folder(self._home) / rollout.VERSIONS)
+        if stamp is None or stamp == self._stamp:
+            return
+        try:
+            versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
+            if versions.active is not None and versions.number > self.number:
+                ready = await asyncio.to_thread(self._prepared, versions.active)
+                self._serving.activate(ready.engine)
+                self._serve_with(self._serving.reads)
+                self.check.forget()
+                self._ruled = {}
+                self.number = versions.number
+        except (AIPError, OSError) as error:
+            self._note("policy.not_taken", str(rollout.folder(self._home)), {"error": str(error)[:1_000]})
+        self._stamp = stamp
+
+    def _prepared(self, version: rollout.Version) -> Prepared:
+        bundle, certificate = rollout.load_bundle(
+            rollout.folder(self._home), version, rollout.trusted_keys(self._home)
+        )
+        # Activation ran the tests and compared the engines, and the certificate proves it: a cell repeats neither.
+        return prepare(bundle, certificate, passed=True, try_out=lambda *_: Trial())
+
+    # For the guard ---------------------------------------------------------------------------------------------------
+
+    def facts(self, envelope: Envelope, now: float) -> tuple[Any, ...]:
+        """The fields of `Facts` as a plain tuple, since one is made for every message and mostly only looked up."""
+        sender, recipient, kind = envelope.sender, envelope.recipient, KINDS[envelope.kind]
+        sender_type = sender.partition("/")[0]
+        is_person = sender_type in PERSONS
+        depth = children = 0
+        if envelope.capability == BIRTH and not is_person:
+            kind = "spawn"
+            if self._reads_descent:
+                depth, children = self._descent.of(sender)
+        sender_facts = recipient_facts = NO_FACTS
+        if self._reads_known:
+            sender_facts, recipient_facts = self._known(sender), self._known(recipient)
+        reputation = 1.0
+        if self._reads_reputation and (sender_facts.reputation or not self._reads_known):
+            reputation = self.reputation_of(sender, envelope)
+        place = recipient
+        if recipient == OWN:  # An agent's own action happens where the agent runs.
+            kind, place = "effect", sender
+        isolation = self._isolation(place)
+        rate = self._rates.count(sender, kind, now) if self._reads_rates else 0
+        labels = envelope.labels
+        approved: tuple[str, ...] = ()
+        if labels and labels[-1][0] == APPROVED and self._reads_approved:
+            approved = given(labels[-1][1], digest_of(envelope))
+        rights = self._rights_of(envelope, is_person)
+        foreign = self._reads_foreign and bool(envelope.tenant) and self._is_foreign(envelope)
+        if not self._reads_senders:
+            sender = sender_type
+        if not self._reads_recipients:
+            recipient = recipient.partition("/")[0]
+        return (
+            kind,
+            sender,
+            sender_facts,
+            recipient,
+            recipient_facts,
+            foreign,
+            envelope.capability,
+            envelope.run,
+            envelope.tenant,
+            _data_of(labels) if labels else "",
+            labels if self._reads_tags else (),
+            self._labels.seen(session_of(envelope)),
+            isolation,
+            rate,
+            self.left(envelope.budget) if self._reads_budget and envelope.budget else (),
+            self._level(envelope) if self._reads_level else "none",
+            int(now) if self._reads_time else 0,
+            depth,
+            children,
+            approved,
+            rights,
+            reputation,
+            envelope.sender == envelope.recipient,
+        )
+
+    def _is_foreign(self, envelope: Envelope) -> bool:
+        """Whether the recipient is the memory of another person than the one behind the message."""
+        owner = owner_of_memory(envelope.recipient)
+        return bool(owner) and owner != person_name(self.credentials.of(envelope).claims.person)
+
+    def reputation_of(self, agent: str, envelope: Envelope) -> float:
+        """The upper bound of an agent's reputation with the person behind a message; 1 without evidence."""
+        known = self._known(agent)
+        return known.reputation_with(self.credentials.of(envelope).claims.person) if known.reputation else 1.0
+
+    def _rights_of(self, envelope: Envelope, spoken: bool) -> Rights:
+        """The person behind a message, as far as the active rules read them."""
+        source = envelope.credential, envelope.tenant, spoken
+        rights = self._rights.get(source)
+        if rights is None:
+            principal = self._principal(envelope, spoken)
+            if len(self._rights) >= RIGHTS_MAX:
+                self._rights.clear()
+            # The server may read the id, so it is passed as it is.
+            person = principal.id.encode() if self._elsewhere else self._serving.of_person(principal.id)
+            rights = self._rights[source] = (person, principal.roles, _encode(principal.attributes))
+        return rights
+
+    def _principal(self, envelope: Envelope, spoken: bool) -> Principal:
+        """The person behind a message. Their roles count for their own requests only: agents have the rights of their type."""
+        claims = self.credentials.of(envelope).claims
+        return Principal(
+            id=claims.person, roles=claims.roles if spoken else (), attributes=dict(claims.attributes)
+        )
+
+    def input(self, envelope: Envelope, facts: tuple[Any, ...]) -> Input:
+        known = Facts._make(facts)
+        spoken = known.sender.partition("/")[0] in PERSONS
+        subject = Subject(
+            address=envelope.sender,
+            type=base_type(envelope.sender),
+            names=known.sender_facts.names,
+            tenant=known.tenant,
+            depth=known.depth,
+            children=known.children,
+        )
+        # The names of an agent also apply to its own actions.
+        own = known.recipient == OWN
+        target = Target(
+            address=envelope.recipient,
+            type=base_type(envelope.recipient),
+            names=(subject.type, *subject.names) if own else known.recipient_facts.names,
+            tenant=known.tenant,
+            outside=own or known.recipient_facts.outside,
+            foreign=known.foreign,
+        )
+        return from_envelope(
+            envelope,
+            kind=known.kind,
+            capability="" if known.kind == "spawn" else known.capability,
+            subject=subject,
+            target=target,
+            principal=self._principal(envelope, spoken),
+            session=Session(labels=known.seen),
+            isolation=known.isolation,
+            rates={known.kind: float(known.rate)} if known.rate else {},
+            budget={unit: float(left) for unit, left in known.budget},
+            reputation=known.reputation,
+            kill=_kill(known.level),
+            approved=known.approved,
+            now_s=float(known.second),
+        )
+
+    def left(self, account: str) -> tuple[tuple[str, int], ...]:
+        """The budget left on an account, in steps."""
+        if not account:
+            return ()
+        return tuple((unit, round_down(left)) for unit, left in sorted(self._budget(account).items()))
+
+    async def rule(self, proposal: Proposal) -> Ruling:
+        """Decide on an effect for the gateway. Obligations that are met here are left out."""
+        from aip.governance.effects.gateway import (
+            Ruling,  # The gateway's process has it anyway; a cell need not.
+        )
+
+        envelope, agent = proposal.stamp.as_envelope(), proposal.stamp.agent
+        now, id = self._clock(), f"{envelope.id}/{proposal.key}"[:512]
+        seen, action = self._labels.seen(session_of(envelope)), action_of(proposal.request)
+        rate = self._rates.count(agent, "effect", now) if self._reads_rates else 0
+        level = self._level(envelope) if self._reads_level else "none"
+        second = int(now) if self._reads_time else 0
+        names = proposal.stamp.names if self._reads_known else ()
+        left = proposal.stamp.left if self._reads_budget else ()
+        reputation = proposal.stamp.reputation if self._reads_reputation else 1.0
+        subject = agent if self._reads_senders else base_type(agent)
+        approved = proposal.approved or ()
+        if proposal.approved is None and self._reads_approved and claimed(envelope):
+            given_labels = dict(envelope.labels)
+            attempt = given_labels.get("attempt") or given_labels.get("message", "")
+            approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
+        credential = self.credentials.of(envelope)
+        if not credential.allows_connector(proposal.connector):
+            why = f"{credential.claims.person} narrowed this work, and effects.{proposal.connector} is not in it"
+            return Ruling(False, (why,), self.revision, id)
+        # All that the input is made of, as the guard's `facts`.
+        rights = self._rights_of(envelope, False)
+        asked = subject, names, proposal.connector, proposal.kind, action, approved, rights
+        labels = _data_of(envelope.labels), envelope.labels if self._reads_tags else ()
+        facts = (*asked, envelope.run, envelope.tenant, labels, seen, rate, left, level, second, reputation)
+        ruled = self._ruled  # Kept in a variable, since a new policy brings a new one.
+        if (known := ruled.get(facts)) is not None:
+            return Ruling(True, known.reasons, known.revision, id, approved=approved)
+        input = from_envelope(
+            envelope,
+            kind="effect",
+            subject=Subject(address=agent, type=base_type(agent), names=names, tenant=envelope.tenant),
+            target=Target(address=proposal.connector, type=proposal.kind, tenant=envelope.tenant),
+            capability=action,
+            principal=self._principal(envelope, False),
+            session=Session(labels=seen),
+            rates={"effect": float(rate)} if rate else {},
+            budget={unit: float(amount) for unit, amount in left},
+            reputation=reputation,
+            kill=_kill(level),
+            approved=approved,
+            now_s=float(second),
+        )
+        decision = self._serving.decide(input, id=id)
+        open_duties = self._open_duties(proposal, decision, approved)
+        reasons = tuple(format_reason(reason) for reason in decision.reasons)
+        ruling = Ruling(
+            decision.allow, reasons, decision.revision, decision.id, open_duties, approved=approved
+        )
+        if not decision.allow:
+            return ruling
+        if self._elsewhere is None:
+            if all(duty.get("kind") in MET for duty in decision.obligations):
+                if len(ruled) >= RULED_MAX:
+                    ruled.clear()
+                ruled[facts] = ruling
+            return ruling
+        other = await self._elsewhere(input)
+        return replace(
+            ruling,
+            allow=other.allow,
+            reasons=reasons
+            if other.allow
+            else tuple(f"OPA server: {format_reason(one)}" for one in other.reasons),
+            obligations=(*open_duties, *self._open_duties(proposal, other, approved)),
+            elsewhere={"opa_policy": other.revision, "opa_decision": other.id},
+        )
+
+    def _open_duties(
+        self, proposal: Proposal, decision: Decision, approved: tuple[str, ...]
+    ) -> tuple[Mapping[str, Any], ...]:
+        """Obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
+        envelope, left = proposal.stamp.as_envelope(), []
+        for duty in decision.obligations if decision.allow else ():
+            if duty.get("kind") == "label":
+                self.saw(session_of(envelope), tuple(duty["labels"]))
+            elif duty.get("kind") == approval.KIND:
+                what = approval.describe_effect(
+                    envelope.run, proposal.stamp.agent, proposal.description, proposal.request
+                )
+                raise self._unapproved(duty, envelope.run, _mark_of(proposal), what, approved)
+            elif duty.get("kind") not in MET:
+                left.append(duty)
+        return tuple(left)
+
+    def _oblige(self, envelope: Envelope, decision: Decision) -> bool:
+        owes_nothing = True
+        for duty in decision.obligations:
+            kind = duty.get("kind")
+            if kind == "label":
+                self.saw(session_of(envelope), tuple(duty["labels"]))
+                owes_nothing = False  # The next session needs the labels too.
+            elif kind == approval.KIND:
+                raise self._unapproved_message(duty, envelope)
+            elif kind not in MET:
+                raise UnknownObligation(f"the policy has the unsupported obligation {kind!r}")
+        return owes_nothing
+
+    def _unapproved_message(self, duty: Mapping[str, Any], envelope: Envelope) -> ApprovalNeeded:
+        mark = digest_of(envelope)
+        run, sender, what_for = envelope.run, envelope.sender, (envelope.capability, envelope.payload)
+        if envelope.recipient == OWN:
+            what = approval.describe_own_effect(run, sender, envelope.idempotency_key, *what_for)
+        else:
+            what = approval.describe_message(run, sender, envelope.recipient, *what_for)
+        return self._unapproved(duty, envelope.run, mark, what, given(claimed(envelope), mark))
+
+    def _unapproved(
+        self, duty: Mapping[str, Any], run: str, mark: str, what: str, approved: Sequence[str]
+    ) -> ApprovalNeeded:
+        from aip.formats.amounts import duration_s
+
+        return approval.approval_needed(
+            duty, run=run, digest=mark, description=what, approved=approved, seconds=duration_s
+        )
+
+    def members(self) -> Mapping[str, Sequence[str]]:
+        """Persons with their roles, if the active policy stores them as the shipped one does."""
+        found: Any = {} if self._serving.bundle is None else self._serving.bundle.data
+        for key in ("aip", "config", "members", "principals"):
+            found = found.get(key) if isinstance(found, Mapping) else None
+        return found if isinstance(found, Mapping) else {}
+
+    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+        """Labels of the data that the session of this message has seen, after `more` were added. Raises `UsageError`."""
+        session = session_of(envelope)
+        seen = {*self._labels.seen(session), *more}
+        if len(seen) > LABELS_MAX:  # The store would leave out the last ones.
+            raise UsageError(f"{session} has seen data with {LABELS_MAX} labels, the limit")
+        if more:
+            self.saw(session, tuple(more))
+        return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})
+
+    def saw(self, session: str, labels: tuple[str, ...]) -> None:
+        try:
+            self._labels.add(session, labels, self._clock())
+        except OSError as error:
+            raise Corrupt(f"what {session} has seen cannot be kept: {error}") from error
+
+    def close(self) -> None:
+        self._labels.close()
+
+
+def action_of(request: Any) -> str:
+    """The action of an effect within its connector: an HTTP method, a file mode, a command, a capability."""
+    if isinstance(request, Mapping):
+        for name in ("method", "mode", "command", "capability"):
+            if isinstance(word := request.get(name), str):
+                return word.lower()[:64]
+    return ""
+
+
+def session_of(envelope: Envelope) -> str:
+    """The run; outside of runs the conversation, or the message that began it."""
+    return envelope.run or envelope.conversation or (envelope.chain[0] if envelope.chain else envelope.sender)
+
+
+def _data_of(labels: tuple[tuple[str, str], ...]) -> str:
+    """The label that names the data in a message."""
+    data = ""
+    for name, value in labels:
+        if name == DATA_LABEL:
+            data = value
+    return data
+
+
+def _mark_of(proposal: Proposal) -> str:
+    """The digest that a person approves for this effect."""
+    stamp = proposal.stamp
+    return digest(stamp.run, stamp.agent, proposal.connector, "", codec.encode(proposal.request))
+
+
+def _kill(level: str) -> Kill:
+    return Kill(level=cast(Level, level))  # One vocabulary: the ladder's.
+
+
+def _stamp_of(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except FileNotFoundError:
+        return None
+    return found.st_mtime_ns, found.st_ino

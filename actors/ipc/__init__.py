@@ -1,0 +1,1 @@
+"""How processes reach each other: sockets, Ray calls, proofs of identity, and typed requests."""

@@ -1,0 +1,75 @@
+"""Labels of data travel ahead of it: a process gets what sessions on another node have seen before it reads that node's messages.
+
+On one node all processes share the facts (`aip/governance/session_labels.py`). Between nodes each call and each answer carries
+the sender's *position*: its node, and how many facts that node knows. A receiver that has fewer of them gets the rest from that
+node's agent before it reads the message. So "after reading secrets no external write" holds for a run whose agents live on
+several nodes, without a central service. It costs a comparison of two numbers, and a request only where there are new facts.
+A new process begins at the positions that others of its node have reached, and so does not get all facts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from aip.governance.session_labels import Fact, SessionLabels
+from aip.system.private_file import write_private
+
+METHOD = "sightings"
+
+_facts = msgspec.msgpack.Decoder(list[Fact])
+_encode = msgspec.msgpack.Encoder().encode
+
+Position = tuple[str, int]
+
+
+class LabelSync:
+    """`ask` sends a request to a node's agent. `folder` is shared by this node's processes, and ends with the platform."""
+
+    def __init__(
+        self,
+        labels: SessionLabels,
+        node: str,
+        ask: Callable[[str, bytes], Awaitable[bytes]],
+        folder: Path | None = None,
+    ) -> None:
+        self._folder = folder
+        self._labels = labels
+        self._node = node
+        self._ask = ask
+        self._known: dict[str, int] = {}  # Node -> how many of its facts are known here.
+
+    def position(self) -> Position:
+        return self._node, self._labels.count()
+
+    async def catch_up(self, position: Position) -> None:
+        """Return when all facts of the other side are known here. Raises what the request raises."""
+        node, count = position
+        if count <= self._known.get(node, 0) or node == self._node:
+            return
+        known = self._known[node] = max(self._known.get(node, 0), self._reached(node))
+        if count > known:
+            facts = _facts.decode(await self._ask(node, _encode(known)))
+            self._labels.merge(facts)
+            self._known[node] = max(count, self._known[node])
+            if self._folder is not None:
+                with suppress(OSError):  # Without it the next process only asks for more.
+                    write_private(_file(self._folder, node), str(count), replace=True, sync=False)
+
+    def _reached(self, node: str) -> int:
+        """How many facts of a node some process here has merged."""
+        try:
+            return int(_file(self._folder, node).read_bytes()) if self._folder is not None else 0
+        except (OSError, ValueError):
+            return 0
+
+    async def answer(self, payload: bytes) -> bytes:
+        """Answer such a request, in a node's agent."""
+        return _encode(self._labels.since(msgspec.msgpack.decode(payload, type=int)))
+
+
+def _file(folder: Path, node: str) -> Path:
+    return folder / f"labels-{node.encode().hex()}"  # The name comes from another process.

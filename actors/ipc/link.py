@@ -1,0 +1,356 @@
+"""Connections between processes of one node: requests and answers over Unix sockets.
+
+A Ray call costs about a millisecond, the same frame over a Unix socket some tens of microseconds. So every actor opens an
+`Endpoint` beside its Ray methods, which `Peers` uses where both ends are on one node. The folder of the sockets belongs to its
+user alone (0700).
+
+A packet is `length u32 | request u64 | verb u8 | method length u8 | method | payload`, little endian. A connection carries many
+requests at once, which are answered in any order. If it breaks, its open requests fail with `CellLost`: they may have been
+handled. If it cannot be opened, `NotSent` says that nothing was.
+
+    verb           from        payload
+    0 REQUEST      client      as the method takes it
+    1 ANSWER       server      of the request with this number
+    2 FAIL         server      an `ErrorRecord`
+    3 CHALLENGE    server      random bytes, first of all; empty where the server does not authenticate its peers
+    4 PROOF        client      the peer's identity (`aip/runtime/peer_identity.py`); requests follow without waiting for a verdict
+    5 GOAWAY       server      the number of the last request that it has read, u64
+
+An endpoint that closes in good order sends GOAWAY, as in HTTP/2 (RFC 9113, 6.8). Later requests fail with `NotSent`, so that they
+can go to the next process instead of being lost while this one exits.
+
+An endpoint with a verifier fails every request of a connection that has proven no identity, or whose peer was replaced. Handlers
+find the peer in `PEER`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import struct
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import cast
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, NotFound, from_record, to_record
+from aip.runtime.peer_identity import (
+    CHALLENGE_BYTES,
+    PEER,
+    VISITOR,
+    PeerIdentity,
+    PeerNotAuthenticated,
+    PeerProver,
+    PeerVerifier,
+)
+from aip.runtime.ports import CellLost, NotSent
+
+Handler = Callable[[bytes], Awaitable[bytes]]
+OnRefusal = Callable[[PeerNotAuthenticated], None]
+
+_HEAD = struct.Struct("<IQBB")
+REQUEST, ANSWER, FAIL, CHALLENGE, PROOF, GOAWAY = range(6)
+PACKET_BYTES_MAX = 64 * 2**20  # A frame is at most 16 MiB; more than this is not one of ours.
+LAST_ANSWERS_S = 0.05  # Enough for the ack of a frame. Requests that wait for news would take seconds.
+
+_records = msgspec.msgpack.Encoder()
+_record = msgspec.msgpack.Decoder(ErrorRecord)
+VISITOR_FILE = "visitor.key"
+
+
+class _PacketProtocol(asyncio.Protocol):
+    """Packets on a byte stream. Those that are written in one turn of the loop go out in one system call."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._outgoing: list[bytes] = []
+        self._loop = asyncio.get_running_loop()
+        self.transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        start, size = 0, len(buffer)
+        while size - start >= _HEAD.size:
+            length, request, verb, name_size = _HEAD.unpack_from(buffer, start)
+            if length > PACKET_BYTES_MAX:
+                self._abort()
+                return
+            end = start + _HEAD.size + length
+            if size < end:
+                break
+            body = start + _HEAD.size
+            method = buffer[body : body + name_size].decode("ascii", "replace")
+            self.packet(request, verb, method, bytes(buffer[body + name_size : end]))
+            start = end
+        if start:
+            del buffer[:start]
+
+    def _abort(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
+
+    def write(self, request: int, verb: int, method: bytes, payload: bytes, is_alone: bool = False) -> None:
+        """Send a packet. One that `is_alone` on its connection does not wait for others."""
+        if self.transport is not None and not self.transport.is_closing():
+            head = _HEAD.pack(len(method) + len(payload), request, verb, len(method))
+            if not self._outgoing:
+                if is_alone:
+                    self.transport.write(head + method + payload)
+                    return
+                self._loop.call_soon(self.flush)
+            self._outgoing += (head, method, payload)
+
+    def flush(self) -> None:
+        outgoing, self._outgoing = self._outgoing, []
+        if outgoing and self.transport is not None and not self.transport.is_closing():
+            self.transport.write(b"".join(outgoing))
+
+    def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
+        raise NotImplementedError
+
+
+class _ServerConnection(_PacketProtocol):
+    """The server's end of a connection."""
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        tasks: set[asyncio.Task[None]],
+        connections: set[_ServerConnection],
+        verifier: PeerVerifier | None,
+        on_refusal: OnRefusal,
+    ) -> None:
+        super().__init__()
+        self._handlers = handlers
+        self._tasks = tasks
+        self._connections = connections
+        self._last_request = 0
+        self._unanswered = 0
+        self._has_gone_away = False
+        self._verifier = verifier
+        self._on_refusal = on_refusal
+        self._challenge = b"" if verifier is None else os.urandom(CHALLENGE_BYTES)
+        self._peer: PeerIdentity | None = None
+        self._refusal = PeerNotAuthenticated("a request without a proof of identity", reason="unproven")
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._connections.add(self)
+        self.write(0, CHALLENGE, b"", self._challenge)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connections.discard(self)
+
+    def go_away(self) -> None:
+        """Read no more requests, and tell the client so at once."""
+        self._has_gone_away = True
+        self.write(0, GOAWAY, b"", self._last_request.to_bytes(8, "little"))
+        self.flush()
+
+    def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
+        if self._has_gone_away:
+            return
+        if verb == REQUEST:
+            self._last_request = request
+            verifier = self._verifier
+            if verifier is not None and not (self._peer is not None and verifier.is_current(self._peer)):
+                self._fail(request)
+                return
+            PEER.set(self._peer)  # The task below inherits it.
+            self._unanswered += 1
+            # Past the loop's task factory, which is for tasks of agents (`context_propagation.py`).
+            self._tasks.add(asyncio.Task(self._handle(request, method, payload), loop=self._loop))
+        elif verb == PROOF and self._verifier is not None and self._challenge:
+            challenge, self._challenge = self._challenge, b""  # It is good for one answer.
+            try:
+                self._peer = self._verifier.enter(challenge, payload)
+            except PeerNotAuthenticated as refusal:
+                self._refusal = refusal
+
+    def _fail(self, request: int) -> None:
+        if self._peer is not None:
+            self._refusal = PeerNotAuthenticated(f"{self._peer} was replaced", reason="stale")
+            self._peer = None
+        self._on_refusal(self._refusal)
+        self.write(request, FAIL, b"", _records.encode(to_record(self._refusal)))
+
+    async def _handle(self, request: int, method: str, payload: bytes) -> None:
+        handler = self._handlers.get(method)
+        try:
+            if handler is None:
+                raise NotFound(f"no method {method!r} here")
+            answer = await handler(payload)
+        except Exception as error:  # noqa: BLE001 - every failure of a handler is its caller's answer
+            self.write(request, FAIL, b"", _records.encode(_record_of(error)))
+        else:
+            self.write(request, ANSWER, b"", answer, self._unanswered == 1)
+        finally:
+            self._unanswered -= 1
+            self._tasks.discard(asyncio.current_task(self._loop))
+
+
+def _record_of(error: Exception) -> ErrorRecord:
+    if isinstance(error, OSError):
+        from aip.runtime.disk_space import typed  # Imported late: every command imports this module.
+
+        error = typed(error)
+    return to_record(error)
+
+
+class Endpoint:
+    """A server for named methods on a Unix socket. Opening it again at the same path takes the path over.
+
+    With a `verifier`, peers have to prove their identity; `on_refusal` is called for each request that is refused without.
+    """
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        verifier: PeerVerifier | None = None,
+        on_refusal: OnRefusal = lambda _: None,
+    ) -> None:
+        self._handlers = handlers
+        self._verifier = verifier
+        self._on_refusal = on_refusal
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._connections: set[_ServerConnection] = set()
+        self._server: asyncio.AbstractServer | None = None
+        self.path: Path | None = None
+
+    async def open(self, path: Path) -> None:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        fresh = path.with_name(f"{path.name}.{os.getpid()}")
+        fresh.unlink(missing_ok=True)
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_unix_server(self._connected, str(fresh))
+        os.replace(fresh, path)  # At any time there is a listener: the old one or the new one.
+        self.path = path
+
+    def _connected(self) -> _ServerConnection:
+        return _ServerConnection(
+            self._handlers, self._tasks, self._connections, self._verifier, self._on_refusal
+        )
+
+    async def close(self) -> None:
+        """Take no more requests. Those that were read have `LAST_ANSWERS_S` to end, and are cancelled then."""
+        if self._server is not None:
+            self._server.close()
+        if self.path is not None:
+            self.path.unlink(missing_ok=True)
+        connections = list(self._connections)
+        for connection in connections:
+            connection.go_away()
+        try:
+            if others := self._tasks - {asyncio.current_task()}:
+                await asyncio.wait(others, timeout=LAST_ANSWERS_S)
+        finally:
+            for task in list(self._tasks):
+                task.cancel()
+            for connection in connections:
+                connection.flush()
+
+
+class Connection(_PacketProtocol):
+    """The client's end of a connection. `exchange` may run many times at once. Without a `prover` its identity is a client's."""
+
+    def __init__(self, path: Path, prover: PeerProver | None) -> None:
+        super().__init__()
+        self.path = str(path)
+        self._receiver = path.stem
+        self._prover = prover
+        self._open: dict[int, asyncio.Future[bytes]] = {}
+        self._count = 0
+        self.closed = False
+        self._challenged: asyncio.Future[None] | None = self._loop.create_future()
+
+    @classmethod
+    async def connect(cls, path: Path, prover: PeerProver | None = None) -> Connection:
+        prover = prover or client_prover(path.parent)
+        try:
+            _, line = await asyncio.get_running_loop().create_unix_connection(
+                lambda: cls(path, prover), str(path)
+            )
+        except OSError as error:
+            raise NotSent(f"{path.name}: {error.strerror or error}") from None
+        return line
+
+    async def exchange(self, method: str, payload: bytes) -> bytes:
+        if self._challenged is not None:
+            await asyncio.shield(self._challenged)  # One of many callers may be cancelled.
+        if self.closed:
+            raise NotSent(self.path)
+        self._count += 1
+        request = self._count
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self.write(request, REQUEST, method.encode("ascii"), payload, not self._open)
+        self._open[request] = future
+        try:
+            return await future
+        finally:
+            del self._open[request]
+            self._close_if_drained()
+
+    def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
+        if verb == CHALLENGE:
+            if payload and self._prover is not None:
+                self.write(0, PROOF, b"", self._prover.prove(self._receiver, payload))
+            self._begin()
+            return
+        if verb == GOAWAY:
+            self._refuse_after(int.from_bytes(payload, "little"))
+            return
+        future = self._open.get(request)
+        if future is None or future.done():
+            return
+        if verb == ANSWER:
+            future.set_result(payload)
+        else:
+            future.set_exception(_error(payload))
+
+    def _refuse_after(self, last_request: int) -> None:
+        """Send no more requests. The connection stays open for the answers to those that the server has read."""
+        self.closed = True
+        for request, future in self._open.items():
+            if request > last_request and not future.done():
+                future.set_exception(NotSent(self.path))
+        self._close_if_drained()
+
+    def _close_if_drained(self) -> None:
+        if self.closed and not self._open:
+            self.close()
+
+    def _begin(self) -> None:
+        """Let requests go that have waited for the challenge, or for the end of the connection."""
+        challenged, self._challenged = self._challenged, None
+        if challenged is not None and not challenged.done():
+            challenged.set_result(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed = True
+        self._begin()
+        for future in self._open.values():
+            if not future.done():
+                future.set_exception(CellLost(self.path))
+
+    def close(self) -> None:
+        self.flush()
+        if self.transport is not None:
+            self.transport.close()
+
+
+def _error(payload: bytes) -> AIPError:
+    return from_record(_record.decode(payload))
+
+
+def client_prover(sockets: Path) -> PeerProver | None:
+    """The proof of a client; None without a platform."""
+    try:
+        key = (sockets / VISITOR_FILE).read_bytes()
+    except FileNotFoundError:
+        return None
+    return PeerProver(lambda: VISITOR, lambda _: key)

@@ -1,0 +1,150 @@
+"""The keys of a platform: made once, readable by their owner only, and never by code in a sandbox.
+
+    AIP_HOME/platform/effects.key    the platform's stamp key. The effect gateway verifies stamps with it; a cell keeps only
+                                     the key derived for itself (`cell_stamp_key`)
+    its link key                     derived from it: every process proves its identity with it, and verifies others
+    its credential key               derived from it: credentials of persons are issued with it, and verified by cells
+    its key for MCP's request state  derived from it: the gateway's replicas seal with it what clients carry for them
+    its seed of agents' keys         derived from it: an agent's `did:key` follows from the seed and the agent's name
+    AIP_HOME/platform/identity.pem   signs the tokens that prove agents to outside systems; the gateway serves its public half
+    AIP_HOME/platform/issuer.pem     signs credentials and cards of agents; its public half is the platform's `did:key`.
+                                     Nodes may hold it instead (`keys/`); after a recovery from them it is `issuer.key`
+    SOCKETS/visitor.key              proves clients, and is of no use for any other name
+
+Another node receives the platform's key from the orchestrator (`nodes/admission.py`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import hmac
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from aip.at_rest import read_file, write_file
+from aip.errors import Denied
+from aip.governance.effects.request_auth import KEY_BYTES, cell_key
+from aip.runtime.credential import Credentials
+from aip.runtime.peer_identity import VISITOR, PeerIdentity, PeerProver, peer_key
+from aip.settings import Home
+from aip.system.private_file import write_private
+
+from .link import VISITOR_FILE
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+
+
+KEY_FILE = "effects.key"
+IDENTITY_FILE = "identity.pem"
+
+
+def platform_key(home: Home) -> bytes:
+    """The platform's stamp key, made on first use. Raises `Denied` if others can read it."""
+    path = home.platform / KEY_FILE
+    if not path.exists():
+        _keep_first(path, os.urandom(KEY_BYTES))
+    return read_private(path)
+
+
+def _keep_first(path: Path, key: bytes) -> None:
+    """Write a new key, unless another process was first."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        write_file(path, key, replace=False)
+
+
+def read_private(path: Path) -> bytes:
+    if path.stat().st_mode & 0o077:
+        raise Denied(
+            f"others can read {path}, so its signatures cannot be trusted",
+            hint=f"chmod 600 {path}; if a third party may have read it, remove it instead: a new key voids its signatures",
+        )
+    # The stamp key is random bytes, which may begin like a sealed file.
+    return path.read_bytes() if path.stat().st_size == KEY_BYTES else read_file(path)
+
+
+def identity_key(home: Home) -> ec.EllipticCurvePrivateKey:
+    """The key that signs agents' tokens for outside systems, made on first use. Raises `Denied` if others can read it."""
+    # Imported late: two processes need it, and every cell imports this module.
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    found = key_pair_in(home.platform / IDENTITY_FILE, lambda: ec.generate_private_key(ec.SECP256R1()))
+    assert isinstance(found, ec.EllipticCurvePrivateKey)
+    return found
+
+
+def key_pair_in(
+    path: Path, make: Callable[[], ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey]
+) -> object:
+    from cryptography.hazmat.primitives import serialization
+
+    if not path.exists():
+        form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+        _keep_first(path, make().private_bytes(*form, serialization.NoEncryption()))
+    return serialization.load_pem_private_key(read_private(path), None)
+
+
+def is_admitted(home: Home) -> bool:
+    """Whether this node has the platform's key. The control node makes it, other nodes receive it."""
+    return (home.platform / KEY_FILE).exists()
+
+
+def store_key(home: Home, key: bytes) -> None:
+    """Store the platform's key on a node that joins."""
+    path = home.platform / KEY_FILE
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_file(path, key)
+
+
+def forget_key(home: Home) -> None:
+    """Delete the platform's key from a node that leaves."""
+    (home.platform / KEY_FILE).unlink(missing_ok=True)
+
+
+def cell_stamp_key(home: Home, cell: str, generation: int, issued: int = 0) -> bytes:
+    """The key with which a cell stamps effects, issued under the kill orders of an epoch."""
+    return cell_key(platform_key(home), cell, generation, issued)
+
+
+def link_key(home: Home) -> bytes:
+    """The key from which the keys of peers are derived. It cannot stamp effects."""
+    return link_key_of(platform_key(home))
+
+
+def link_key_of(key: bytes) -> bytes:
+    """The link key that belongs to a platform key."""
+    return hmac.digest(key, b"aip links\x01", "sha256")
+
+
+def credentials_of(home: Home, epoch: Callable[[], int] = lambda: 0) -> Credentials:
+    """Issuer and verifier of this platform's credentials. Its key can neither stamp effects nor prove a peer."""
+    key = hmac.digest(platform_key(home), b"aip credentials\x01", "sha256")
+    return Credentials(key, f"user:{getpass.getuser()}", epoch)
+
+
+def request_state_key(home: Home) -> bytes:
+    """The key that seals what MCP clients carry between two requests. Every replica of the gateway has it."""
+    return hmac.digest(platform_key(home), b"aip mcp request state\x01", "sha256")
+
+
+def agents_seed(home: Home) -> bytes:
+    """The seed of which agents' keys are derived (`aip.identity.did.agent_key`)."""
+    return hmac.digest(platform_key(home), b"aip agents\x01", "sha256")
+
+
+def write_client_key(sockets: Path, key: bytes) -> None:
+    """Write the clients' key beside the sockets: a program that may open these may connect as a client."""
+    sockets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path, key = sockets / VISITOR_FILE, peer_key(key, VISITOR)
+    if not path.exists() or path.read_bytes() != key:  # From an earlier platform.
+        write_private(path, key, replace=True, sync=False)
+
+
+def prover_of(home: Home, peer: PeerIdentity) -> PeerProver:
+    """The proof of one of the platform's own processes."""
+    key = peer_key(link_key(home), peer)
+    return PeerProver(lambda: peer, lambda _: key)

@@ -1,0 +1,219 @@
+"""Typed requests between processes. Each is declared once, and mypy checks its handler and its callers against that.
+
+    class BrokerClient(Client):                       the process
+        @idempotent                                   whether the request may be repeated
+        async def cancel(self, id: str) -> Shown:     its name on the wire, its arguments and its result
+
+    @handles(BrokerClient.cancel)                     in the process
+    async def _cancel(self, id: str) -> Shown: …
+
+    await BrokerClient(peers).cancel(id)              anywhere else
+
+The arguments travel as one MessagePack map. Only those that the caller gives are sent, so a declaration writes `= ...` and the
+handler has the default. A single positional-only argument is the payload itself. `Encoded` passes unchanged, both ways.
+
+Structs, enums, tuples and sets are decoded as the declaration says. Plain values and `TypedDict`s are not validated.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import typing
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import cached_property
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar, overload
+
+import msgspec
+
+if TYPE_CHECKING:
+    from .link import Handler
+    from .peers import Peers
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S")
+Method = Callable[Concatenate[S, P], Coroutine[Any, Any, R]]
+Encoded = Annotated[bytes, "encoded"]
+
+TIMEOUT_S = 30.0
+_PLAIN = (Any, NoneType, bool, bytes, float, int, str, list, dict, Sequence, Mapping, UnionType, typing.Union)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Request(Generic[P, R]):
+    """A declared request. On a client it is a `Call`."""
+
+    def __init__(self, declaration: Callable[..., Any], is_idempotent: bool) -> None:
+        self.name = declaration.__name__
+        self.is_idempotent = is_idempotent
+        self.declaration = declaration
+
+    def __set_name__(self, owner: type[Client], name: str) -> None:
+        self._owner = owner
+
+    @overload
+    def __get__(self, client: None, owner: type[Client]) -> Request[P, R]: ...
+    @overload
+    def __get__(self, client: Client, owner: type[Client]) -> Call[P, R]: ...
+    def __get__(self, client: Client | None, owner: type[Client]) -> Request[P, R] | Call[P, R]:
+        return self if client is None else Call(client, self, None)
+
+    def by(self, handler: Callable[P, Awaitable[R]]) -> dict[str, Handler]:
+        """The entry of a handler in the methods of an endpoint."""
+        return {self.name: self._serving(handler)}
+
+    def _serving(self, handler: Callable[..., Awaitable[Any]]) -> Handler:
+        whole, result = self._whole, self._type("return")
+        if whole and self._type(whole) is Encoded and result is Encoded:
+            return handler
+        decode = _decoder(self._type(whole) if whole else Any)
+        typed = {} if whole else {name: kind for name in self._names if (kind := self._type(name)) is not Any}
+
+        async def serve(payload: bytes) -> bytes:
+            if whole:
+                answer = await handler(decode(payload))
+            else:
+                arguments = decode(payload) or {}
+                for name in typed.keys() & arguments.keys():
+                    arguments[name] = msgspec.convert(arguments[name], typed[name])
+                answer = await handler(**arguments)
+            return answer if result is Encoded else _encode(answer)
+
+        return serve
+
+    def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        if self._whole:
+            return args[0] if self._is_encoded else _encode(args[0])
+        return _encode({**dict(zip(self._names, args, strict=False)), **kwargs})
+
+    @cached_property
+    def result(self) -> Callable[[bytes], R]:
+        return _decoder(self._type("return"))
+
+    @cached_property
+    def _names(self) -> list[str]:
+        return [*inspect.signature(self.declaration).parameters][1:]
+
+    @cached_property
+    def _whole(self) -> str:
+        """The name of an argument that is the whole payload."""
+        return self._names[0] if self.declaration.__code__.co_posonlyargcount else ""
+
+    @cached_property
+    def _is_encoded(self) -> bool:
+        return str(self.declaration.__annotations__[self._whole]) == "Encoded"
+
+    def _type(self, name: str) -> Any:
+        """The type that an argument or the result is decoded as; `Any` for plain data."""
+        names = _Names(self.declaration.__globals__, self._owner.late_types)
+        kind = eval(self.declaration.__annotations__[name], {}, names)  # noqa: S307 - an annotation of ours
+        return Any if _is_plain(kind) else kind
+
+
+class _Names(dict[str, Any]):
+    """The names in annotations. One that is imported only for the type checker is a `TypedDict`, or in `late_types`."""
+
+    def __init__(self, module: Mapping[str, Any], late: Mapping[str, str]) -> None:
+        super().__init__({**module["__builtins__"], **module})
+        self._late = late
+
+    def __missing__(self, name: str) -> Any:
+        return getattr(importlib.import_module(self._late[name]), name) if name in self._late else Any
+
+
+def _is_plain(kind: Any) -> bool:
+    origin = typing.get_origin(kind) or kind
+    if kind is None or origin is typing.Literal or typing.is_typeddict(kind):
+        return True
+    return origin in _PLAIN and all(map(_is_plain, typing.get_args(kind)))
+
+
+def _decoder(kind: Any) -> Callable[[bytes], Any]:
+    if kind is Encoded:
+        return bytes
+    decode = msgspec.msgpack.Decoder(kind).decode
+    return lambda payload: decode(payload or b"\xc0")
+
+
+class Call(Generic[P, R]):
+    """A request to one process. Raises its handler's error, or `PlatformUnavailable` if the process stays away."""
+
+    __slots__ = ("_client", "_request", "_timeout_s")
+
+    def __init__(self, client: Client, request: Request[P, R], timeout_s: float | None) -> None:
+        self._client, self._request, self._timeout_s = client, request, timeout_s
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        request = self._request
+        return request.result(
+            await self._client.retrying(request, request.payload(args, kwargs), self._timeout_s)
+        )
+
+    async def once(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """One attempt, which starts no process. Raises `NotSent` or `CellLost` if the process is away."""
+        client, request = self._client, self._request
+        return request.result(
+            await client.peers.request(client.process, request.name, request.payload(args, kwargs))
+        )
+
+    def within(self, timeout_s: float) -> Call[P, R]:
+        """The same call, tried for this long instead of the client's time."""
+        return Call(self._client, self._request, timeout_s)
+
+
+def idempotent(declaration: Method[Any, P, R]) -> Request[P, R]:
+    """Declare a request that is repeated while its process is being restarted."""
+    return Request(declaration, is_idempotent=True)
+
+
+def at_most_once(declaration: Method[Any, P, R]) -> Request[P, R]:
+    """Declare a request that must not arrive twice. It is repeated only while nothing was sent."""
+    return Request(declaration, is_idempotent=False)
+
+
+def handles(request: Request[P, R]) -> Callable[[Method[S, P, R]], Method[S, P, R]]:
+    """Mark a method as the handler of a request, for `handlers_of`."""
+
+    def mark(method: Method[S, P, R]) -> Method[S, P, R]:
+        vars(method).setdefault("handles", []).append(request)
+        return method
+
+    return mark
+
+
+def handlers_of(*parts: object) -> dict[str, Handler]:
+    """The marked methods of these objects, as the methods of an endpoint."""
+    found: dict[str, Handler] = {}
+    for part in parts:
+        for kind in reversed(type(part).__mro__):
+            for name, method in vars(kind).items():
+                for request in getattr(method, "handles", ()) if inspect.isfunction(method) else ():
+                    found |= request.by(getattr(part, name))
+    return found
+
+
+class Client:
+    """The requests to one process. A request is tried for `timeout_s` while that process is being restarted."""
+
+    process: str
+    # Modules of the structs in declarations that are too slow to import for every command, by the struct's name.
+    late_types: ClassVar[Mapping[str, str]] = {}
+
+    def __init__(self, peers: Peers, process: str = "", *, timeout_s: float = TIMEOUT_S) -> None:
+        self.peers = peers
+        self.process = process or self.process
+        self.timeout_s = timeout_s
+
+    async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
+        """Send a request as its declaration allows. The client of a process that starts on demand extends this."""
+        send = self.peers.request_with_retry if request.is_idempotent else self.peers.request_at_most_once
+        return await send(
+            self.process, request.name, payload, self.timeout_s if timeout_s is None else timeout_s
+        )
+
+    @idempotent
+    async def ping(self, payload: Encoded, /) -> Encoded:
+        """Return the payload."""

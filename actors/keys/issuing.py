@@ -1,0 +1,55 @@
+"""The key that signs credentials and cards of agents: in a file of the home (`ipc/platform_keys.py`), or shared among nodes."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from aip.errors import Corrupt
+from aip.governance.effects.request_auth import KEY_BYTES
+from aip.settings import SHARED_KEYS, Home
+
+from ..ipc.platform_keys import key_pair_in, read_private
+
+if TYPE_CHECKING:
+    from aip.identity.proof import SigningKey
+
+ISSUER_FILE = "issuer.pem"
+RECOVERED_FILE = "issuer.key"
+
+
+def issuing_key(home: Home) -> SigningKey:
+    """The key that signs credentials and cards, made on first use. Raises `Denied` if others can read it."""
+    whole = whole_issuer_files(home)  # First: such a file is erased only after the record is written.
+    if is_spread(home):
+        from . import client, files
+
+        if (record := files.record_of(home, files.ISSUING)) is not None:
+            return client.SpreadKey(home, record)
+    return whole_issuing_key(whole[0] if whole else home.platform / ISSUER_FILE)
+
+
+def is_spread(home: Home) -> bool:
+    """Whether nodes hold the issuing key."""
+    return (home.root / SHARED_KEYS["issuing"]).exists()
+
+
+def whole_issuer_files(home: Home) -> list[Path]:
+    """The files that have a whole issuing key. The first one counts."""
+    return [path for name in (RECOVERED_FILE, ISSUER_FILE) if (path := home.platform / name).exists()]
+
+
+def whole_issuing_key(path: Path) -> SigningKey:
+    from cryptography.hazmat.primitives.asymmetric import ed25519
+
+    if path.name == RECOVERED_FILE:
+        from .client import RecoveredKey
+
+        with contextlib.suppress(ValueError):
+            if len(secret := bytes.fromhex(read_private(path).decode())) == KEY_BYTES:
+                return RecoveredKey(secret)
+        raise Corrupt(f"{path} is damaged", hint="restore it from a backup of this data directory")
+    found = key_pair_in(path, ed25519.Ed25519PrivateKey.generate)
+    assert isinstance(found, ed25519.Ed25519PrivateKey)
+    return found

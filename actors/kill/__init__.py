@@ -1,0 +1,1 @@
+"""The kill switch: its process, enforcement, and reports."""

@@ -1,0 +1,134 @@
+"""Kill orders on processes that do not obey: the last steps of the escalation.
+
+    step                                          ends                                                  by
+    the cell itself                               the covered turns                                     `aip.runtime`
+    the node agent (`nodes/agent.py`)             the cell, if a covered turn continues                 SIGKILL
+    the orchestrator (`RayKillFallback`)          a process that survives SIGKILL, a silent node agent  `ray.kill`
+    `aip kill --local` (`kill_processes`)         all processes that may work for the target            SIGKILL from outside
+
+`kill_processes` needs no running actor. The fence is already up when it is called, so only running work is left: a turn that
+does not yield, or a thread. It ends these processes:
+
+    the platform, this node    every cell and every run
+    a pool                     its cells
+    a plan                     its runs; cells as below
+    any other target           runs of that name; cells that have a running turn, or are silent
+
+A cell hosts agents of many runs; the others continue from their checkpoints. A pid on a health page counts only if that process
+descends from our own Ray (`records/processes.py`), so that a stale page never names a foreign process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import psutil
+
+from aip.governance.kill import PLATFORM, operations
+from aip.governance.kill.orders import PLAN
+from aip.ids import pool_of
+from aip.settings import DEFAULT_LIMITS, Home
+
+from ..records.health import Health, read_all
+from ..records.platform import read_record
+from ..records.processes import is_alive, owned_processes
+
+POLL_S = 0.02
+WAIT_S = 5.0  # A process in an uninterruptible wait stays until its disk answers.
+
+
+@dataclass(frozen=True, slots=True)
+class KilledProcesses:
+    killed: tuple[str, ...]
+    left: tuple[str, ...]  # Still alive after `WAIT_S`.
+
+
+def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
+    """Whether an order on `target` ends the process of this page. `runs` are those of a plan. Pure."""
+    cell = page.name.startswith("cell-")
+    if not cell and not page.name.startswith("run-"):
+        return False
+    kind, _, name = target.partition(":")
+    if target == PLATFORM or kind == "node":
+        return True
+    if kind == "pool":
+        return pool_of(page.name) == name
+    if not cell:
+        return f"run/{page.name.removeprefix('run-')}" in (target, *runs)
+    return page.turns > 0 or not page.ok or bool(page.blocked_by)
+
+
+def kill_processes(home: Home, target: str) -> KilledProcesses:
+    """Send SIGKILL, and wait until the processes have ended."""
+    record = read_record(home)
+    if record is None:
+        return KilledProcesses((), ())
+    ours = {process.pid: process for process in owned_processes(record)}
+    runs = set(operations.fence_of(home).children().get(target, ())) if target.startswith(PLAN) else set()
+    pages = [page for page in read_all(home.platform / "health") if is_covered(page, target, runs)]
+    doomed: dict[str, psutil.Process] = {page.name: ours[page.pid] for page in pages if page.pid in ours}
+    for process in doomed.values():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()  # psutil compares start times, so a reused pid is not signalled.
+    deadline_s = time.monotonic() + WAIT_S
+    while (alive := [name for name, process in doomed.items() if is_alive(process)]) and (
+        time.monotonic() < deadline_s
+    ):
+        time.sleep(POLL_S)
+    left = tuple(alive)
+    return KilledProcesses(tuple(doomed), left)
+
+
+LOOK_EVERY_S = 1.0
+# A healthy process beats ten times a second; on a busy machine it still beats sooner than this.
+SILENT_S = 10.0
+
+
+class Supervisors(Protocol):
+    """The part of `SupervisorRunner` that is needed here."""
+
+    def kill(self, name: str, generation: int) -> bool: ...
+
+
+class RayKillFallback:
+    """Ends by `ray.kill` what a node agent could not end, and node agents that are silent.
+
+    An agent is silent after `SILENT_S` while an order ends turns, and after `loop_fatal_s` otherwise. Only pages of the control
+    node are visible here; another node with a silent agent loses its lease.
+    """
+
+    def __init__(
+        self,
+        health: Path,
+        shells: Callable[[], Iterable[Supervisors]],
+        ending: Callable[[], bool],
+        note: Callable[[str, str, Mapping[str, Any]], None],
+    ) -> None:
+        self._health = health
+        self._shells = shells
+        self._ending = ending
+        self._note = note
+
+    async def keep(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            self.poll()
+
+    def poll(self) -> None:
+        silent_s = SILENT_S if self._ending() else DEFAULT_LIMITS.loop_fatal_s
+        for page in read_all(self._health):
+            if page.name.startswith("node-") and page.beat_age_s > silent_s:
+                self._end(page.name, page.generation, f"silent for {page.beat_age_s:.0f} s")
+
+    async def outlived(self, child: str, generation: int) -> None:
+        self._end(child, generation, "it outlived SIGKILL")
+
+    def _end(self, child: str, generation: int, why: str) -> None:
+        if any(shell.kill(child, generation) for shell in self._shells()):
+            self._note("process.killed_by_ray", child, {"generation": generation, "why": why})

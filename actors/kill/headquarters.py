@@ -1,0 +1,122 @@
+"""The line of a site to its headquarters (`aip/governance/kill/site.py`): a part of the kill switch's process."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import h11
+import msgspec
+
+from aip import secret
+from aip.errors import AIPError, Undelivered
+from aip.governance.effects.destination import Url, resolve
+from aip.governance.effects.http import WebClient, WebConfig
+from aip.governance.effects.proxy import Proxy
+from aip.governance.effects.vault import Vault
+from aip.governance.kill import Fence, KillOrder
+from aip.governance.kill.site import (
+    NAME,
+    PROBLEM_CHARS_MAX,
+    Contact,
+    SiteSettings,
+    read_contact,
+    stricter_here,
+    write_contact,
+)
+from aip.settings import Home
+
+from ..records.live_settings import LOOK_EVERY_S, LiveSettings
+
+ASK_EVERY_S = 5.0  # An order of headquarters holds here after so long, where the line is up.
+ANSWER_S = 10.0
+ANSWER_BYTES_MAX = 8 * 2**20  # Some 20,000 orders.
+ANYWHERE = "0.0.0.0/0", "::/0"  # The owner has named the address, which may be in a private network.
+
+
+class _Answer(msgspec.Struct):
+    """Of `GET /v1/kill/orders`."""
+
+    orders: list[KillOrder]
+
+
+_answer = msgspec.json.Decoder(_Answer)
+
+
+class Headquarters:
+    def __init__(self, home: Home, fence: Fence, note: Callable[[str, str, Mapping[str, Any]], None]) -> None:
+        self._folder = home.state / "kill"
+        self._fence = fence
+        self._note = note
+        self._settings = LiveSettings(home, NAME, SiteSettings(), note)
+        self._vault = Vault(lambda reference: secret.resolve(reference, home), time.time)
+        self._proxy = Proxy(home)
+        self._contact = read_contact(self._folder)
+        self._ask_at = 0.0
+        self._apply()
+
+    async def follow(self) -> None:
+        while True:
+            if self._settings.poll():
+                self._apply()
+            if self._contact is not None and time.monotonic() >= self._ask_at:
+                await self._keep_contact(self._contact)
+                self._ask_at = time.monotonic() + ASK_EVERY_S
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _apply(self) -> None:
+        """Have the fence follow the settings. A new site begins with all its time."""
+        settings, known = self._settings.value, self._contact
+        if not settings.of:
+            self._store(None)
+            return
+        heard_at = known.heard_at if known is not None and known.of == settings.of else time.time()
+        self._store(Contact(settings.of, heard_at, int(heard_at + settings.alone_s)))
+        self._ask_at = 0.0
+
+    def _store(self, contact: Contact | None) -> None:
+        if contact != self._contact:
+            write_contact(self._folder, contact)
+        self._contact = contact
+        self._fence.lease.alone_until = contact.alone_until if contact else 0
+
+    async def _keep_contact(self, before: Contact) -> None:
+        try:
+            for order in await self._ask():
+                await asyncio.to_thread(self._fence.write, order)
+        except (AIPError, TimeoutError, OSError, h11.RemoteProtocolError) as error:
+            problem = str(error)[:PROBLEM_CHARS_MAX] or "no answer in time"
+            if problem != before.problem:
+                self._note("site.alone", before.of, {"error": problem, "until": before.alone_until})
+            self._store(msgspec.structs.replace(before, problem=problem))
+            return
+        now = time.time()
+        if before.problem:
+            self._note("site.heard", before.of, {"silent_s": round(now - before.heard_at, 1)})
+        self._store(Contact(before.of, now, int(now + self._settings.value.alone_s)))
+
+    async def _ask(self) -> list[KillOrder]:
+        """The orders of headquarters that are stricter than those here."""
+        settings = self._settings.value
+        config = WebConfig(private=ANYWHERE, ca_file=settings.ca_file, response_bytes_max=ANSWER_BYTES_MAX)
+        headers = {"User-Agent": "aip-site", "Authorization": f"Bearer {self._vault.resolve(settings.key)}"}
+        url = Url.of(f"{settings.of.rstrip('/')}/v1/kill/orders")
+        async with asyncio.timeout(ANSWER_S):
+            exchange = await WebClient(config, self._vault, resolve, self._proxy).open(
+                url, "GET", headers, b""
+            )
+            try:
+                exchange.commit()
+                found = await exchange.result()
+            finally:
+                await exchange.discard()
+        if found["status"] != 200 or not found["complete"]:
+            raise Undelivered(f"{url.shown} answers {found['status']}: {found['body'][:PROBLEM_CHARS_MAX]}")
+        try:
+            orders = _answer.decode(found["body"]).orders
+        except msgspec.DecodeError as error:
+            raise Undelivered(f"{url.shown} answers no kill orders: {error}") from None
+        standing = await asyncio.to_thread(self._fence.orders)
+        return list(stricter_here(orders, standing, time.time()))

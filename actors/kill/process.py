@@ -1,0 +1,392 @@
+"""The process of the kill switch: reports each order to people and to the audit log, and raises orders by itself.
+
+An order is in force once the fence has it on disk and in shared memory (`aip.governance.kill`). `aip kill` writes it there
+directly, so killing needs no running actor. This process follows the fence, and catches up on orders that came while it was
+down.
+
+    follow     the fence → the queue of notifications, at once; → the audit log, as soon as that accepts them
+    deliver    the queue → webhooks and mail (`notify:` of aip.yaml), each receiver on its own
+    watch      events → detectors (`kill:` of aip.yaml) → orders
+    site       headquarters' orders → the fence (`site:` of aip.yaml)
+    lease      other nodes: their orders → the fence; orders in force, and a lease of at most 2 s → the nodes
+
+These tasks do not wait for each other: a slow receiver delays no order, and a log that is down delays no notification. The
+journal keeps how far the log and the notifications have come. A change of aip.yaml takes effect within a second; an invalid
+file changes nothing. On a full disk notifications are sent all the same, and their records wait in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from aip import secret
+from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from aip.governance.audit.feed import RECORD_TIMEOUT_S
+from aip.governance.effects.proxy import NAME as PROXY
+from aip.governance.effects.proxy import Proxy, ProxySettings
+from aip.governance.kill import PLATFORM, KillOrder, Level, reset, settings, triggers
+from aip.governance.kill import lease as leases
+from aip.governance.kill import reset as register
+from aip.governance.kill import settings as kill_settings
+from aip.governance.kill.nodes import NodeReports
+from aip.governance.kill.orders import check_may_stop, new_order
+from aip.governance.kill.settings import KillSettings
+from aip.governance.notify import settings as notify_settings
+from aip.governance.notify.events import encode, event_of
+from aip.governance.notify.senders import senders
+from aip.governance.notify.settings import NotifySettings
+from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import Reserve, with_room
+from aip.runtime.journal import DiskFull
+from aip.runtime.journal_format import Record as JournalRecord
+from aip.runtime.notifications import (
+    Delivery,
+    Notification,
+    NotificationQueue,
+    Record,
+    decode_record,
+    encode_record,
+)
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.state_journal import StateJournal
+from aip.telemetry.metrics import Measure
+
+from ..base.process import AUDIT_LOG, Process, rpc
+from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
+from ..records.live_settings import LiveSettings
+from ..records.membership import decode
+from .headquarters import Headquarters
+
+ROOT = "orchestrator"
+# Reads one word of shared memory; a first notification is at most this much later than its order.
+LOOK_EVERY_S = 0.1
+WATCH_EVERY_S = 5.0
+NOTICES_MAX = 1_000  # Per answer; the caller repeats the request for more.
+WAIT_MAX_S = 60.0
+_AUDITED, _PARCEL, _NOTICED = 1, 2, 3
+_renewals = msgspec.msgpack.Decoder(leases.Renewal)
+
+
+class _Snapshot(msgspec.Struct, array_like=True):
+    audited: int
+    noticed: int
+    parcels: list[Notification]
+
+
+class Progress:
+    """The progress of the audit log and of notifications through the orders, with those that are still to be sent."""
+
+    def __init__(self) -> None:
+        self.audited = 0
+        self.noticed = -1
+        self.outbox = NotificationQueue()
+
+    def apply(self, record: JournalRecord) -> None:
+        if record.kind == _AUDITED:
+            self.audited += 1
+        elif record.kind == _PARCEL:
+            self.outbox.apply(decode_record(record.payload))
+        elif record.kind == _NOTICED:
+            self.noticed = int.from_bytes(record.payload, "big")
+
+    def snapshot(self) -> bytes:
+        return msgspec.msgpack.encode(_Snapshot(self.audited, self.noticed, self.outbox.notifications()))
+
+    def restore(self, snapshot: bytes) -> None:
+        found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
+        self.audited, self.noticed = found.audited, found.noticed
+        self.outbox = NotificationQueue.restore(found.parcels)
+
+
+class KillSwitch(Process):
+    role = "kill"
+
+    async def opened(self) -> None:
+        storage = DiskStorage(self.site.home.state / self.name, holder=f"{self.name}#{self.generation}")
+        self._progress = Progress()
+        self._journal = StateJournal(storage, self._progress, start_task=self.task)
+        self._unwritten: list[tuple[int, bytes]] = []
+        self._noted = 0  # The last order that the feed has, which may not have reached the log.
+        self._reserve = Reserve(self.site.home)
+        if self._progress.noticed < 0:  # A journal older than notifications: its orders are not sent.
+            self._progress.noticed = self._progress.audited
+        self._identity = self.fence.identity()
+        home = self.site.home
+        # If the file was never valid, one person alone cannot lower an order.
+        strict = KillSettings(reset_signers=settings.SIGNERS_ON_CLUSTER)
+        self._settings = LiveSettings(home, kill_settings.NAME, strict, self.feed.note)
+        self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
+        # Followed here for all processes that use it, since this one always runs.
+        self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
+        self._headquarters = Headquarters(home, self.fence, self.feed.note)
+        self._detectors = triggers.Detectors(self._settings.value.triggers)
+        self._has_quorum = True
+        self._open_circuits: set[str] = set()
+        self._orders_changed = asyncio.Condition()
+        self._lease_issuer, self._lease_lock = leases.LeaseIssuer(self.fence), asyncio.Lock()
+        self._nodes = NodeReports(self.site.fence)
+        self.methods.update(
+            kill=rpc(self._kill),
+            lower=rpc(self._lower),
+            orders=rpc(self._orders),
+            observe=rpc(self._observe),
+            notices=rpc(self._notices),
+            lease=self._lease,
+            good_bye=rpc(self._forget_node),
+        )
+
+    def begin(self) -> None:
+        self._delivery = self._new_delivery()
+        self._delivering = self.task(self._delivery.run())
+        self.task(self._follow_fence())
+        self.task(self._audit_all())
+        self.task(self._watch())
+        self.task(self._follow_settings())
+        self.task(with_room(self._headquarters.follow))
+
+    def measures(self) -> Iterable[Measure]:
+        standing = self.kill_check.orders.standing.values()
+        return (Measure("aip_kill_orders", 1, order.level.value) for order in standing)
+
+    # Settings
+
+    def _new_delivery(self) -> Delivery:
+        """Delivery to the current receivers. It begins with the notifications that wait for them."""
+        home = self.site.home
+        return Delivery(
+            self._progress.outbox,
+            senders(self._receivers.value, lambda name: secret.resolve(name, home), time.time, Proxy(home)),
+            keep=self._journal_notifications,
+            note=self.feed.note,
+            clock=time.time,
+            rng=self.rng,
+        )
+
+    async def _follow_settings(self) -> None:
+        while True:
+            await asyncio.sleep(SETTINGS_EVERY_S)
+            if self._settings.poll():
+                self._detectors = triggers.Detectors(self._settings.value.triggers)
+            self._proxy.poll()
+            if self._receivers.poll():
+                # The new delivery takes over the queue once the old one has ended.
+                self._delivery = self._new_delivery()
+                self._delivering.cancel()  # A receiver that was being notified is notified again, under the same id (K8).
+                await asyncio.wait([self._delivering])
+                self._delivering = self.task(self._delivery.run())
+
+    # Requests
+
+    async def _kill(
+        self, target: str, by: str, reason: str, level: str = "terminate", rate: float = 0.0
+    ) -> dict[str, Any]:
+        order = new_order(target, by, reason, time.time(), Level(level), rate)
+        if not by.startswith("user:"):
+            check_may_stop(by, order.target, await asyncio.to_thread(self.fence.children))
+        await asyncio.to_thread(self.fence.write, order)
+        answer: dict[str, Any] = msgspec.to_builtins(order)
+        return answer
+
+    async def _lower(self, document: bytes, by: str) -> dict[str, Any]:
+        """Perform a signed reset (`aip.governance.kill.reset`)."""
+        signed = reset.decode_reset(document)
+        needed = settings.signers_needed(self.site.home, self._settings.value)
+
+        def decide(orders: Any) -> KillOrder:
+            keys, now = register.operator_keys(self.site.home), time.time()
+            return reset.lift_order(
+                signed, orders, fence=self._identity, operators=keys, signers=needed, now=now, by=by
+            )
+
+        order = await asyncio.to_thread(self.fence.lower, decide)
+        answer: dict[str, Any] = msgspec.to_builtins(order)
+        return answer
+
+    async def _orders(self) -> list[dict[str, Any]]:
+        return [msgspec.to_builtins(order) for order in self.fence.orders().standing.values()]
+
+    async def _observe(self, kind: str, **fields: Any) -> None:
+        """Pass an event to the detectors: `spent`, `quorum` or `circuit`."""
+        kinds: Mapping[str, type[Any]] = {
+            "spent": triggers.Spent,
+            "quorum": triggers.QuorumSeen,
+            "circuit": triggers.CircuitOpened,
+        }
+        if kind not in kinds:
+            raise UsageError(f"the detectors know nothing of {kind!r}", hint=", ".join(kinds))
+        await self._feed(kinds[kind](**fields))
+
+    async def _notices(self, after: int = 0, wait_s: float = 0.0) -> list[dict[str, Any]]:
+        """The events after an epoch, as CloudEvents. Waits for the next one. Event streams are made of these."""
+        try:
+            async with asyncio.timeout(min(wait_s, WAIT_MAX_S)), self._orders_changed:
+                await self._orders_changed.wait_for(lambda: self._progress.noticed > after)
+        except TimeoutError:
+            return []
+        history = await asyncio.to_thread(lambda: list(self.fence.history()))
+        return [event_of(order, self._identity) for order in history[after : after + NOTICES_MAX]]
+
+    # Other nodes
+
+    async def _lease(self, payload: bytes) -> bytes:
+        """Renew a node's lease: at once if there is news, else after `wait_s`.
+
+        Orders that were raised on the node are durable when this returns.
+        """
+        renewal = _renewals.decode(payload)
+        known = self.fence.revision()
+        grant = await self._issue_lease(renewal)
+        if not grant.orders and not renewal.raised and renewal.wait_s > 0:
+            began_s = time.monotonic()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(renewal.wait_s, leases.WAIT_S)), self._orders_changed:
+                    await self._orders_changed.wait_for(lambda: self.fence.revision() != known)
+            waited_s = time.monotonic() - began_s
+            grant = msgspec.structs.replace(await self._issue_lease(renewal), waited_s=waited_s)
+        self._nodes.store(renewal.node, renewal.census)
+        return msgspec.msgpack.encode(grant)
+
+    async def _forget_node(self, node: str) -> None:
+        """Forget a node whose agent leaves because its last cell has ended."""
+        self._nodes.forget(node)
+
+    async def _issue_lease(self, renewal: leases.Renewal) -> leases.Grant:
+        async with self._lease_lock:
+            grant = await asyncio.to_thread(self._lease_issuer.answer, renewal)
+            return msgspec.structs.replace(grant, alone_until=self.fence.lease.alone_until)
+
+    # Following the fence
+
+    async def _follow_fence(self) -> None:
+        seen = -1
+        while True:
+            if self.fence.revision() != seen:
+                seen = self.fence.revision()
+                await self._notify_new_orders()
+            self._keep()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _notify_new_orders(self) -> None:
+        history = await asyncio.to_thread(lambda: list(self.fence.history()))
+        for order in history[self._progress.noticed :]:
+            event = event_of(order, self._identity)
+            receivers = [
+                name
+                for name, one in self._receivers.value.receivers.items()
+                if order.lifted or one.wants(order.level)
+            ]
+            self._delivery.post(event["id"], encode(event), receivers)
+            self._progress.noticed += 1
+            self._keep((_NOTICED, self._progress.noticed.to_bytes(8, "big")))
+        async with self._orders_changed:
+            self._orders_changed.notify_all()
+
+    def _journal_notifications(self, records: list[Record]) -> None:
+        self._keep(*((_PARCEL, encode_record(record)) for record in records))
+
+    def _keep(self, *records: tuple[int, bytes]) -> None:
+        """Journal records now, or when there is room. After a crash before that, receivers are notified again."""
+        self._unwritten += records
+        with contextlib.suppress(DiskFull):
+            self._journal.append(*self._unwritten)
+            self._unwritten.clear()
+
+    async def _audit_all(self) -> None:
+        while True:
+            try:
+                await self._audit()
+            except AIPError:
+                if self._has_quorum:  # Else the log works, and waits for the replicas. Tried again shortly.
+                    await self._feed(triggers.AuditAnswered(confirmed=False))
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _audit(self) -> None:
+        """Enter all new orders in the audit log, in order, durably."""
+        if self._progress.audited >= self._progress.noticed:
+            return
+        history = await asyncio.to_thread(lambda: list(self.fence.history()))
+        for order in history[self._progress.audited : self._progress.noticed]:
+            kind = "kill.lifted" if order.lifted else "kill"
+            detail = msgspec.to_builtins(order)
+            detail["ordered_at"] = detail.pop("at")
+            if self._noted != order.epoch:  # The feed keeps a note until the log has it.
+                dropped = self.feed.dropped
+                self.feed.note(kind, order.target, detail)
+                self._noted = order.epoch if self.feed.dropped == dropped else 0
+            await self._flush_notes()
+            if self._noted != order.epoch:
+                return
+            self._journal.append(*self._unwritten, (_AUDITED, order.target.encode()))
+            self._unwritten.clear()
+            self._progress.audited += 1
+        await self._feed(triggers.AuditAnswered(confirmed=True))
+
+    async def _flush_notes(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECORD_TIMEOUT_S):
+                if await self.feed.flush(durable=True):
+                    return
+        raise PlatformUnavailable("the audit log did not confirm a kill order")
+
+    # Detectors
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(WATCH_EVERY_S)
+            try:
+                await self.peers.request(AUDIT_LOG, "ping")
+            except (AIPError, NotSent, CellLost):
+                await self._feed(triggers.AuditAnswered(confirmed=False))
+            else:
+                if self._progress.audited >= self._progress.noticed:
+                    await self._feed(triggers.AuditAnswered(confirmed=True))
+            if self._settings.value.triggers.breaker_storm.enabled:
+                await self._observe_circuits()
+
+    async def _observe_circuits(self) -> None:
+        """Pass newly opened circuit breakers of all cells to the detectors."""
+        try:
+            members = decode(await self.peers.request(ROOT, "membership"))
+        except (AIPError, NotSent, CellLost):
+            return  # The orchestrator is being restarted.
+        nodes = {cell.cell_id: cell.node for cell in members.cells()}
+        self.peers.where = nodes.get
+        found: set[str] = set()
+        for circuits in await asyncio.gather(*map(self._circuits_of, nodes)):
+            found |= circuits
+        for circuit in sorted(found - self._open_circuits):
+            await self._feed(triggers.CircuitOpened(circuit))
+        self._open_circuits = found
+
+    async def _circuits_of(self, cell: str) -> set[str]:
+        try:
+            async with asyncio.timeout(WATCH_EVERY_S):
+                answer = await self.peers.request(cell, "breakers")
+        except (TimeoutError, AIPError, NotSent, CellLost):
+            return set()  # A cell that has ended has no open circuits.
+        return {f"{cell}:{one['name']}" for one in msgspec.msgpack.decode(answer) if one["state"] == "open"}
+
+    async def _feed(self, event: triggers.Event) -> None:
+        if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():
+            # New work is refused anyway, and an order would outlast the full disk.
+            event = triggers.AuditAnswered(confirmed=True)
+        if isinstance(event, triggers.QuorumSeen):
+            self._has_quorum = event.held
+            if event.held and triggers.is_for_lost_quorum(self.kill_check.orders.standing.get(PLATFORM)):
+                with contextlib.suppress(NotFound):  # A person was first.
+                    await asyncio.to_thread(
+                        self.fence.lower,
+                        lambda _: triggers.lift_after_quorum(self.fence.history(), time.time()),
+                    )
+        order = self._detectors.feed(event, time.time())
+        if order is not None:
+            await asyncio.to_thread(self.fence.write, order)
+
+    async def closing(self) -> None:
+        await self._journal.close()

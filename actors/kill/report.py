@@ -1,0 +1,189 @@
+"""Reports on kill orders: what they cannot reach, effects with an unknown outcome, and targets that do not exist.
+
+All of it is read from files, so that it works without any running process. An order on an unknown name is in force as well, for
+agents to come, but is nearly always a typing error. So the person is told of similar known names: deployed types with their
+pools and capabilities, active runs with their plans, projects and agents, nodes, and projects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import math
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip.at_rest import read_file
+from aip.errors import AIPError, Corrupt, NotFound
+from aip.governance.audit.entry_fields import effects_in_doubt
+from aip.governance.audit.lookup import open_effects
+from aip.governance.audit.segments import entries, log_path, unarchived_segments
+from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
+from aip.governance.kill.nodes import NodeReports, node_states
+from aip.governance.kill.orders import capability_targets, names_of
+from aip.ids import plain_type, type_of
+from aip.orchestration.run_lifecycle import ENDED
+from aip.projects import ProjectStore
+from aip.settings import Home
+from aip.stored_runs import VIEW_FILE
+
+from ..records.deployed_types import deployed_types
+from ..records.health import read_all
+from ..records.platform import read_record
+from ..records.run_spec import RunSpec, plan_name, read_spec
+
+Json = dict[str, Any]
+
+
+def standing(home: Home) -> Json:
+    """The data of `aip kill status`."""
+    fence = operations.fence_of(home)
+    orders = fence.orders()
+    return {
+        "epoch": orders.epoch,
+        "revision": fence.revision(),
+        "orders": [msgspec.to_builtins(order) for order in orders.standing.values()],
+        "reset_signers": settings.signers_needed(home),
+        "operators": sorted(reset.operator_keys(home)),
+        "follows": fence.follows(),
+        "lease": "lapsed" if fence.lease.lapsed() else "holds" if fence.follows() else "not needed",
+        **_reach(home),
+        "in_doubt": open_effects(log_path(home.audit)),
+    }
+
+
+def _reach(home: Home) -> Json:
+    """Nodes and processes by whether they can be reached. Processes of other nodes are reported by their node agents."""
+    pages = read_all(home.platform / "health") if read_record(home) is not None else []
+    nodes = NodeReports(home.state / "kill").nodes()
+    away = [node.name for node in nodes if not node.reachable]
+    afar = [name for node in nodes if node.reachable for name in node.census.silent]
+    here = [page.name for page in pages if not page.ok]
+    return {
+        "nodes": node_states(nodes, [node.name for node in nodes]),
+        "unreachable": list(dict.fromkeys([*away, *here, *afar])),
+    }
+
+
+def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Json:
+    """The report on a new order: what cannot be reached, except for `ended` processes, and open effects of its target.
+
+    `near` is null if the target exists, else it has similar known names. Unreadable files are named in the report, since the
+    order is in force anyway.
+    """
+    # An emergency stop does not read years of log: running effects began in the last segments.
+    segments = unarchived_segments(log_path(home.audit))
+    unreachable = [name for name in _reach(home)["unreachable"] if name not in ended]
+    found: Json = {"unreachable": unreachable, "in_doubt": [], "near": None}
+    try:
+        rows = effects_in_doubt(entries(home.audit, segments[-1].first if segments else 0))
+        found["in_doubt"] = [row for row in rows if _touches(target, row)]
+    except (Corrupt, ValueError) as error:
+        found["unread"] = str(error)
+    try:
+        found["near"] = similar_names(home, target, issued_at)
+    except (AIPError, OSError, ValueError) as error:
+        found["names_unread"] = str(error)
+    return found
+
+
+def _touches(target: str, row: Json) -> bool:
+    """Whether this effect may belong to the target. The entry has no tenant, capability, plan, pool or node."""
+    return (
+        target == PLATFORM
+        or ":" in target
+        or target == f"run/{row['run']}"
+        or target in names_of(str(row["agent"]))
+    )
+
+
+# The newest ones, which takes about a second. With more runs than this no name is called unknown.
+RUNS_MAX = 10_000
+FILED_WITHIN_S = 600.0  # Between a run's end and the writing of its view.
+SIMILAR_MAX = 5
+SIMILARITY_MIN = 0.7  # By difflib's ratio: two wrong letters in a short name.
+
+
+class _View(msgspec.Struct):
+    state: str
+
+
+_view = msgspec.json.Decoder(_View)
+
+
+def similar_names(home: Home, target: str, issued_at: float = math.inf) -> list[str] | None:
+    """Known names that are similar to an unknown target; None if the target exists, or if that cannot be decided.
+
+    A run that ended after `issued_at` counts, since the order may have ended it. Raises the errors of unreadable files.
+    """
+    if target in (PLATFORM, DRILL) or operations.fence_of(home).follows() is not None:
+        return None  # Only the control node has these files.
+    # Any key may be an agent's, since agents start when they are called.
+    wanted = target if target.startswith("run/") else type_of(target)
+    known: set[str] = set()
+    for found in _names(home, issued_at):
+        if found is None or wanted in found:
+            return None
+        known.update(found)
+    return most_similar(target, known)
+
+
+def most_similar(target: str, known: Iterable[str]) -> list[str]:
+    """Names that contain the target as a part, then similar names, the most similar first. Pure.
+
+    A kind in front is ignored: `aip kill release-gate` may mean the plan of that name.
+    """
+    bare: dict[str, list[str]] = {}
+    for name in sorted(known):
+        if "@" not in name and name == plain_type(name):
+            bare.setdefault(name.rpartition(":")[2], []).append(name)
+    typed = plain_type(target).rpartition(":")[2]
+    parts = [name for name in bare if typed in name.split(".")]
+    alike = difflib.get_close_matches(typed, bare, SIMILAR_MAX, SIMILARITY_MIN)
+    return [name for one in dict.fromkeys((*parts, *alike)) for name in bare[one]][:SIMILAR_MAX]
+
+
+def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
+    """All names that an order can have, in groups; None if there are too many runs to read."""
+    for known in deployed_types(home.state / "registry").values():
+        yield {
+            *names_of(known.name),
+            f"pool:{known.pool}",
+            *(one for name in known.manifest["capabilities"] for one in capability_targets(known.name, name)),
+        }
+    yield [f"node:{node.name}" for node in NodeReports(home.state / "kill").nodes()]
+    yield [f"tenant:{project.name}" for project in ProjectStore(home).page().all()]
+    runs = _recent_runs(home, at)
+    for folder in runs[:RUNS_MAX]:
+        if not _had_ended(folder, at):
+            with contextlib.suppress(NotFound):  # It is being made.
+                yield _of_run(read_spec(home, folder.name))
+    if len(runs) > RUNS_MAX:
+        yield None
+
+
+def _recent_runs(home: Home, at: float) -> list[Path]:
+    """Folders of runs, newest first, among which are all that had not ended at this time."""
+    from aip.stored_runs.catalog import Ended, reading  # Imported late: a known name needs no look at runs.
+
+    with reading(home) as catalog:
+        if catalog is None:
+            return sorted(home.runs.iterdir(), reverse=True) if home.runs.is_dir() else []
+        ended = catalog.ended_before(math.inf, Ended(at - FILED_WITHIN_S, "", 0), RUNS_MAX + 1)
+        names = [*catalog.open_runs(), *(one.run for one in ended)]
+    return [home.runs / name for name in sorted(names, reverse=True)]
+
+
+def _had_ended(folder: Path, at: float) -> bool:
+    view = folder / VIEW_FILE
+    try:
+        return _view.decode(read_file(view)).state in ENDED and view.stat().st_mtime <= at
+    except FileNotFoundError:
+        return False  # Written at its end.
+
+
+def _of_run(spec: RunSpec) -> list[str]:
+    return [f"run/{spec.run}", f"plan:{plan_name(spec)}", *spec.types]

@@ -1,0 +1,205 @@
+"""Founds a group, or restores a home from one: `python -m aip.actors.launch.formation HOME MODE REPLICAS FOLDER`.
+
+It runs between the start of Ray and that of the platform (`step.py`).
+
+A group begins with one member on the control node, and the orchestrator adds the others (`consensus/group.py`). For a restore,
+the members that the nodes have are started under a key of this process, and elect a leader. So only a majority can restore.
+
+A take-over is for a head that no person watches (`aip/pod`). It restores as soon as a majority has joined. It founds a group only
+when as many nodes as replicas have joined, and none of them has data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import ray
+
+from aip.at_rest import sealing_of
+from aip.consensus import repair
+from aip.consensus.client import GroupClient, reports_of
+from aip.consensus.member_store import FOUNDER
+from aip.consensus.members import Members
+from aip.consensus.requests import MemberReport, member_name
+from aip.consensus.settings import (
+    FOUND,
+    RESTORE,
+    RESTORE_IF_LOST,
+    TAKE_OVER,
+    GroupRecord,
+    group_of,
+    write_group,
+)
+from aip.errors import NoMajority, NotFound, PlatformUnavailable, UsageError
+
+from ..base.process import spawn
+from ..consensus.folders import PREFIX, MemberFolders, on_node, pinned_to
+from ..consensus.member import MemberProcess, MemberTransport, group_key, running_members
+from ..consensus.restore import NEVER_COMPLETE, restore_home
+from ..ipc.paths import CONTROL, NodePaths, lasting_folders
+from ..nodes.admission import seal_for_node
+from . import external_ray, step
+from .keys import needs_nodes
+from .step import NODES_WITHIN_S, ordinary_nodes, say
+
+MEMBER_WITHIN_S = 60.0
+TAKE_OVER_WITHIN_S = 60.0  # For nodes to join. Then another head may try, which reaches more of them.
+LOOK_EVERY_S = 0.25
+
+
+async def form(site: NodePaths, mode: str, replicas: int, folder: str) -> None:
+    if mode == TAKE_OVER:
+        await _take_over(site, replicas, folder)
+        return
+    folders, known = MemberFolders(site.root, folder), group_of(site.home)
+    where = lasting_folders(site.root, folder)
+    nodes = await _nodes(site, 1 if mode == RESTORE else replicas)
+    groups: dict[str, dict[int, str]] = {}  # By group and member, Ray's id of its node.
+    listed = await asyncio.gather(*(on_node(node, folders.find) for node in nodes), return_exceptions=True)
+    for node, found in zip(nodes, listed, strict=True):
+        if isinstance(found, BaseException):
+            if mode != RESTORE:  # It may have a group that this home must not be founded beside.
+                raise found
+            continue
+        for group, id in found:
+            groups.setdefault(group, {})[id] = node
+    if known is not None and known.group in groups:
+        groups = {known.group: groups[known.group]}
+    if mode == FOUND or (mode == RESTORE_IF_LOST and not groups):
+        if groups and (known is None or known.group not in groups):
+            raise UsageError(
+                f"the nodes have replicas of another home, or of an earlier state of this one, in {where}",
+                hint=f"continue from them with `aip up --restore`, or remove {where}/*/{PREFIX}* on every node",
+            )
+        record = GroupRecord(os.urandom(8).hex() if known is None else known.group, replicas, folder)
+        write_group(site.home, msgspec.structs.replace(record, unfinished=FOUND))
+        await on_node(site.control, folders.create, record.group, FOUNDER, CONTROL)
+        write_group(site.home, record)
+    elif not groups:
+        raise NotFound(
+            f"no node has a replica in {where}",
+            hint="let the nodes of the members join this Ray; if the lost data directory had another path or a "
+            "`consensus.folder`, name that folder in aip.yaml",
+        )
+    elif len(groups) > 1:
+        raise UsageError(
+            f"{where} has replicas of several data directories: {', '.join(PREFIX + group for group in groups)}",
+            hint="move all but one away",
+        )
+    else:
+        ((group, places),) = groups.items()
+        await _restore(site, folders, GroupRecord(group, replicas, folder), places, mode)
+
+
+async def _take_over(site: NodePaths, replicas: int, folder: str) -> None:
+    folders, deadline = MemberFolders(site.root, folder), time.monotonic() + TAKE_OVER_WITHIN_S
+    found: dict[str, list[tuple[str, int]]] = {}  # By node, its members.
+    while time.monotonic() < deadline:
+        nodes = ordinary_nodes(site)
+        if not (joined := [node for node in nodes if node not in found]):
+            await asyncio.sleep(LOOK_EVERY_S)
+            continue
+        listed = await asyncio.gather(*(on_node(node, folders.find) for node in joined))
+        found = {node: found[node] for node in nodes if node in found} | dict(
+            zip(joined, listed, strict=True)
+        )
+        groups = {group for members in found.values() for group, _ in members}
+        places = {id: node for node, members in found.items() for _, id in members}
+        is_complete = len(nodes) >= replicas
+        if len(groups) == 1 and (is_complete or len(places) > replicas // 2):
+            (group,) = groups
+            try:
+                await _restore(site, folders, GroupRecord(group, replicas, folder), places, TAKE_OVER)
+                return
+            except NoMajority:  # A folder may be that of a member that was replaced, or is still a learner.
+                if is_complete:
+                    raise
+            except NotFound as error:
+                if error.message != NEVER_COMPLETE or not is_complete:
+                    raise
+                for id, node in places.items():  # The founder ended before it had acknowledged anything.
+                    await on_node(node, folders.delete, group, id)
+                groups = set()
+        if is_complete:
+            await form(site, RESTORE_IF_LOST if groups else FOUND, replicas, folder)
+            return
+        say(f"waiting for nodes: {len(nodes)} of {replicas} have joined, with {len(places)} replicas")
+    raise NoMajority(
+        f"too few nodes have joined within {TAKE_OVER_WITHIN_S:g} s: {len(found)} of {replicas}",
+        hint="a first start needs all nodes, and a later one a majority of the replicas",
+    )
+
+
+async def _nodes(site: NodePaths, count: int) -> list[str]:
+    """Ray's ids of the nodes that may have members, once there are enough."""
+    deadline, said = time.monotonic() + NODES_WITHIN_S, 0
+    while True:
+        nodes = ordinary_nodes(site)
+        if len(nodes) >= count:
+            return nodes
+        if time.monotonic() > deadline:
+            raise PlatformUnavailable(
+                f"{count} replicas need as many nodes, and this Ray has {len(nodes)}", hint="add nodes"
+            )
+        if len(nodes) != said:
+            say(f"waiting for nodes: {(said := len(nodes))} of {count}")
+        await asyncio.sleep(0.5)
+
+
+async def _restore(
+    site: NodePaths, folders: MemberFolders, record: GroupRecord, places: Mapping[int, str], mode: str
+) -> None:
+    external_ray.end_all_actors()  # A Ray with Redis has outlived the lost platform's head.
+    key = os.urandom(32)
+
+    async def start(id: int, node: str) -> None:
+        options: dict[str, Any] = {"lifetime": None, **pinned_to(node)}  # It ends with this process.
+        member = spawn(MemberProcess, site, member_name(id), 0, folders, record.group, **options)
+        handles.append(member)
+        try:
+            async with asyncio.timeout(MEMBER_WITHIN_S):
+                await member.admit.remote(seal_for_node(await member.introduce.remote(), key))
+                await member.open.remote()
+        except (TimeoutError, ray.exceptions.RayError) as error:
+            say(f"{member_name(id)} does not start: {getattr(error, 'cause', error)}")
+
+    async def get_key() -> None:
+        if sealing_of(site.home) is not None and needs_nodes(site.home):
+            from .unsealing import unseal
+
+            await unseal(site, folders.folder)
+
+    handles: list[Any] = []
+    try:
+        await asyncio.gather(*(start(id, node) for id, node in places.items()))
+        transport = MemberTransport(group_key(key, record.group))
+        reports = await reports_of(transport, places)
+        voters = require_majority(reports)
+        say(f"restoring from {', '.join(member_name(id) for id in voters if id in reports)}")
+        record = msgspec.structs.replace(record, replicas=record.replicas or len(voters) | 1)
+        group = GroupClient(transport, running_members)
+        await restore_home(site.home, record, group, say, get_key, needs_keys=mode == RESTORE_IF_LOST)
+    finally:
+        external_ray.end_all_actors()
+
+
+def require_majority(reports: Mapping[int, MemberReport]) -> list[int]:
+    """The voters. Raises `NoMajority`, which names those that are missing."""
+    newest = repair.newest_of(reports)
+    if newest is not None and repair.is_majority(Members.of(newest.members), reports):
+        return sorted(newest.members.voters)
+    known = {} if newest is None else newest.nodes
+    missing = [f"{member_name(id)} (made on {node})" for id, node in known.items() if id not in reports]
+    raise NoMajority(
+        f"a restore needs a majority of the members, and these are missing: {', '.join(missing) or 'all voters'}",
+        hint="let their nodes join this Ray, or bring their folders; a minority may lack what was acknowledged",
+    )
+
+
+if __name__ == "__main__":
+    step.main(lambda site, mode, replicas, folder: form(site, mode, int(replicas), folder))

@@ -1,0 +1,173 @@
+"""Witnesses of the audit log: node agents that cosign its checkpoints, and the log's side of asking them.
+
+The rules of a witness are in `aip.governance.audit`. This module has its folder (`state/witness-<name>`), its key, and the key
+of the log, which is trusted on first use. On one machine a witness detects mistakes, such as a log restored from a copy, lost
+writes, or two platforms on one folder, and manipulated processes of the platform. The owner of the account owns the witness
+too, so only nodes of other owners make it a witness in the full sense. On a cluster some of the other nodes cosign as well, the
+same ones as long as they answer. The public key of each that ever cosigned is stored beside the log. An issuing key
+that nodes hold cosigns as one more witness.
+
+A witness that *refuses* has seen another history of the log. Each disputed size is entered once as `audit.disputed`, and the
+log continues: stopping it is for the operator, or for a trigger on that entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError
+from aip.governance.audit.merkle_tree import Tree, consistency_proof
+from aip.governance.audit.signed_note import COSIGNATURE, Verifier, signer_of
+from aip.governance.audit.witness import Conflict, NotTheLog, Witness, WitnessFolder, WitnessRefused
+from aip.governance.kill.nodes import NodeReports
+from aip.runtime.ports import CellLost, NotSent
+from aip.settings import Home
+
+from ..base.process import rpc
+from ..ipc.paths import CONTROL
+from ..ipc.peers import Peers
+
+METHOD = "witness"
+WITNESSES_MAX = 5  # A forger would need several nodes, and each witness costs a call a second.
+ANSWER_TIMEOUT_S = 2.0
+PAUSE_S = 1.0  # Witnesses cosign the latest checkpoint, not every one.
+
+
+def serve_witness(methods: dict[str, Any], home: Home, name: str) -> None:
+    """Add the method `witness` to a process."""
+    memory = WitnessFolder(home.state / f"witness-{name}")
+    key = home.root / "keys" / f"witness-{name}.key"
+    witness = Witness(signer_of(key, "aip/witness", os.urandom, COSIGNATURE), memory)
+    one_at_a_time = asyncio.Lock()
+
+    def add(old_size: int, proof: list[bytes], note: str, key: str) -> dict[str, str]:
+        log = Verifier.parse(key)
+        if memory.trusted(log) != log:
+            raise NotTheLog(f"{log.name} came with another key before")
+        line = witness.add_checkpoint(old_size, proof, note, log, int(time.time()))
+        return {"line": line, "key": str(witness.verifier)}
+
+    async def answer(old_size: int, proof: list[bytes], note: str, key: str) -> dict[str, str]:
+        async with one_at_a_time:
+            return await asyncio.to_thread(add, old_size, proof, note, key)
+
+    methods[METHOD] = rpc(answer)
+
+
+def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[str]]:
+    """The reachable node agents, always with that of the control node."""
+    reports = NodeReports(home.state / "kill", clock)
+    return lambda: [
+        CONTROL,
+        *(node.name for node in reports.nodes() if node.reachable and node.name != CONTROL),
+    ]
+
+
+class Cosigner:
+    """Has the witnesses cosign the latest checkpoint, as often as they keep up."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        key: Verifier,
+        tree: Tree,
+        note: Callable[[str, str, Mapping[str, Any]], None],
+        there: Callable[[], Iterable[str]],
+    ) -> None:
+        self._peers = peers
+        self._key = key
+        self._tree = tree
+        self._enter = note
+        self._there = there
+        self._sizes: dict[str, int] = {}  # By witness, the size of the log that it last cosigned.
+        self.keys: dict[str, str] = {}  # By name, of witnesses that have answered.
+        self.holders: Callable[[str, int], Awaitable[tuple[str, Verifier] | None]] | None = None
+        self._disputed: set[tuple[str, int]] = set()
+        self._latest: tuple[str, int] | None = None
+        self._arrived = asyncio.Event()
+
+    def latest(self, note: str, size: int) -> None:
+        self._latest = (note, size)
+        self._arrived.set()
+
+    async def next(self) -> str:
+        """The next checkpoint that a witness cosigned, with the cosignatures."""
+        while True:
+            await self._arrived.wait()
+            self._arrived.clear()
+            if self._latest is not None:
+                note, size = self._latest
+                self._choose()
+                lines = await asyncio.gather(
+                    *(self._cosignature_of(name, note, size) for name in self._sizes),
+                    self._cosignature_of_holders(note, size),
+                )
+                if any(lines):
+                    return note + "".join(lines)
+            await asyncio.sleep(PAUSE_S)
+
+    def _choose(self) -> None:
+        there = list(self._there())
+        stay = [name for name in self._sizes if name in there]
+        new = [name for name in there if name not in stay]
+        self._sizes = {name: self._sizes.get(name, 0) for name in (stay + new)[:WITNESSES_MAX]}
+
+    async def _cosignature_of(self, name: str, note: str, size: int) -> str:
+        """The cosignature of one witness; empty if it does not answer or does not agree."""
+        try:
+            return await self._request(name, note, size)
+        except WitnessRefused as refusal:
+            self._dispute(name, size, refusal)
+        except (AIPError, NotSent, CellLost, TimeoutError):
+            return ""  # It is restarted, and can cosign the next checkpoint.
+        return ""
+
+    async def _cosignature_of_holders(self, note: str, size: int) -> str:
+        if self.holders is None:
+            return ""
+        try:
+            found = await asyncio.wait_for(self.holders(note, size), ANSWER_TIMEOUT_S)
+        except (AIPError, TimeoutError):
+            return ""  # The keeper reports lies and disputes.
+        if found is None:
+            return ""
+        line, key = found
+        self.keys[key.name] = str(key)
+        return line
+
+    async def _request(self, name: str, note: str, size: int) -> str:
+        try:
+            return await self._request_from(name, note, self._sizes[name], size)
+        except Conflict as conflict:
+            known = conflict.details["size"]
+            if not 0 <= known <= size:
+                raise  # It has seen more entries than this log has.
+            return await self._request_from(name, note, known, size)
+
+    async def _request_from(self, name: str, note: str, known: int, size: int) -> str:
+        proof = consistency_proof(self._tree, known, size) if 0 < known < size else []
+        request = {"old_size": known, "proof": proof, "note": note, "key": str(self._key)}
+        async with asyncio.timeout(ANSWER_TIMEOUT_S):
+            answer = await self._peers.request(name, METHOD, msgspec.msgpack.encode(request))
+        cosigned = msgspec.msgpack.decode(answer)
+        self._sizes[name], self.keys[name] = size, cosigned["key"]
+        line: str = cosigned["line"]
+        return line
+
+    def _dispute(self, name: str, size: int, refusal: WitnessRefused) -> None:
+        seen = (name, refusal.details.get("size", size))
+        if seen not in self._disputed:
+            self._disputed.add(seen)
+            detail = {
+                "size": size,
+                "code": refusal.code,
+                "reason": refusal.message[:1_000],
+                **refusal.details,
+            }
+            self._enter("audit.disputed", name, detail)

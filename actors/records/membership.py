@@ -1,0 +1,28 @@
+"""Memberships: which cell of which generation hosts which pool.
+
+The orchestrator makes a membership of its pools, and all other processes adopt the newest one. A cell that missed one learns of
+it from the answer to its next heartbeat; runs and clients request the newest every few seconds.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from aip.runtime.cell import Cell
+from aip.runtime.placement import Membership, Placement
+
+_memberships = msgspec.msgpack.Decoder(Membership)
+
+
+def decode(payload: bytes) -> Membership:
+    return _memberships.decode(payload)
+
+
+def adopt(placement: Placement, cell: Cell, payload: bytes) -> bool:
+    """Take over a membership, and tell the cell which others have ended. False if a newer one is known."""
+    old = placement.membership
+    if not placement.offer(decode(payload)):
+        return False
+    alive = {record.cell_id: record.generation for record in placement.membership.cells()}
+    cell.moved([record.cell_id for record in old.cells() if alive.get(record.cell_id) != record.generation])
+    return True

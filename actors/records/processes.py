@@ -1,0 +1,335 @@
+"""The processes of a platform: which they are, what they cost, and how they are ended.
+
+Every process inherits the marker AIP_PLATFORM_ID from the head. Ray's workers and agents call setproctitle, which overwrites the
+memory behind /proc/PID/environ, so that their marker cannot be read. A process belongs to the platform if one of these is true:
+
+    - it shows the marker
+    - it is in the session of a running head that shows the marker
+    - it is in the session of an ended head, and its working folder or an open file is in the platform's temporary folder (the
+      kernel gives no new process a pid that still names a session)
+    - its parent belongs to the platform
+
+A person's shell whose working folder is the platform's meets none of these. The same rules apply to each further node of this
+machine (`launch/local_nodes.py`), which leads its own session.
+
+On a Ray that another program started (`launch/external_ray.py`), the workers of its raylet that hold a socket in the platform's
+private folder belong to the platform, with their children. Ray itself does not.
+
+Sources: credentials(7) for sessions, proc(5).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+import psutil
+
+from aip.settings import Home
+from aip.system import all_processes, process_errors, proportional_bytes, shared_memory_files
+
+from ..ipc.paths import NODE_NUMBER
+from .platform import MARKER, POLL_S, LocalNode, PlatformRecord, nodes_of, read_record, record_path
+from .running import head_is_alive, leader_is_alive
+
+KILL_WAIT_S = 5.0  # The kernel takes moments after SIGKILL, and longer for a process in disk sleep.
+SWEEPS_MAX = 20  # A process can fork before it is killed. If processes remain after this, they are reported.
+RAY_COMMANDS = (
+    ("aip: fork server", "fork server"),
+    ("launch.fork_server start --head", "head"),
+    ("launch.fork_server start", "node"),
+    ("ray.scripts.scripts start --head", "head"),
+    ("ray.scripts.scripts start", "node"),
+    ("gcs/gcs_server", "control store"),
+    ("raylet/raylet", "raylet"),
+    ("autoscaler/v2/monitor.py", "autoscaler"),
+    ("dashboard/dashboard.py", "dashboard"),
+    ("ray-dashboard-", "dashboard"),
+    ("dashboard/agent.py", "dashboard agent"),
+    ("runtime_env/agent/main.py", "runtime-env agent"),
+    ("workers/default_worker.py", "idle worker"),
+    ("workers/setup_worker.py", "idle worker"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Stopped:
+    """The result of a stop. `left` names what could not be ended or removed, and is normally empty."""
+
+    platform_id: str | None
+    ended: tuple[str, ...] = ()
+    killed: tuple[str, ...] = ()  # Those of `ended` that ignored SIGTERM.
+    left: tuple[str, ...] = ()
+    took_s: float = 0.0
+    unsigned: str = ""  # Why the last entries of the audit log could not be signed; empty if they are.
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessCost:
+    """Memory and processor time of one process. `pss_bytes` counts shared pages by their share; None if unreadable."""
+
+    pid: int
+    role: str
+    is_ray: bool  # False for actors and their child processes.
+    rss_bytes: int
+    pss_bytes: int | None
+    cpu_s: float
+
+
+def process_costs(home: Home) -> list[ProcessCost]:
+    """All processes of the platform with their costs, the head first."""
+    record = read_record(home)
+    if record is None:
+        return []
+    return [use for process in owned_processes(record) if (use := _use(process, record)) is not None]
+
+
+def carries_marker(process: psutil.Process, value: str, marker: str = MARKER) -> bool:
+    try:
+        return process.environ().get(marker) == value
+    except process_errors():  # It has ended, or belongs to another user.
+        return False
+
+
+def owned_processes(record: PlatformRecord) -> list[psutil.Process]:
+    """All running processes that provably descend from the record's head, the head first, without this one."""
+    if record.is_guest:
+        return _guests(record)
+    every = [process for process in all_processes() if process.pid != os.getpid()]
+    sessions = {pid: leader_is_alive(pid, record.platform_id) for pid in _leaders(record)}
+    ours = {
+        process.pid: process
+        for process in every
+        if carries_marker(process, record.platform_id) or _in_session(process, record, sessions)
+    }
+    found = _with_children(ours, every).values()
+    return sorted(found, key=lambda process: (process.pid != record.pid, process.pid))
+
+
+def _guests(record: PlatformRecord) -> list[psutil.Process]:
+    """Our actors among the workers of a foreign raylet, with their children, without this process."""
+    if not head_is_alive(record):
+        return []
+    try:
+        workers = psutil.Process(record.pid).children(recursive=True)
+    except psutil.Error:
+        return []
+    ours = {process.pid: process for process in workers if _holds_socket(process, record.temp_dir + os.sep)}
+    return [process for process in _with_children(ours, workers).values() if process.pid != os.getpid()]
+
+
+def _holds_socket(process: psutil.Process, folder: str) -> bool:
+    try:
+        return any(str(line.laddr).startswith(folder) for line in process.net_connections("unix"))
+    except psutil.Error:
+        return False
+
+
+def _leaders(record: PlatformRecord) -> set[int]:
+    """The first process of the head and of each further node, running or not; none on a foreign Ray."""
+    if record.is_guest:
+        return set()
+    return {record.pid, *(node.pid for node in nodes_of(record))} - {0}
+
+
+def of_node(record: PlatformRecord, node: LocalNode) -> list[psutil.Process]:
+    """The platform's processes on this node."""
+    every = owned_processes(record)
+    theirs = {
+        process.pid: process
+        for process in every
+        if _session(process) == node.pid or carries_marker(process, str(node.number), NODE_NUMBER)
+    }
+    return list(_with_children(theirs, every).values())
+
+
+def _with_children(
+    ours: dict[int, psutil.Process], every: Iterable[psutil.Process]
+) -> dict[int, psutil.Process]:
+    every = list(every)
+    parents = {process.pid: _parent_pid(process) for process in every}
+    grown = True
+    while grown:
+        more = {p.pid: p for p in every if p.pid not in ours and parents[p.pid] in ours and is_alive(p)}
+        ours |= more
+        grown = bool(more)
+    return ours
+
+
+def _session(process: psutil.Process) -> int | None:
+    try:
+        return os.getsid(process.pid)
+    except OSError:
+        return None
+
+
+def _in_session(process: psutil.Process, record: PlatformRecord, sessions: Mapping[int, bool]) -> bool:
+    """Whether the process is in one of these sessions, each of which comes with whether its leader is running."""
+    session = _session(process)
+    if session is None or session not in sessions or not is_alive(process):
+        return False
+    if sessions[session]:
+        return True
+    if process.pid == session:
+        return False  # The pid was reused by a foreign process.
+    folder = os.path.realpath(record.temp_dir)  # The kernel reports real paths, and a Mac's /tmp is a link.
+    try:
+        paths = [process.cwd(), *(file.path for file in process.open_files())]
+        return any(path.startswith(folder + os.sep) or path == folder for path in paths)
+    except (psutil.Error, OSError):
+        return False
+
+
+def is_alive(process: psutil.Process) -> bool:
+    """Whether the process is running. A zombie has ended; its parent may never reap it in a container."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
+        return False
+
+
+def _parent_pid(process: psutil.Process) -> int:
+    try:
+        return process.ppid()
+    except psutil.Error:
+        return 0
+
+
+def role(command: list[str]) -> tuple[str, bool]:
+    """The role of a process by its command line, and whether it belongs to Ray. Ray's titles are `ray::Actor.method`."""
+    line = " ".join(command).strip()
+    if line.startswith("ray::"):
+        name = line[5:].split("(")[0].split(".")[0].split(":")[0].strip()
+        known = {
+            "DashboardAgent": "dashboard agent",
+            "RuntimeEnvAgent": "runtime-env agent",
+            "IDLE": "idle worker",
+        }
+        return known.get(name, _spaced(name)), name in known
+    for part, name in RAY_COMMANDS:
+        if part in line:
+            return name, True
+    program = os.path.basename(command[0]) if command else "?"
+    return f"tool {program}", False
+
+
+def _spaced(name: str) -> str:
+    """`ConsensusNode` as `consensus node`."""
+    return "".join(f" {c.lower()}" if c.isupper() and i else c.lower() for i, c in enumerate(name))
+
+
+def _use(process: psutil.Process, record: PlatformRecord) -> ProcessCost | None:
+    try:
+        with process.oneshot():
+            times = process.cpu_times()
+            what, is_ray = role(_command(process))
+            rss_bytes = process.memory_info().rss
+    except process_errors():
+        return None  # It has just ended.
+    pss_bytes = proportional_bytes(process)
+    if process.pid == record.pid:
+        what, is_ray = "head", True
+    return ProcessCost(process.pid, what, is_ray, rss_bytes, pss_bytes, times.user + times.system)
+
+
+def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
+    """End all processes of the record, then remove its files.
+
+    The first process of each node gets SIGTERM before the others, and ends them in good order.
+    """
+    began_s = time.monotonic()
+    names: dict[int, str] = {}
+    killed: dict[int, str] = {}
+    shared = _shared_memory(owned_processes(record))
+    for sweep in range(SWEEPS_MAX):
+        ours = owned_processes(record)
+        if not ours:
+            break
+        names |= {process.pid: f"{role(_command(process))[0]} {process.pid}" for process in ours}
+        first = _leaders(record)
+        if sweep == 0 and (leaders := [process for process in ours if process.pid in first]):
+            signal_all(leaders, "terminate")
+            ours = wait_until_gone(ours, began_s + grace_s / 2)
+        signal_all(ours, "terminate")
+        stubborn = wait_until_gone(ours, began_s + grace_s)
+        killed |= {process.pid: names[process.pid] for process in stubborn}
+        signal_all(stubborn, "kill")
+        wait_until_gone(stubborn, time.monotonic() + KILL_WAIT_S)
+    left = [names.get(process.pid, str(process.pid)) for process in owned_processes(record)]
+    if not left:
+        _remove_files(home, record)
+        left = [path for path in (record.temp_dir, str(record_path(home))) if os.path.exists(path)]
+    left += sorted(path for path in shared if os.path.exists(path))
+    return Stopped(
+        record.platform_id,
+        tuple(names.values()),
+        tuple(killed.values()),
+        tuple(left),
+        time.monotonic() - began_s,
+    )
+
+
+def _command(process: psutil.Process) -> list[str]:
+    try:
+        return process.cmdline()
+    except process_errors():
+        return []
+
+
+def signal_all(targets: Iterable[psutil.Process], verb: str) -> None:
+    for process in targets:
+        # psutil compares start times, so that a reused pid is not signalled. `left` names processes that refuse signals.
+        with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
+            getattr(process, verb)()
+
+
+def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[psutil.Process]:
+    """The processes that still run at the deadline. Their parents reap them."""
+    while (alive := [process for process in targets if is_alive(process)]) and time.monotonic() < deadline_s:
+        time.sleep(POLL_S)
+    return alive
+
+
+def _shared_memory(ours: Iterable[psutil.Process]) -> set[str]:
+    """Named shared memory of our processes. Ray unlinks its store at once, so that even kill -9 leaves none."""
+    return {path for process in ours for path in shared_memory_files(process)}
+
+
+def _remove_files(home: Home, record: PlatformRecord) -> None:
+    """Remove the folder first and the record last, so that an interrupted removal can be resumed."""
+    shutil.rmtree(record.temp_dir, ignore_errors=True)  # `end` reports remaining files.
+    (home.platform / "token").unlink(missing_ok=True)  # In a copy of a home, `token_path` is the original's.
+    record_path(home).unlink(missing_ok=True)
+
+
+def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
+    """End the platform from one of its own processes. Returns at once; another process ends it."""
+    environment = {
+        key: value for key, value in os.environ.items() if key != MARKER and not key.startswith("RAY_")
+    }
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "aip.actors.launch.launcher",
+        "--stop",
+        str(home.root),
+        "--grace",
+        str(grace_s),
+    ]
+    with subprocess.Popen(  # noqa: S603  # our own interpreter and module
+        command,
+        env=environment,
+        cwd="/",
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    ) as first:
+        first.wait()  # It forks and ends at once; the remaining process is no descendant of ours.

@@ -1,0 +1,209 @@
+"""The specification of a run: all that its process needs to start or restart, stored beside its journal."""
+
+from __future__ import annotations
+
+import os
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.at_rest import read_file, write_file
+from aip.errors import Corrupt, NotFound, UsageError
+from aip.ids import KEY, key_of, served_key
+from aip.projects import Demand, Role
+from aip.settings import DEFAULT_LIMITS, Home
+from aip.stored_runs import SPEC_FILE
+from aip.system.private_file import sync_folder
+
+from .pool import PoolSpec
+
+if TYPE_CHECKING:
+    from aip.orchestration.plan import Plan
+
+
+class PoolUse(msgspec.Struct, frozen=True):
+    """A pool that the run's agents use, the manifests of its types, and addresses that need a process of their own."""
+
+    spec: PoolSpec
+    manifests: dict[str, dict[str, Any]]
+    dedicated: tuple[str, ...] = ()
+    warm: tuple[str, ...] = ()  # Agents that run from the beginning: `replicas.min` of each.
+
+
+class Submitter(msgspec.Struct, frozen=True):
+    """The person behind a run that came through a gateway, for the credentials of its messages."""
+
+    person: str
+    role: str = ""  # The role of their access key; "": their role in the project, looked up for each attempt.
+    attributes: dict[str, Any] = {}
+    may: tuple[str, ...] = ()  # Capabilities to which their key is limited; empty: all.
+
+
+class RunSpec(msgspec.Struct, frozen=True):
+    run: str
+    plan_source: bytes
+    plan_file: str
+    inputs: bytes  # MessagePack of the checked inputs.
+    types: dict[str, str]  # the plan's agent name -> type@digest
+    pools: list[PoolUse]
+    submitted_by: str
+    submitted_at: float
+    idempotency_key: str = ""
+    plans: dict[str, RunSpec] = {}  # Other plans that its tasks run, by the path in the plan.
+    budget: dict[str, int] = {}  # The budget from the parent run; the limits of the plan apply too.
+    rank_by: str = "measured"  # How ready tasks are ordered: by measured time, or by "hops".
+    project: str = ""  # The project; "" for the home's own.
+    demand: Demand = Demand()  # Counts against the project's quota while the run is active.
+    plan: str = ""  # The plan's name, for kill orders on all its runs.
+    code_from: str = ""  # The folder of its code; "" if it came through a gateway.
+    # By type, the older versions that its agents had before the run got newer code. Stored as `elders`.
+    predecessors: dict[str, list[str]] = msgspec.field(default_factory=dict, name="elders")
+    submitter: Submitter | None = None  # None: a person at the command line.
+    serves: tuple[str, ...] = ()  # The plan's agents that are called from outside (`runs/service.py`).
+    # Of a service that was updated: the older types of each agent by its name, newest first; and the person who did it last.
+    earlier: dict[str, list[str]] = {}
+    updated_by: str = ""
+
+    def manifests(self) -> dict[str, dict[str, Any]]:
+        """The manifest of each agent, by its name in the plan."""
+        known = {kind: manifest for pool in self.pools for kind, manifest in pool.manifests.items()}
+        return {name: known[kind] for name, kind in self.types.items()}
+
+    def models(self) -> dict[str, str]:
+        """The vendor's name of each model, by its name in the plan."""
+        configs = {kind: config for pool in self.pools for kind, config in pool.spec.configs.items()}
+        return {
+            name.removeprefix("models."): str(configs[kind]["model"])
+            for name, kind in self.types.items()
+            if name.startswith("models.") and "model" in configs.get(kind, {})
+        }
+
+
+# Made with the module: msgspec crashes where two threads decode a type for the first time.
+_decode_spec = msgspec.msgpack.Decoder(RunSpec).decode
+
+
+def folder(home: Home, run: str) -> Path:
+    return home.runs / run
+
+
+def write_spec(home: Home, spec: RunSpec) -> None:
+    """Write the whole specification, durably."""
+    place = folder(home, spec.run)
+    place.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_file(place / SPEC_FILE, msgspec.msgpack.encode(spec))
+    sync_folder(place.parent)
+
+
+def read_spec(home: Home, run: str) -> RunSpec:
+    try:
+        return _decode_spec(read_file(folder(home, run) / SPEC_FILE))
+    except FileNotFoundError:
+        raise NotFound(f"there is no run {run!r}", hint="see `aip run list`") from None
+    except msgspec.DecodeError as error:
+        raise Corrupt(f"{folder(home, run) / SPEC_FILE}: {error}") from None
+
+
+def spec_version(home: Home, run: str) -> tuple[int, int]:
+    """A value that changes whenever the specification is written, for those who keep a part of it."""
+    try:
+        found = os.stat(f"{home.runs}/{run}/{SPEC_FILE}")
+    except (OSError, ValueError):
+        return 0, 0  # `read_spec` has the error.
+    return found.st_ino, found.st_mtime_ns
+
+
+class Ownership(msgspec.Struct, frozen=True):
+    """The part of a specification that tells its owner and demand."""
+
+    submitted_by: str
+    submitted_at: float
+    idempotency_key: str = ""
+    project: str = ""
+    demand: Demand = Demand()
+
+
+_decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
+
+
+def ownership(home: Home, run: str) -> Ownership:
+    """Read the owner and demand of a run. Raises `NotFound`."""
+    if not KEY.match(run):
+        raise NotFound(f"there is no run {run!r}", hint="see `aip run list`")
+    try:
+        return _decode_ownership(read_file(folder(home, run) / SPEC_FILE))
+    except FileNotFoundError:
+        raise NotFound(f"there is no run {run!r}", hint="see `aip run list`") from None
+
+
+def submitter_of(home: Home, spec: RunSpec) -> Submitter | None:
+    """The person behind a run; None for one at the command line.
+
+    Old specifications of projects do not name them: only operators could submit such runs.
+    """
+    if spec.submitter is not None or not spec.project:
+        return spec.submitter
+    by = spec.submitted_by
+    while by.startswith("run/"):
+        by = ownership(home, by.removeprefix("run/")).submitted_by
+    return Submitter(by, str(Role.OPERATOR))
+
+
+def plan_name(spec: RunSpec) -> str:
+    """The plan's name. Old specifications lack it, and that of a schedule may be years old."""
+    if spec.plan:
+        return spec.plan
+    from aip.orchestration.parse import parse  # It takes a second, and is rarely needed here.
+
+    return parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).name
+
+
+def address_of(kind: str, run: str, agent: str, replica: int) -> str:
+    """The address of a replica. Agents of different runs are different agents."""
+    return f"{kind}/{run}.{agent}.{replica}"
+
+
+class Addresses:
+    """The addresses of a run's agents, by their names in its plan."""
+
+    def __init__(self, spec: RunSpec, plan: Plan) -> None:
+        self._spec = spec
+        self._plan = plan
+
+    def served(self, agent: str, key: str) -> str:
+        """The agent for those who call it from outside under this key. Raises `UsageError` for one that is too long."""
+        return f"{self._spec.types[agent]}/{served_key(self._spec.run, agent, key)}"
+
+    def of(self, agent: str, replica: int = 0) -> str:
+        kind, key = self._spec.types[agent], self._keys.get(agent)
+        return address_of(kind, self._spec.run, agent, replica) if key is None else f"{kind}/{key}"
+
+    @cached_property
+    def _keys(self) -> dict[str, str]:
+        has_keys = any(agent.key is not None for agent in self._plan.agents.values())
+        return keys_of(self._plan, msgspec.msgpack.decode(self._spec.inputs)) if has_keys else {}
+
+
+def keys_of(plan: Plan, inputs: Any) -> dict[str, str]:
+    """The keys of the agents that all runs share. Raises `UsageError` and `ExpressionFailed`."""
+    found = {}
+    for name, agent in plan.agents.items():
+        if agent.key is not None:
+            value = agent.key.evaluate({"inputs": inputs})
+            is_name = isinstance(value, int | str) and not isinstance(value, bool)
+            try:
+                found[name] = key_of(str(value) if is_name else "")
+            except UsageError as error:
+                raise UsageError(f"agents.{name}.key is {error.message}", hint=error.hint) from None
+    return found
+
+
+def renamed(use: PoolUse, old: str, new: str) -> PoolUse:
+    """The pool with the addresses of another run."""
+
+    def moved(addresses: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(address.replace(f"/{old}.", f"/{new}.", 1) for address in addresses)
+
+    return msgspec.structs.replace(use, dedicated=moved(use.dedicated), warm=moved(use.warm))

@@ -1,0 +1,37 @@
+"""Finds the running platform of a home, by its record and the process that the record names.
+
+Every command does this first, so it reads two files and needs nothing that starts or ends a platform.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from aip.settings import Home
+from aip.system import has_argument, has_variable
+
+from .platform import MARKER, PlatformRecord, read_record
+
+
+def find(home: Home) -> PlatformRecord | None:
+    """The running platform of this home, or None. One that was started before the home was moved uses paths that are gone."""
+    record = read_record(home)
+    if record is None or not record.address or not record.is_of(home):
+        return None
+    return record if head_is_alive(record) else None
+
+
+def head_is_alive(record: PlatformRecord) -> bool:
+    """Whether the recorded pid is a running process with the record's id; on a foreign Ray, the joined raylet."""
+    if record.is_guest:
+        return has_argument(record.pid, f"--node_id={record.host_node_id}")
+    return leader_is_alive(record.pid, record.platform_id)
+
+
+def leader_is_alive(pid: int, platform_id: str) -> bool:
+    return pid > 0 and has_variable(pid, MARKER, platform_id)
+
+
+def sockets_of(platform: PlatformRecord) -> Path:
+    """The folder of the sockets of the platform's processes."""
+    return Path(platform.temp_dir) / "aip"

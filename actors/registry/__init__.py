@@ -1,0 +1,1 @@
+"""The registry: types of agents, running agents, and their reputation."""

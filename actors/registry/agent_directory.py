@@ -1,0 +1,189 @@
+"""The registry's searches among agents: the deployed types of a project, and outside agents, with a journal in `state/outside`.
+
+The journal is opened by the first announcement, or at a start after one. Heartbeats are kept in memory: after a start each agent
+has the time of the usual three to be heard of again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.identity import outside_agents
+from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
+from aip.ids import ANY, project_of
+from aip.runtime.disk import DiskStorage
+from aip.runtime.state_journal import StateJournal
+from aip.settings import Home
+
+from ..records.deployed_types import TypeRecord, current_types
+
+if TYPE_CHECKING:
+    from aip.identity.agent_search import AgentSearch, Entry
+
+FOLDER = "outside"
+SNAPSHOT_RECORDS = 1_000  # Each has a whole card, of 64 KiB at most.
+
+
+class AgentDirectory:
+    def __init__(
+        self,
+        home: Home,
+        holder: str,
+        start_task: Callable[[Coroutine[Any, Any, None]], object],
+        types: Mapping[str, TypeRecord],
+        rated: Container[str],
+        note: Callable[[str, str, Mapping[str, Any]], None],
+        clock: Callable[[], float] = time.time,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`types` are those that are deployed, `rated` the records of agents of which runs have said something. `note` makes an
+        audit entry."""
+        self._folder = home.state / FOLDER
+        self._holder = holder
+        self._start_task = start_task
+        self._types = types
+        self._rated = rated
+        self._note = note
+        self._clock, self._monotonic = clock, monotonic
+        self._journal: StateJournal | None = None
+        self._outside = OutsideAgents()
+        self._projects: dict[str, AgentSearch] = {}
+        self._own: dict[str, tuple[int, dict[str, Entry]]] = {}  # By project: the types of a revision.
+        if self._folder.exists():
+            self._open()
+
+    def _open(self) -> StateJournal:
+        if self._journal is None:
+            storage = DiskStorage(self._folder, self._holder)
+            self._journal = StateJournal(
+                storage,
+                self._outside,
+                form=FORM,
+                snapshot_records=SNAPSHOT_RECORDS,
+                start_task=self._start_task,
+            )
+            for project in self._outside.projects:
+                self._search(project)
+        return self._journal
+
+    def _search(self, project: str) -> AgentSearch:
+        if project not in self._projects:
+            from aip.identity.agent_search import AgentSearch  # It needs numpy.
+
+            found = self._projects[project] = AgentSearch()
+            found.put(map(self._entry, self._outside.of(project).values()), self._monotonic())
+        return self._projects[project]
+
+    def _entry(self, known: OutsideAgent) -> Entry:
+        from aip.identity.agent_search import Entry
+
+        card, url = known.card, known.card.endpoints.get("a2a", "")
+        record = outside_agents.record_of(url, known.announced.project) if url else ""
+        documented, is_rated = _documented(card.capabilities), record in self._rated
+        return Entry(
+            card.id, card.address, card.description, documented, card.endpoints, True, record, is_rated
+        )
+
+    # Outside agents
+
+    def announce(self, project: str, card: bytes, by: str, proven: str = "") -> dict[str, Any]:
+        """Enter an agent, or its new card; the same card again is a heartbeat. Raises `ProofRefused`, `RegistryFull`."""
+        journal, search = self._open(), self._search(project)
+        is_full = len(self._outside.of(project)) >= outside_agents.AGENTS_MAX
+        lost = search.lost_longest(self._monotonic()) if is_full else ""
+        agent, written = self._outside.announce(project, card, by, self._clock(), proven, lost)
+        journal.append(*written)
+        for kind, payload in written:
+            self._outside.fold(kind, payload)
+        if written:
+            if lost and lost not in self._outside.of(project):
+                search.remove(lost)
+            known = self._outside.get(project, agent)
+            search.put([self._entry(known)], self._monotonic())
+            self._note("agent.announced", agent, {"tenant": project, "owner": known.card.owner, "by": by})
+        return self.heartbeat(project, agent)
+
+    def heartbeat(self, project: str, agent: str) -> dict[str, Any]:
+        """Raises `NotFound`."""
+        self._outside.get(project, agent)
+        self._search(project).heard(agent, self._monotonic())
+        return {"agent": agent, "heartbeat_s": HEARTBEAT_S}
+
+    def withdraw(self, project: str, agent: str, by: str) -> None:
+        """Raises `NotFound`."""
+        written = self._outside.withdraw(project, agent)
+        self._open().append(written)
+        self._outside.fold(*written)
+        self._search(project).remove(agent)
+        self._note("agent.withdrawn", agent, {"tenant": project, "by": by})
+
+    def card(self, project: str, agent: str) -> bytes:
+        """The card of an outside agent, as it was announced. Raises `NotFound`."""
+        return self._outside.get(project, agent).announced.card
+
+    # Search
+
+    def rate(self, records: Iterable[str]) -> None:
+        """Note that a run has said something of these agents."""
+        for record in records:
+            if (search := self._projects.get(project_of(record))) is not None:
+                search.rate(record)
+
+    def find(
+        self,
+        project: str,
+        words: str,
+        capability: str,
+        limit: int,
+        revision: int,
+        reputation: Callable[[str], float],
+    ) -> list[dict[str, Any]]:
+        """`revision` grows with each change of the deployed types."""
+        search = self._search(project)
+        self._enter_types(search, project, revision)
+        found = search.find(words, capability, limit, self._monotonic(), reputation)
+        shown: list[dict[str, Any]] = msgspec.to_builtins(found)
+        return shown
+
+    def _enter_types(self, search: AgentSearch, project: str, revision: int) -> None:
+        """Bring the search to the present types, if they have changed."""
+        entered_at, known = self._own.get(project, (-1, {}))
+        if entered_at == revision:
+            return
+        current = current_types(self._types.values(), project)
+        own = {entry.agent: entry for entry in map(_own_entry, current, current.values())}
+        for agent in known.keys() - own.keys():
+            search.remove(agent)
+        search.put([one for agent, one in own.items() if known.get(agent) != one], self._monotonic())
+        self._own[project] = revision, own
+
+    async def close(self) -> None:
+        if self._journal is not None:
+            await self._journal.close()
+
+
+def _own_entry(name: str, known: TypeRecord) -> Entry:
+    from aip.identity.agent_search import Entry
+
+    return Entry(
+        f"{name}/{ANY}",
+        name,
+        known.manifest.get("doc", ""),
+        _documented(known.manifest["capabilities"]),
+        {},
+        False,
+        known.name,
+        True,
+    )
+
+
+def _documented(capabilities: Mapping[str, Any]) -> dict[str, str]:
+    """The documentation of each capability."""
+    return {
+        name: str(one.get("doc", "")) if isinstance(one, Mapping) else ""
+        for name, one in capabilities.items()
+    }

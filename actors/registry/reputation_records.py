@@ -1,0 +1,108 @@
+"""The registry's records of reputation, with a journal of their own: `state/reputation`.
+
+    report      a run tells what it says of agents, once, when it ends
+    rebuild     the same from the journals of all ended runs; a report replaces the run's earlier one
+    bounds      upper bounds for policies. Cells get them with the answers to their heartbeats, at most one change a minute
+
+The platform's owner is a person like any other here, under their name.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from typing import Any
+from zlib import crc32
+
+import msgspec
+
+from aip.identity.reputation import FORM, REPORTED, Beta, Bounds, Evidence, Reputations, summary, weakest
+from aip.ids import project_of
+from aip.runtime.disk import DiskStorage
+from aip.runtime.state_journal import StateJournal
+from aip.settings import Home
+
+from ..clients.registry import CHANGE_EVERY_S
+
+FOLDER = "reputation"
+FADE_EVERY_S = 3_600.0  # Without new evidence only time changes a reputation, and slowly.
+
+_encode = msgspec.msgpack.Encoder(order="deterministic").encode
+
+
+class ReputationRecords:
+    def __init__(
+        self,
+        home: Home,
+        holder: str,
+        start_task: Callable[[Coroutine[Any, Any, None]], object],
+        types: Collection[str],
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        """`types` are those that are deployed. New versions have a reputation before any run reports on them."""
+        self.known = Reputations()
+        self._types = types
+        self._clock = clock
+        self._journal = StateJournal(
+            DiskStorage(home.state / FOLDER, holder), self.known, form=FORM, start_task=start_task
+        )
+        self._bounds = Bounds()
+        self._changed: set[str] = set()  # Agents whose reputation the bounds do not have yet.
+        self._changed_at_s = self._faded_at_s = 0.0
+
+    def report(self, evidence: Iterable[Evidence]) -> None:
+        """Journal what runs say of agents."""
+        reports = list(evidence)
+        self._journal.append(*((REPORTED, _encode(one)) for one in reports))
+        for one in reports:
+            self.known.add(one)
+            self._changed.update(version for agent in one.marks for version in self.known.versions_of(agent))
+
+    def declared(self, kind: str) -> None:
+        """Note that a type was deployed."""
+        self._changed.update(self.known.in_versions([kind]))
+
+    def bounds(self) -> Bounds:
+        """The upper bounds for policies. Of changed agents they are computed anew each minute, of all others each hour."""
+        now_s, table = self._clock(), self._bounds.table
+        if now_s - self._faded_at_s >= FADE_EVERY_S:
+            self.known.forget(now_s)
+            agents = {*self.known.subjects(), *self.known.in_versions(self._types)}
+            table = self.known.upper_bounds(agents, now_s)
+            self._faded_at_s = now_s
+        elif self._changed and now_s - self._changed_at_s >= CHANGE_EVERY_S:
+            others = {agent: bounds for agent, bounds in table.items() if agent not in self._changed}
+            table = others | self.known.upper_bounds(self._changed, now_s)
+        else:
+            return self._bounds
+        self._changed, self._changed_at_s = set(), now_s
+        self._bounds = Bounds(crc32(_encode(table)) if table else 0, table)
+        return self._bounds
+
+    def weakest(self, agent: str, person: str) -> Beta:
+        """The evidence on an agent's weakest factor that counts for a person."""
+        return weakest(self.known.marks(agent, self._clock(), person))
+
+    def shown(self, agent: str, person: str) -> dict[str, Any]:
+        """An agent's reputation with a person, as JSON values."""
+        shown: dict[str, Any] = msgspec.to_builtins(summary(self.known.marks(agent, self._clock(), person)))
+        return {"agent": agent, **shown}
+
+    def against(self, agent: str, person: str) -> list[dict[str, Any]]:
+        """The runs that count against an agent, newest first, as JSON values."""
+        found: list[dict[str, Any]] = msgspec.to_builtins(self.known.against(agent, self._clock(), person))
+        return found
+
+    def agents(self, project: str) -> list[str]:
+        """The agents of a project on which there is evidence."""
+        return sorted(one for one in self.known.subjects() if project_of(one) == project)
+
+    async def close(self) -> None:
+        await self._journal.close()
+
+
+def lower_bounds(records: ReputationRecords, agents: Mapping[str, str], person: str) -> dict[str, int]:
+    """Weights of voters and bidders: thousandths of the lower bound, at least 1."""
+    return {
+        name: max(1, round(1000 * records.weakest(agent, person).lower)) for name, agent in agents.items()
+    }

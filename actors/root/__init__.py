@@ -1,0 +1,1 @@
+"""The orchestrator, the root of the tree of actors, and its parts."""

@@ -1,0 +1,123 @@
+"""Node capacity: refuses a run at its submission if no node of this cluster, present or future, could take its agents.
+
+Future nodes are those that an autoscaler may start, by its configuration file. If that is unknown (on Kubernetes only the
+operator knows it, and listed hosts may still be starting), no run is refused, and its cells wait.
+
+Runs with ordinary agents are never refused: a node can be added at any time, and most clusters begin without one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import yaml
+
+from aip.errors import Unavailable
+from aip.settings import Home
+
+from ..nodes.cluster import slots_of
+from ..records.platform import autoscaler_file, read_record
+from ..records.run_spec import PoolUse, RunSpec
+from .colocation import room, slots_of_cell
+
+BOOTSTRAP = "~/ray_bootstrap_config.yaml"  # The autoscaler's configuration on a head that `ray up` started.
+
+NodeCapacity = Sequence[Mapping[str, float]]  # By node, or type of node, all its resources.
+
+
+class NoSuchNode(Unavailable):
+    """No node of this cluster, present or future, has the room that agents of a plan need."""
+
+    code = "user.unavailable.node"
+
+
+class SlotRequest(NamedTuple):
+    """A number of slots on one node of a kind."""
+
+    agents: str
+    kind: str
+    slots: int
+    together: bool
+
+
+def refuse_unplaceable(run: RunSpec, offers: NodeCapacity | None, density: int) -> None:
+    """Raise `NoSuchNode` if this run, or one that it starts, needs more slots on one node than any node has.
+
+    `density` is the number of agents per cell for pools without their own.
+    """
+    if offers is None:
+        return
+    for request in slot_requests(run, density):
+        most = int(max((offer.get(slots_of(request.kind), 0) for offer in offers), default=0))
+        if request.slots <= most or not (most or request.kind):
+            continue
+        if not most:
+            offer = f"--resources='{{\"{slots_of(request.kind)}\": {request.slots}}}'"
+            raise NoSuchNode(
+                f"{request.agents}: there is no node of the kind {request.kind} in this cluster, and none can come",
+                hint=f"start one with `ray start {offer}`, see docs/operate/cluster.md; or leave `node` out",
+            )
+        raise NoSuchNode(
+            f"{request.agents}: they want {request.slots} slots on one node, and the largest has {most}",
+            hint="lower their `density`" + (", or leave `together` out" if request.together else ""),
+        )
+
+
+def slot_requests(run: RunSpec, density: int) -> Iterator[SlotRequest]:
+    groups: dict[str, list[PoolUse]] = {}
+    for use in run.pools:
+        if use.spec.node or use.spec.together:
+            groups.setdefault(use.spec.together or use.spec.pool, []).append(use)
+    for uses in groups.values():
+        spec, pools = uses[0].spec, {use.spec.pool for use in uses}
+        agents = ", ".join(name for name, kind in run.types.items() if kind.partition("@")[2] in pools)
+        slots = room(uses, density)[slots_of(spec.node)] if spec.together else slots_of_cell(uses[0], density)
+        yield SlotRequest(agents, spec.node, int(slots), bool(spec.together))
+    for inner in run.plans.values():
+        yield from slot_requests(inner, density)
+
+
+def node_capacity(home: Home, living: Iterable[Mapping[str, Any]]) -> NodeCapacity | None:
+    """Resources of the running nodes and of those that can be added; None if that is unknown."""
+    here = [node["Resources"] for node in living]
+    configuration = _configuration(home)
+    coming = None if configuration is None else to_come(configuration, len(here))
+    return None if coming is None else [*here, *coming]
+
+
+def slots_in_reach(home: Home, living: Iterable[Mapping[str, Any]], kind: str) -> int:
+    """The slots of a kind on the running nodes, or on all that the autoscaler may start, where it is known and they are more."""
+    slots, found = slots_of(kind), _configuration(home) or {}
+    most = found.get("max_workers", 0)
+    types = found.get("available_node_types", {}).values()
+    coming = sum(
+        min(one.get("max_workers", most), most) * one.get("resources", {}).get(slots, 0) for one in types
+    )
+    return int(max(sum(node["Resources"].get(slots, 0) for node in living), coming))
+
+
+def to_come(configuration: Mapping[str, Any], living: int) -> NodeCapacity | None:
+    """Resources that an autoscaler's configuration allows for; none without an autoscaler."""
+    hosts = configuration.get("provider", {}).get("worker_ips")
+    if hosts is not None:
+        return None if living <= len(hosts) else []  # One running node is the head.
+    types = configuration.get("available_node_types", {}).values()
+    return [one.get("resources", {}) for one in types if one.get("max_workers", 1)]
+
+
+def _configuration(home: Home) -> Mapping[str, Any] | None:
+    record = read_record(home)
+    if record is not None and not record.is_guest:
+        path = Path(autoscaler_file(record))
+    elif "KUBERNETES_SERVICE_HOST" in os.environ:
+        return None
+    else:
+        path = Path(BOOTSTRAP).expanduser()
+    try:
+        found: Mapping[str, Any] = yaml.safe_load(path.read_text())
+    except FileNotFoundError:
+        return {}
+    return found

@@ -1,0 +1,137 @@
+"""The orchestrator's side of memberships (`records/membership.py`): it makes them, and pushes them to all processes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from aip.errors import AIPError
+from aip.ids import pool_of
+from aip.runtime.placement import CellRecord, Membership
+from aip.runtime.ports import CellLost, NotSent
+
+from ..ipc.peers import Peers
+from ..records.pool import Pool
+
+CLIENT_LEASE_S = 15.0
+PUSH_TIMEOUT_S = 5.0
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class ClientLease(NamedTuple):
+    """A client that is connected: until when, unless it renews that, and how many agents it hosts."""
+
+    until: float
+    agents: int
+
+
+class MembershipPublisher:
+    """The orchestrator's side: makes memberships, and pushes them to all cells, active runs and clients."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        pools: Mapping[str, Pool],
+        predecessors: Mapping[str, tuple[str, ...]],
+        runs: Collection[str],
+        epoch: int,
+    ) -> None:
+        self.epoch = epoch
+        self.is_closed = True
+        # Set once all surviving cells are adopted: a cell missing from a membership would count as dead.
+        self.is_complete = asyncio.Event()
+        self._peers = peers
+        self._pools = pools
+        self._predecessors = predecessors
+        self._runs = runs
+        self.clients: dict[str, ClientLease] = {}
+
+    def node_of(self, cell: str) -> str | None:
+        pool = self._pools.get(pool_of(cell))
+        record = None if pool is None else pool.members.get(cell)
+        return None if record is None else record.node
+
+    async def newest(self) -> bytes:
+        await self.is_complete.wait()
+        made = membership(self.epoch, self._pools, self._predecessors)
+        return _encode(msgspec.structs.replace(made, is_closed=self.is_closed))
+
+    async def join(self, name: str, agents: int = 0) -> bytes:
+        """Push memberships to a client, which renews its lease by joining again. It may host `agents` of its own."""
+        self.clients[name] = ClientLease(time.monotonic() + CLIENT_LEASE_S, agents)
+        return await self.newest()
+
+    def adopt_clients(self) -> None:
+        """Give a lease to the clients of the last orchestrator, found by their sockets.
+
+        Until its next renewal a client would hear of no change, and refuse the answers of a cell that has restarted.
+        """
+        for name in self._peers.clients():
+            self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
+
+    async def part(self, name: str) -> None:
+        """End the lease of a client that leaves."""
+        self.clients.pop(name, None)
+
+    async def client_cells(self) -> list[str]:
+        """The clients that host agents of their own, which no membership has."""
+        return [name for name, lease in self.clients.items() if lease.agents]
+
+    def end_leases(self, now: float) -> None:
+        """Forget the clients that did not renew their leases."""
+        for name in [name for name, lease in self.clients.items() if lease.until < now]:
+            del self.clients[name]
+
+    async def publish(self) -> None:
+        if self.is_complete.is_set():
+            self.epoch += 1
+            payload = await self.newest()
+            cells = [name for pool in self._pools.values() for name in pool.members]
+            runs = [f"run-{run}" for run in self._runs]
+            await asyncio.gather(*(self._push(name, payload) for name in (*cells, *runs, *self.clients)))
+
+    async def _push(self, name: str, payload: bytes) -> None:
+        try:
+            await asyncio.wait_for(self._peers.request(name, "membership", payload), PUSH_TIMEOUT_S)
+        except (NotSent, CellLost, TimeoutError, AIPError):
+            self.clients.pop(name, None)  # A cell or a run requests the membership when it is back.
+
+
+def membership(
+    epoch: int, pools: Mapping[str, Pool], predecessors: Mapping[str, tuple[str, ...]]
+) -> Membership:
+    """The membership of these pools. Dedicated cells form a pool of their own, so that only pinned agents are placed there."""
+    members: dict[str, tuple[CellRecord, ...]] = {}
+    for name, pool in pools.items():
+        dedicated, emptying = set(pool.pins.values()), pool.emptying
+        members[name] = tuple(
+            msgspec.structs.replace(r, slots=0) if r.cell_id in emptying else r
+            for r in pool.members.values()
+            if r.cell_id not in dedicated
+        )
+        if pool.pins:
+            apart = f"{name}-dedicated"
+            members[apart] = tuple(
+                msgspec.structs.replace(r, pool=apart)
+                for r in pool.members.values()
+                if r.cell_id in dedicated
+            )
+    return Membership(
+        epoch=epoch,
+        pools=members,
+        types={kind: name for name, pool in pools.items() for kind in pool.spec.types},
+        pins={address: cell for pool in pools.values() for address, cell in pool.pins.items()},
+        contained=frozenset(
+            name
+            for name, pool in pools.items()
+            if pool.spec.isolation == "container" and pool.spec.is_sandboxed
+        ),
+        predecessors=dict(predecessors),
+        names={kind: names for pool in pools.values() for kind, names in pool.spec.names.items()},
+        outside=frozenset().union(*(pool.spec.outside for pool in pools.values())),
+    )

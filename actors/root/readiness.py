@@ -1,0 +1,176 @@
+"""Whether the platform can journal and audit new work (semantics F2, F5). The orchestrator looks once a second, and when asked.
+
+    problem                                               new work              `/v1/ready`
+    the disk is full (`aip/runtime/disk_space.py`)        refused               no
+    the audit log starts or restarts                      waits for it          no
+    the audit log cannot start                            refused               no
+    a sync has failed under the log or a core journal     refused               no
+    the shard restarts; it or the log is silent for 5 s   goes on, or waits     no
+
+The verdict travels with the membership (`is_closed`), so that it costs a message nothing. Clients, the broker and runs check it
+at their `ReadyGate`, and ask here only while it is closed. Messages between agents are work in progress, and go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from aip.errors import AIPError, PlatformUnavailable, from_record, to_record
+from aip.governance.audit.log_writer import LogHeld
+from aip.runtime.disk_space import Reserve, is_no_room, typed
+from aip.runtime.journal import DiskFull, JournalFailed
+from aip.runtime.ports import CellLost, NotSent
+
+from ..base.process import AUDIT_LOG, Process
+from ..base.supervisor import Branch
+from ..clients.checkpoints import SHARD
+
+LOOK_EVERY_S = 1.0
+LOOK_AGAIN_S = 0.05  # While a caller waits for the audit log.
+ANSWER_S = 0.5
+SILENT_S = 5.0  # A process that is only busy does not take the platform out of its load balancer.
+START_S = 100.0  # For the audit log to start. A client waits two minutes for an answer.
+
+
+class Readiness:
+    def __init__(
+        self,
+        root: Process,
+        control: Branch,
+        check_journal: Callable[[], None],
+        on_change: Callable[[bool], None],
+    ) -> None:
+        """`control` supervises the audit log. `on_change` gets whether the platform is closed; at first it is."""
+        self._root = root
+        self._control = control
+        self._check_journal = check_journal
+        self._on_change = on_change
+        self._reserve = Reserve(root.site.home)
+        self._is_closed = True
+        self._is_full = False
+        self._looking: asyncio.Task[None] | None = None
+        self._refusal: AIPError | None = None  # Of new work.
+        self._delay: AIPError | None = None
+        self._silent_since_s: dict[str, float] = {}
+
+    async def keep(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            await self.look()
+
+    async def look(self) -> None:
+        """Bring the verdict up to date, by a look that begins after this call. Callers at the same time share it."""
+        if self._looking is not None and not self._looking.done():
+            await asyncio.wait([self._looking])
+        if self._looking is None or self._looking.done():
+            self._looking = self._root.task(self._look())
+        await asyncio.shield(self._looking)
+
+    def audit_log_changed(self) -> None:
+        self._publish()
+
+    # Requests
+
+    async def admit(self) -> None:
+        """Return if new work may begin, after a wait for an audit log that is starting. Raises the reason if not."""
+        if self._refusal is not None:
+            await self.look()
+        if self._refusal is not None:
+            raise _copy(self._refusal)
+        await self.audited()
+
+    async def audited(self) -> None:
+        """Return when the audit log runs. Raises the error of its start."""
+        if self._is_full and AUDIT_LOG not in self._control.living:
+            await asyncio.to_thread(self._reserve.make_room)  # No cure works without the log.
+        until = time.monotonic() + START_S
+        while (problem := self._audit_problem()) is not None:
+            failure = self._control.start_errors.get(AUDIT_LOG)
+            if (failure is not None and _is_lasting(failure)) or time.monotonic() > until:
+                raise problem
+            await asyncio.sleep(LOOK_AGAIN_S)
+
+    async def ready(self) -> None:
+        """Raise the reason why the platform is not ready now, if there is one."""
+        await self.look()
+        if (problem := self._refusal or self._audit_problem() or self._delay) is not None:
+            raise _copy(problem)
+
+    @property
+    def refusal(self) -> AIPError | None:
+        """The reason why new work is refused, as of the last look."""
+        return self._refusal or (self._audit_problem() if AUDIT_LOG in self._control.start_errors else None)
+
+    # Looking
+
+    async def _look(self) -> None:
+        refusal = await self._disk_problem()
+        delay = None
+        if refusal is None:
+            try:
+                self._check_journal()
+                await asyncio.gather(*map(self._check, (AUDIT_LOG, SHARD)))
+            except PlatformUnavailable as error:
+                delay = error
+            except AIPError as error:
+                refusal = error
+        self._refusal, self._delay = refusal, delay
+        self._publish()
+
+    async def _disk_problem(self) -> AIPError | None:
+        try:
+            is_full = not await asyncio.to_thread(self._reserve.keep)
+        except OSError as error:
+            return JournalFailed(
+                f"the data directory cannot be written: {error.strerror}", hint="look at its disk"
+            )
+        if is_full != self._is_full:
+            self._is_full = is_full
+            self._root.feed.note("disk.full" if is_full else "disk.freed", self._root.site.node, {})
+        return DiskFull("the disk of the data directory is full: no new work begins") if is_full else None
+
+    async def _check(self, name: str) -> None:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                await self._root.peers.request(name, "writable")
+        except (TimeoutError, NotSent, CellLost) as error:
+            now_s = time.monotonic()
+            silent_s = now_s - self._silent_since_s.setdefault(name, now_s)
+            if silent_s >= SILENT_S or not isinstance(error, TimeoutError):
+                raise PlatformUnavailable(f"{name} does not answer", hint="see `aip status`") from None
+        else:
+            self._silent_since_s.pop(name, None)
+
+    def _audit_problem(self) -> AIPError | None:
+        if AUDIT_LOG in self._control.living:
+            return None
+        failure = self._control.start_errors.get(AUDIT_LOG)
+        if failure is None:
+            return PlatformUnavailable("the audit log has not started yet", hint="see `aip status`")
+        cause = _cause(failure)
+        hint = (cause.hint if isinstance(cause, AIPError) else "") or "see `aip doctor`"
+        return PlatformUnavailable(f"the audit log cannot start, so no work begins: {cause}", hint=hint)
+
+    def _publish(self) -> None:
+        is_closed = self._refusal is not None or AUDIT_LOG not in self._control.living
+        if is_closed != self._is_closed:
+            self._is_closed = is_closed
+            self._on_change(is_closed)
+
+
+def _cause(failure: Exception) -> Exception:
+    """The error of a start, without Ray's wrapper."""
+    return typed(getattr(failure, "cause", failure))
+
+
+def _is_lasting(failure: Exception) -> bool:
+    """Whether a start has failed by an error of its own. A process may also be killed, or lack the log's lock or room for now."""
+    cause = getattr(failure, "cause", None)
+    return cause is not None and not isinstance(cause, LogHeld) and not is_no_room(cause)
+
+
+def _copy(error: AIPError) -> AIPError:
+    """An exception that is raised again and again would gather all its tracebacks."""
+    return from_record(to_record(error))

@@ -1,0 +1,121 @@
+"""The queue of accepted runs that wait for slots. Projects take fair turns (`aip/projects/fair_scheduler.py`).
+
+The orchestrator enqueues each accepted run, also after a restart. In its turn a run is passed on to `slot_markets.py`, which
+starts it; at once if it needs no ordinary slots: its agents live on the control node or on nodes of a kind, or it is part of
+another run. A run with a journal has begun before, and keeps its slots even when the orchestrator restarts. The queue itself is
+not stored: it follows from the orchestrator's journal.
+
+A run that rested or ended has released its slots. To continue, it waits in the same queue: `claim` is repeated until its turn
+has come (`RunQueued`). A place that is not claimed for `CLAIM_S` is given up. Cancelling needs no turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+import ray
+
+from aip.projects import FairScheduler, ProjectStore, RunQueued
+from aip.projects.project import DEFAULT
+from aip.projects.quota import PoolAgents
+from aip.settings import Home
+
+from ..records.run_spec import Ownership, folder, ownership
+from .autoscaler_hints import LINE
+
+CLAIM_S = 10.0
+GROWTH = 2  # A long queue requests this multiple of the current slots, up to the maximum of the cluster.
+
+Start = Callable[[str], Awaitable[None]]
+
+
+def slots_of_ray() -> int:
+    """All slots of the cluster, including used ones. Nodes that an autoscaler may add are not among them."""
+    return int(ray.cluster_resources().get("agent_slots", 0))
+
+
+class RunQueue:
+    def __init__(self, home: Home, start: Start, capacity: Callable[[], int] = slots_of_ray) -> None:
+        self._home = home
+        self._projects = ProjectStore(home)
+        self._start = start
+        self._capacity = capacity
+        self._scheduler = FairScheduler(0)
+        self._claimed_until: dict[str, float] = {}  # Claimed runs, and until when their place is kept.
+
+    async def begin(self, run: str) -> None:
+        """Start a run when its turn comes. Returns once it is queued or started."""
+        known = await asyncio.to_thread(ownership, self._home, run)
+        if not known.demand.ordinary().slots:
+            await self._start(run)
+        elif await asyncio.to_thread(self._has_begun, run):
+            self._scheduler.began(run, *self._scheduling_of(known))
+            await self._start(run)
+        else:
+            self._scheduler.enqueue(run, *self._scheduling_of(known))
+            await self.start_fitting()
+
+    async def claim(self, run: str) -> None:
+        """Return if it is the turn of a run that is to continue. Raises `RunQueued` if not."""
+        known = await asyncio.to_thread(ownership, self._home, run)
+        if not known.demand.ordinary().slots or (
+            self._scheduler.holds(run) and run not in self._claimed_until
+        ):
+            return
+        if await asyncio.to_thread(self._has_begun, run):
+            self._claimed_until[run] = time.monotonic() + CLAIM_S
+            self._scheduler.enqueue(run, *self._scheduling_of(known))
+            await self.start_fitting()
+        if not self._scheduler.holds(run):
+            raise RunQueued(f"run {run} waits for slots that others have", retry_after_s=1)
+        self._claimed_until.pop(run, None)
+
+    async def resume(self, runs: Sequence[str]) -> None:
+        """Queue all runs after a restart. Those that have begun keep their slots, and are handled first."""
+        begun = await asyncio.to_thread(lambda: [run for run in runs if self._has_begun(run)])
+        await asyncio.gather(*(self.begin(run) for run in begun))
+        for run in runs:
+            if run not in begun:
+                await self.begin(run)
+
+    def _has_begun(self, run: str) -> bool:
+        return (folder(self._home, run) / "journal").is_dir()
+
+    async def ended(self, run: str) -> None:
+        """Release the slots of a run that is over or rests."""
+        self._scheduler.ended(run)
+        await self.start_fitting()
+
+    @property
+    def short(self) -> dict[str, int]:
+        """Slots that the cluster would need in all, for the next run and for a queue that doubles the current slots."""
+        capacity = self._scheduler.capacity
+        more = self._scheduler.short_within(GROWTH * capacity)
+        return {**self._scheduler.short, **({f"{LINE}{capacity}": more} if more > capacity else {})}
+
+    @property
+    def has_claims(self) -> bool:
+        """Whether there are claimed places that may expire."""
+        return bool(self._claimed_until)
+
+    async def start_fitting(self) -> None:
+        """Start the runs that fit now, after a run has ended or a node has joined."""
+        for run in [run for run, until in self._claimed_until.items() if until < time.monotonic()]:
+            del self._claimed_until[run]
+            self._scheduler.ended(run)
+        self._scheduler.capacity = await asyncio.to_thread(self._capacity)
+        for run in self._scheduler.start_next():
+            if run not in self._claimed_until:  # Its claim starts it.
+                await self._start(run)
+
+    def _scheduling_of(self, known: Ownership) -> tuple[str, int, int, PoolAgents | None]:
+        """A run as the scheduler sees it: its project, weight and slots."""
+        demand = known.demand.ordinary()
+        return known.project or DEFAULT, demand.slots, self._weight(known), demand.rooms or None
+
+    def _weight(self, known: Ownership) -> int:
+        page = self._projects.page()
+        name = known.project or DEFAULT
+        return page.project(name).weight if name in page.projects else 1

@@ -1,0 +1,277 @@
+"""Schedules: starts the runs that are due. This is part of the orchestrator.
+
+`aip.orchestration.schedules` decides which runs are due. The order of these steps makes each planned time exactly one run,
+whenever the process ends:
+
+    1  journal the `Progress` with the time in `owed`    ended before: the time is due again
+    2  submit under the key `schedule/NAME/TIME`         ended before: the time is still owed
+    3  journal the `Progress` without it                 ended before: submitted again, and the key answers with the same run
+
+All records are in the orchestrator's one journal, where a record is never durable before those in front of it. The end of a run
+is not journaled: after a restart it follows from the run's last view.
+
+A schedule's plan is parsed, checked and packed when the schedule is created. That `RunSpec` is stored in a home of its own,
+since it is no run; each run copies it under an id that follows from the planned time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from math import inf
+from typing import Any
+
+import msgspec
+
+from aip.at_rest import read_file
+from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
+from aip.orchestration import schedules as core
+from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.schedules import Progress, Schedule
+from aip.settings import Home
+from aip.stored_runs import VIEW_FILE
+
+from ..records.declarations import Kind, ScheduleEntry
+from ..records.run_spec import RunSpec, folder, read_spec, renamed, write_spec
+
+LOOK_S = 5.0  # A changed clock, or a laptop that slept, is noticed this late at most.
+UPCOMING_SHOWN = 5
+
+_encode = msgspec.msgpack.Encoder().encode
+
+Submit = Callable[[dict[str, Any]], Awaitable[str]]
+Note = Callable[[str, str, dict[str, Any]], None]
+
+
+class Schedules:
+    def __init__(
+        self,
+        home: Home,
+        entries: dict[str, ScheduleEntry],
+        write: Callable[[int, bytes], None],
+        durable: Callable[[], Awaitable[Any]],
+        *,
+        submit: Submit,
+        is_active: Callable[[str], bool],
+        note: Note,
+    ) -> None:
+        """`write` journals a record and applies it to `entries`; `durable` returns when all records survive a power cut."""
+        self._home = home
+        self._templates = Home(home.state / "schedules")
+        self._entries = entries
+        self._write = write
+        self._durable = durable
+        self._submit = submit
+        self._is_active = is_active
+        self._note = note
+        self._resting: set[str] = set()  # Runs without a process that wait for a person.
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
+            "schedule_create": self._create,
+            "schedules": self._list,
+            "schedule_show": self._show,
+            "schedule_pause": self._pause,
+            "schedule_resume": self._resume,
+            "schedule_remove": self._remove,
+            "schedule_run": self._run,
+        }
+
+    @property
+    def active(self) -> bool:
+        """Whether a schedule has a future time or a run to start, which keeps the platform up."""
+        return any(
+            entry.look_at < inf or (entry.progress.owed and not entry.progress.paused)
+            for entry in self._entries.values()
+        )
+
+    def run_ended(self, run: str) -> None:
+        self._resting.discard(run)
+        for entry in self._entries.values():
+            if run in entry.progress.running:
+                entry.look_at = 0.0
+                self._changed.set()
+
+    # Starting runs
+
+    async def keep(self) -> None:
+        """Start due runs, for as long as the orchestrator runs."""
+        while True:
+            self._changed.clear()
+            for entry in list(self._entries.values()):
+                if entry.look_at <= time.time():
+                    async with self._lock:
+                        await self._serve(entry)
+                    await asyncio.sleep(0)  # Let the orchestrator do other work between many schedules.
+            earliest = min((entry.look_at for entry in self._entries.values()), default=inf)
+            wait_s = min(LOOK_S, max(0.0, earliest - time.time()))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s if self._entries else None):
+                    await self._changed.wait()
+
+    async def _serve(self, entry: ScheduleEntry) -> None:
+        schedule = entry.schedule
+        if self._entries.get(schedule.name) is not entry:
+            return  # It was removed while other schedules were handled.
+        # The end of a run may set it to 0 in the meantime, which the minimum below keeps.
+        entry.look_at = inf
+        try:
+            ended = await self._ended_runs(entry.progress)
+            entry.progress = core.ended(entry.progress, ended)
+            self._keep(entry, core.decide(schedule, entry.progress, time.time()))
+            for at in core.startable(schedule, entry.progress):
+                await self._start(entry, at)
+            wake_at = core.wake_at(schedule, entry.progress)
+            if entry.progress.owed:
+                # It waits for a run's end, which needs no notification.
+                wake_at = min(wake_at, time.time() + LOOK_S)
+            entry.look_at = min(entry.look_at, wake_at)
+        except (AIPError, OSError) as error:
+            # What was not started is still owed.
+            self._note("schedule.trouble", schedule.name, {"error": str(error)[:1000]})
+            entry.look_at = time.time() + LOOK_S
+
+    async def _ended_runs(self, progress: Progress) -> set[str]:
+        """The runs that have ended. A run without a process may only rest, which its last view shows."""
+        ended = set()
+        for run in progress.running:
+            if self._is_active(run):
+                self._resting.discard(run)
+            elif run not in self._resting:
+                if await asyncio.to_thread(self._has_ended, run):
+                    ended.add(run)
+                else:
+                    self._resting.add(run)
+        return ended
+
+    def _has_ended(self, run: str) -> bool:
+        try:
+            state = json.loads(read_file(folder(self._home, run) / VIEW_FILE))["state"]
+        except FileNotFoundError:
+            return True  # Its files were deleted.
+        return state in ENDED
+
+    async def _start(self, entry: ScheduleEntry, at: float) -> str:
+        """Submit the run of one planned time. A permanent error gives the time up; a temporary one is raised."""
+        schedule = entry.schedule
+        try:
+            template = await asyncio.to_thread(read_spec, self._templates, schedule.template)
+            spec = made(template, schedule, at, time.time())
+            run = await self._submit(msgspec.to_builtins(spec, builtin_types=(bytes,)))
+        except (UserError, Corrupt) as error:
+            self._keep(entry, core.refused(entry.progress, at, error.message))
+            self._note(
+                "schedule.not_started", schedule.name, {"at": core.stamp(at), "error": error.message[:1000]}
+            )
+            return ""
+        self._keep(entry, core.begun(entry.progress, at, run))
+        self._note("schedule.started", schedule.name, {"at": core.stamp(at), "run": run})
+        return run
+
+    def _keep(self, entry: ScheduleEntry, progress: Progress) -> None:
+        if progress != entry.progress:
+            self._write(Kind.SCHEDULE_PROGRESS, _encode((entry.schedule.name, progress)))
+
+    # Commands
+
+    def _entry(self, name: str) -> ScheduleEntry:
+        entry = self._entries.get(name)
+        if entry is None:
+            raise NotFound(f"there is no schedule {name[:80]!r}", hint="see `aip schedule list`")
+        return entry
+
+    async def _create(self, schedule: dict[str, Any], template: dict[str, Any]) -> dict[str, Any]:
+        """Create a schedule, durably. The same request again is the same schedule."""
+        made = core.checked(msgspec.convert(schedule, Schedule))
+        async with self._lock:
+            known = self._entries.get(made.name)
+            if known is None:
+                if len(self._entries) >= core.SCHEDULES_MAX:
+                    raise UsageError(
+                        f"limit of {core.SCHEDULES_MAX} schedules reached", hint="aip schedule rm NAME"
+                    )
+                await asyncio.to_thread(write_spec, self._templates, msgspec.convert(template, RunSpec))
+                self._write(Kind.SCHEDULE, _encode(made))
+                await self._settled()
+            elif known.schedule != made:
+                raise UsageError(
+                    f"name: there is a schedule {made.name!r} already",
+                    hint=f"give another --name, or end it: aip schedule rm {made.name}",
+                )
+        return await self._show(made.name)
+
+    async def _list(self) -> list[dict[str, Any]]:
+        now = time.time()
+        return [core.view(one.schedule, one.progress, now) for _, one in sorted(self._entries.items())]
+
+    async def _show(self, name: str) -> dict[str, Any]:
+        entry = self._entry(name)
+        return core.view(entry.schedule, entry.progress, time.time(), UPCOMING_SHOWN)
+
+    async def _pause(self, name: str) -> dict[str, Any]:
+        async with self._lock:
+            entry = self._entry(name)
+            await self._change(entry, core.paused(entry.progress))
+        return await self._show(name)
+
+    async def _resume(self, name: str) -> dict[str, Any]:
+        async with self._lock:
+            entry = self._entry(name)
+            await self._change(entry, core.resumed(entry.progress, time.time()))
+        return await self._show(name)
+
+    async def _remove(self, name: str) -> dict[str, Any]:
+        """Remove a schedule. Its running runs continue."""
+        async with self._lock:
+            entry = self._entry(name)
+            self._write(Kind.SCHEDULE_REMOVED, name.encode())
+            await self._settled()
+            await asyncio.to_thread(shutil.rmtree, folder(self._templates, entry.schedule.template), True)
+        return core.view(entry.schedule, core.paused(entry.progress), time.time())
+
+    async def _run(self, name: str, at: float) -> str:
+        """Start one run now, whatever `overlap` says. `at` identifies it: the same request again is the same run."""
+        async with self._lock:
+            entry = self._entry(name)
+            if entry.progress.last_run == core.run_of(entry.schedule, at):
+                return entry.progress.last_run
+            run = await self._start(entry, at)
+            if not run:
+                raise UsageError(
+                    f"no run of {name!r} can be started: {entry.progress.trouble}",
+                    hint=f"create it again: aip schedule rm {name}",
+                )
+        return run
+
+    async def _change(self, entry: ScheduleEntry, progress: Progress) -> None:
+        self._keep(entry, progress)
+        entry.look_at = 0.0
+        await self._settled()
+
+    async def _settled(self) -> None:
+        await self._durable()
+        self._changed.set()
+
+
+def made(template: RunSpec, schedule: Schedule, at: float, now: float) -> RunSpec:
+    """The run of one planned time: the prepared specification under its own id.
+
+    The time is an input of the run if the plan declares one for it.
+    """
+    run = core.run_of(schedule, at)
+    inputs = msgspec.msgpack.decode(template.inputs)
+    if core.SCHEDULED_AT in inputs:
+        inputs[core.SCHEDULED_AT] = core.stamp(at, schedule.timezone)
+    return msgspec.structs.replace(
+        template,
+        run=run,
+        inputs=_encode(inputs),
+        pools=[renamed(use, template.run, run) for use in template.pools],
+        submitted_by=f"schedule/{schedule.name}",
+        submitted_at=now,
+        idempotency_key=core.key_of(schedule, at),
+    )

@@ -1,0 +1,178 @@
+"""Runs that wait for slots on nodes of a kind, and their payments. `aip/projects/slot_market.py` decides.
+
+A run comes here when it has its ordinary slots (`run_queue.py`). It starts at once unless runs bid for the slots of its kind of
+node. Once a second the waiting runs that fit are started. The money of a run that bids is held before it starts; if that fails,
+the run waits on. A run that has begun does not queue again: after it rested, or a restart, it goes on at the price of then.
+
+The markets are in memory only. After a restart of the orchestrator the bank still holds the money, and runs keep their price.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Protocol
+
+from aip.economy.bank import NoFunds
+from aip.errors import AIPError
+from aip.projects import ProjectStore, RunQueued
+from aip.projects.project import DEFAULT
+from aip.projects.slot_market import Bidder, SlotMarket, affordable, cost
+from aip.settings import Home
+
+from ..records.run_spec import Ownership, folder, ownership
+
+LOOK_EVERY_S = 1.0
+
+Start = Callable[[str], Awaitable[None]]
+
+
+class Money(Protocol):
+    """The bank: `SlotMoney`, or one in the same process."""
+
+    async def of(self, projects: Collection[str]) -> dict[str, int]: ...
+
+    async def hold(self, run: str, project: str, kind: str, usd_micro: int, seconds: float) -> int: ...
+
+    async def pay_others(self, running: Collection[str]) -> None: ...
+
+
+class SlotMarkets:
+    def __init__(
+        self,
+        home: Home,
+        start: Start,
+        capacity: Callable[[str], int],
+        money: Money,
+        note: Callable[[str, str, dict[str, Any]], None],
+        *,
+        is_unpaid: bool = False,
+    ) -> None:
+        self._home = home
+        self._projects = ProjectStore(home)
+        self._start = start
+        self._capacity = capacity  # Slots of a kind of node, including used ones.
+        self._money = money
+        self._note = note
+        self._is_unpaid = is_unpaid  # Whether runs may have ended that have not paid for their slots.
+        self._markets: defaultdict[str, SlotMarket] = defaultdict(SlotMarket)  # By kind of node.
+        self._going_on: dict[str, Bidder] = {}  # Runs that begin again, until they have a price.
+
+    async def begin(self, run: str) -> None:
+        """Start a run, or queue it for slots on its kind of node."""
+        known = await asyncio.to_thread(ownership, self._home, run)
+        demand, project = known.demand, known.project or DEFAULT
+        if not demand.kinds:
+            await self._start(run)
+            return
+        if not await asyncio.to_thread((folder(self._home, run) / "journal").is_dir):
+            # One that needs several kinds queues for the first of them, and is counted in all.
+            kinds = [demand.bid.kind] if demand.bid else sorted(set(demand.kinds))
+            for kind in kinds:
+                market = self._markets[kind]
+                if (demand.bid or market.is_open) and not market.holds(run):
+                    market.enqueue(run, project, demand.on(kind), self._weight(project))
+                    return
+        await self._go(run, known)
+
+    async def _go(self, run: str, known: Ownership) -> None:
+        """Start a run, whose slots count from now on."""
+        project = known.project or DEFAULT
+        for kind in set(known.demand.kinds):
+            market, part = self._markets[kind], known.demand.on(kind)
+            if part.bid is not None and not market.holds(run):
+                self._going_on[run] = Bidder(run, project, part, 0)
+            market.began(run, project, part, self._weight(project))
+        await self._start(run)
+
+    def refuse_waiting(self, run: str) -> None:
+        """Raise `RunQueued` for a run that waits here: an act of a person does not start it before its turn."""
+        if any(market.waits(run) for market in self._markets.values()):
+            raise RunQueued(f"run {run} waits for slots on its kind of node", retry_after_s=1)
+
+    def ended(self, run: str) -> None:
+        """Release the slots of a run that is over or rests."""
+        self._is_unpaid |= self._going_on.pop(run, None) is not None  # It may have paid before.
+        for market in self._markets.values():
+            self._is_unpaid |= market.prices.get(run, 0) > 0
+            market.ended(run)
+
+    async def keep(self) -> None:
+        """Start and charge runs. Call it when the runs of the last orchestrator are known here."""
+        while True:
+            try:
+                await self.look()
+            except (AIPError, OSError) as error:
+                self._note("slots.not_given", "bank", {"error": str(error)[:500]})
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def look(self) -> None:
+        """Pay for the slots of runs that have ended, and start the runs that fit."""
+        if self._is_unpaid:
+            self._is_unpaid = False
+            try:
+                await self._money.pay_others({run for one in self._markets.values() for run in one.prices})
+            except BaseException:
+                self._is_unpaid = True
+                raise
+        for kind, market in list(self._markets.items()):
+            going_on = [run for run in self._going_on if run in market.prices]
+            if going_on or market.has_waiting:
+                await self._clear(kind, market, {run: self._going_on[run] for run in going_on})
+
+    async def _clear(self, kind: str, market: SlotMarket, going_on: Mapping[str, Bidder]) -> None:
+        projects = {one.project for one in (*market.bidders.values(), *going_on.values())}
+        money = await self._money.of(projects) if projects else {}
+        for run, one in going_on.items():
+            with contextlib.suppress(NoFunds):  # Others of its project took the money: the next look knows.
+                await self._hold(market, one, min(one.bid(money), market.price(money)))
+                self._going_on.pop(run, None)
+        capacity = await asyncio.to_thread(self._capacity, kind)
+        bidders = dict(market.bidders)  # Not before: others may have come meanwhile.
+        for run in market.start_next(capacity, money):
+            if run in bidders:
+                try:
+                    await self._hold(market, bidders[run], market.prices.get(run, 0))
+                except AIPError:
+                    if market.holds(run):
+                        market.ended(run)
+                        market.enqueue(run, bidders[run].project, bidders[run].demand)
+            if market.holds(run):  # Else it waits on, or was cancelled meanwhile.
+                await self._go(run, await asyncio.to_thread(ownership, self._home, run))
+
+    async def _hold(self, market: SlotMarket, bidder: Bidder, price: int) -> None:
+        """Hold a run's money until its deadline. What is held from before stays, at its price."""
+        bid, slots = bidder.demand.bid, bidder.demand.slots
+        assert bid is not None
+        whole = cost(price, slots, bid.deadline_s)
+        held = await self._money.hold(bidder.run, bidder.project, bid.kind, whole, bid.deadline_s)
+        if bidder.run in market.prices:
+            market.prices[bidder.run] = price if held == whole else affordable(held, slots, bid.deadline_s)
+        else:  # It has ended meanwhile.
+            self._is_unpaid = True
+
+    def rows(self) -> dict[str, dict[str, int]]:
+        """By kind of node: the runs that have bought slots or bid for them, and the highest bid that waits."""
+        return {
+            kind: {
+                "running": len(market.prices),
+                "waiting": len(market.bidders),
+                "highest_bid": max((one.limit for one in market.bidders.values()), default=0),
+            }
+            for kind, market in self._markets.items()
+            if market.is_open
+        }
+
+    def row(self, run: str) -> dict[str, Any] | None:
+        """The kind of node for which a run waits or pays, its bid and its price; None for other runs."""
+        for kind, market in self._markets.items():
+            if market.waits(run) or run in market.prices:
+                bidder = market.bidders.get(run)
+                return {"kind": kind, "bid": bidder and bidder.limit, "price": market.prices.get(run)}
+        return None
+
+    def _weight(self, project: str) -> int:
+        page = self._projects.page()
+        return page.project(project).weight if project in page.projects else 1

@@ -1,0 +1,258 @@
+"""The gateway as a Ray Serve deployment: Serve starts, watches, replaces and drains the replicas.
+
+`python -m aip.actors.serving.deployment up ADDRESS …` deploys it from a process of its own, and `down` removes it. Each replica
+builds the configured ASGI app (`module:function`). Replicas are clients of the platform, over its Unix sockets, and so run on the
+control node, where Ray has the resource `HEAD`.
+
+Replicas open their ports themselves (`aip.gateway.listen`), without a proxy of Serve. Ray 2.61 has two proxies: one in Python,
+which answers 180 requests a second, and HAProxy, which binds to all interfaces without TLS and publishes its statistics.
+`--serve-port` enables HAProxy, for a cluster with a load balancer in a private network.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import os
+import subprocess
+import sys
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from aip.errors import PlatformUnavailable
+from aip.settings import Home
+from aip.system import require_linux
+
+from ..launch import launcher
+from ..launch.ray_head import import_path
+from ..records import platform as record
+from . import shared_port
+
+APPLICATION = "aip-gateway"
+NAMESPACE = "serve"
+HEAD = "node:__internal_head__"
+DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
+PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
+HEALTH_EVERY_S = 5.0
+DEPLOYMENT = "AIP_GATEWAY"  # This variable gives the deployment to the replicas.
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """The configuration of the gateway. `places` are `aip.gateway.listen.Endpoint`s as plain values."""
+
+    app: str  # "module:function", which is called with the home and `places`, and returns an ASGI app.
+    places: tuple[dict[str, Any], ...]
+    replicas: int = 1
+    serve_port: int = 0
+    url: str = ""  # Where clients reach it.
+    public: tuple[str, ...] = ()  # Types of agents that are public beside those of gateway.yaml.
+
+
+def record_path(home: Home) -> Path:
+    return home.platform / "gateway.json"
+
+
+def read(home: Home) -> Deployment | None:
+    """The deployment of the running platform; None without a gateway."""
+    running = launcher.find(home)
+    try:
+        data = json.loads(record_path(home).read_bytes())
+    except FileNotFoundError:
+        return None
+    if running is None or data.pop("platform_id") != running.platform_id:
+        return None
+    lists = {name: tuple(data.get(name, ())) for name in ("places", "public")}
+    return Deployment(**{**data, **lists})
+
+
+def up(home: Home, wanted: Deployment) -> None:
+    """Deploy or update the gateway. Returns when all replicas are healthy. Raises `PortTaken`.
+
+    After a failure the former deployment is restored.
+    """
+    if wanted.replicas > 1:  # Only Linux distributes connections among the listeners of a shared port.
+        require_linux("several replicas of the gateway", "leave out --replicas")
+    if wanted.serve_port:  # Ray brings HAProxy only there.
+        require_linux("--serve-port", "leave it out")
+    former = read(home)
+    _check_ports(home, wanted)
+    try:
+        _in_ray(home, "up", json.dumps(asdict(wanted)))
+    except PlatformUnavailable:
+        # Serve keeps a failed deployment, and does not report a port that was taken after the check.
+        if former is None:
+            _in_ray(home, "down")
+        else:
+            _in_ray(home, "up", json.dumps(asdict(former)))
+        _check_ports(home, wanted)
+        raise
+    write(home, wanted)
+
+
+def write(home: Home, deployed: Deployment) -> None:
+    """Record the gateway of the running platform, for `read`."""
+    running = launcher.find(home)
+    assert running is not None
+    data = json.dumps({"platform_id": running.platform_id, **asdict(deployed)}).encode()
+    record.write_private(record_path(home), data)
+
+
+def _check_ports(home: Home, wanted: Deployment) -> None:
+    for place in wanted.places:
+        with shared_port.bind_shared(place["host"], place["port"]):
+            shared_port.refuse_foreign_listener(home, place["host"], place["port"])
+    if wanted.serve_port:
+        shared_port.refuse_foreign_listener(home, "0.0.0.0", wanted.serve_port)  # noqa: S104 - where Serve's HAProxy listens
+
+
+def down(home: Home) -> None:
+    """Drain and end the replicas, and Serve itself. Idempotent."""
+    if read(home) is not None:
+        _in_ray(home, "down")
+        record_path(home).unlink(missing_ok=True)
+
+
+def state(home: Home) -> dict[str, Any]:
+    """The state of the deployment, as Serve reports it."""
+    found: dict[str, Any] = json.loads(_in_ray(home, "state"))
+    return found
+
+
+def _in_ray(home: Home, *words: str) -> bytes:
+    """Run a command of this module in another process, since it imports Ray. Raises `PlatformUnavailable` with its output."""
+    running = launcher.find(home)
+    if running is None:
+        raise PlatformUnavailable(f"no platform runs in {home.root}")
+    path = import_path(os.environ.get("PYTHONPATH", ""))
+    environment = {
+        **{key: value for key, value in os.environ.items() if not key.startswith("RAY_")},
+        **record.connect_environment(running),
+        "AIP_HOME": str(home.root),
+        **({"PYTHONPATH": path} if path else {}),
+    }
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "aip.actors.serving.deployment",
+        words[0],
+        running.address,
+        *words[1:],
+    ]
+    try:
+        done = subprocess.run(  # noqa: S603 - our own interpreter and module
+            command,
+            env=environment,
+            cwd=home.root,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=DEPLOY_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise PlatformUnavailable(f"the gateway was not ready after {DEPLOY_S:g} s") from None
+    if done.returncode:
+        tail = "\n".join(done.stderr.decode(errors="replace").strip().splitlines()[-15:])
+        raise PlatformUnavailable(f"the gateway did not start:\n{tail}", hint="see `aip doctor`")
+    return done.stdout.strip().splitlines()[-1] if done.stdout.strip() else b""
+
+
+# Inside Ray
+
+
+def build() -> Any:
+    """Build the app of a replica from its environment. Serve calls this in the replica."""
+    data = json.loads(os.environ[DEPLOYMENT])
+    module, _, name = data["app"].partition(":")
+    return getattr(importlib.import_module(module), name)(Home.find(), data["places"], data["public"])
+
+
+def _deploy(address: str, wanted: Deployment) -> None:
+    environment = {DEPLOYMENT: json.dumps(asdict(wanted))}
+    if wanted.serve_port:
+        environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
+        environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
+        os.environ |= environment  # Serve reads them at its import, in this process too.
+    import ray
+    from ray import serve
+
+    ray.init(
+        address=address,
+        namespace=NAMESPACE,
+        runtime_env={"env_vars": environment},
+        log_to_driver=False,
+        logging_level="ERROR",
+    )
+
+    @serve.deployment(
+        name="gateway",
+        num_replicas=wanted.replicas,
+        ray_actor_options={
+            "num_cpus": 0,
+            "resources": {HEAD: 0.0001},
+            "runtime_env": {"env_vars": environment},
+        },
+        health_check_period_s=HEALTH_EVERY_S,
+        graceful_shutdown_timeout_s=20.0,
+        max_ongoing_requests=10_000,
+    )
+    @serve.ingress(build)
+    class Gateway:
+        def __repr__(self) -> str:
+            return "aip:gateway"
+
+    http = {"port": wanted.serve_port} if wanted.serve_port else {"location": "NoServer"}
+    serve.start(http_options=http)
+    serve.run(
+        Gateway.bind(),  # type: ignore[attr-defined]  # The decorator adds it.
+        name=APPLICATION,
+        route_prefix="/",
+    )
+
+
+def _print_state(address: str) -> None:
+    import ray
+    from ray import serve
+
+    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
+    found = serve.status().applications.get(APPLICATION)
+    if found is None:
+        print(json.dumps({"status": "NOT_STARTED", "replicas": {}}))
+        return
+    deployment = found.deployments["gateway"]
+    replicas = {str(state): count for state, count in deployment.replica_states.items()}
+    print(json.dumps({"status": str(found.status.value), "replicas": replicas, "message": found.message}))
+
+
+def _shut_down(address: str) -> None:
+    import ray
+    from ray import serve
+
+    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
+    serve.shutdown()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m aip.actors.serving.deployment")
+    parser.add_argument("verb", choices=["up", "down", "state"])
+    parser.add_argument("address")
+    parser.add_argument("wanted", nargs="?", default="{}")
+    options = parser.parse_args()
+    began = time.monotonic()
+    match options.verb:
+        case "up":
+            wanted = json.loads(options.wanted)
+            _deploy(options.address, Deployment(**wanted))
+            print(json.dumps({"deployed_s": round(time.monotonic() - began, 3)}))
+        case "down":
+            _shut_down(options.address)
+        case _:
+            _print_state(options.address)
+
+
+if __name__ == "__main__":
+    main()

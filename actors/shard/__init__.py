@@ -1,0 +1,1 @@
+"""The checkpoint shard: states of agents, recorded steps, and canaries."""

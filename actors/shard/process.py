@@ -1,0 +1,377 @@
+"""A checkpoint shard: the last states of agents, their fencing incarnations and their effects, in one journal. Its process
+also keeps the recorded steps of durable work (`step_store.py`).
+
+Every answer was journaled before (semantics A2, A5, E1-E3). Activations come in batches, because ten thousand agents may start
+in one second. Effects wait for the fsync, states for the write; with replicas both wait for a majority. Intents and
+outcomes of effects come in batches too, each with its own answer.
+
+A cell activates an agent for itself, and only the cell that holds an agent saves and releases it (B6). Effects are begun by
+that cell, or by the effect gateway, which has verified the cell's stamp.
+
+After an upgrade the shard has cells release the older versions until none is left. What remains follows from the journal, so
+that no crash loses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, to_record
+from aip.ids import project_of
+from aip.runtime.checkpoint import FORM, Record, ShardState, encode_record
+from aip.runtime.conversations import is_of, owner_name
+from aip.runtime.disk import DiskStorage
+from aip.runtime.disk_space import with_room
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER, VISITOR
+from aip.runtime.placement import Membership
+from aip.runtime.ports import Activated, CellLost, EffectGrant, NotSent
+from aip.runtime.state_journal import StateJournal
+from aip.runtime.succession import ALL, Upgrade
+
+from ..base.process import Process, rpc
+from ..ipc.link import Handler
+from ..records.membership import decode as decode_membership
+from .step_store import StepStore
+from .trial_watch import TrialWatch
+
+RECORD_KIND = 1
+GATEWAY = "effects"
+ROOT = "orchestrator"
+ANSWER_BYTES_MAX = 12 * 2**20  # An answer ends after this; one more result (8 MiB) still fits a packet.
+RETIRE_EVERY_S = 0.2
+RETIRE_AGAIN_S = 1.0  # The orchestrator or a cell did not answer, and is restarted.
+ERASED_STOP_S = 5.0  # Less than a client waits for an answer.
+RETIRED_MAX = 10_000  # Agents per request to a cell.
+FINAL_EVERY_S = 60.0  # Of a day.
+SNAPSHOT_RECORDS = 200_000  # Replaying as many takes about a second.
+
+ActivateRequest = list[tuple[str, str, int, bool]]
+_activate = msgspec.msgpack.Decoder(ActivateRequest)
+_save = msgspec.msgpack.Decoder(tuple[str, int, bytes])
+_release = msgspec.msgpack.Decoder(tuple[str, int])
+_batch = msgspec.msgpack.Decoder(list[bytes])
+_begin = msgspec.msgpack.Decoder(tuple[str, int, str, bool, str])
+_end = msgspec.msgpack.Decoder(tuple[str, str, bytes | None])
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class CheckpointShard(Process):
+    role = "checkpoint"
+
+    async def opened(self) -> None:
+        folder = self.site.home.state / self.name
+        storage_holder = f"{self.name}#{self.generation}"
+        storage = DiskStorage(folder, holder=storage_holder)
+        state = ShardState()
+        self._journal = StateJournal(
+            storage, state, form=FORM, snapshot_records=SNAPSHOT_RECORDS, start_task=self.task
+        )
+        self._table = state.table
+        self._steps = StepStore(
+            self.site.home,
+            storage_holder,
+            self.clock,
+            lambda agent: _only(agent, self._table.holder(agent)),
+            self.task,
+            self.feed.note,
+        )
+        self.methods.update(
+            # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
+            activate=self._activate if self.replicas is None else self._durably(self._activate),
+            writable=rpc(self._writable),
+            save=self._save if self.replicas is None else self._durably(self._save),
+            release=self._release,
+            steps=self._steps.serve,
+            forget_transcripts=rpc(self._steps.forget_runs),
+            begin=self._durably(self._begin_after_steps),
+            end=self._durably(self._end),
+            begin_soon=self._begin,
+            end_soon=self._end,
+            succeed=rpc(self._succeed),
+            take_back=rpc(self._take_back),
+            versions=rpc(self._versions),
+            upgrades=rpc(self._upgrades),
+            successor=rpc(self._successor),
+            staying=rpc(self._staying),
+            standing=rpc(self._standing),
+            forget=rpc(self._forget),
+            erase_conversations=rpc(self._erase_conversations),
+            erase_transcripts=rpc(self._erase_transcripts),
+        )
+        self._outdated = asyncio.Event()
+        self._outdated.set()
+        self.task(self._retire())
+        self.task(with_room(self._make_final))
+        self._trials = TrialWatch(self, self._table, self._members, self._switch)
+        self.methods.update(trial=rpc(self._trials.trial), counted=rpc(self._trials.counted))
+        self.task(self._trials.keep())
+
+    def counts(self) -> tuple[int, int, int, int]:
+        return len(self._table), 0, 0, 0
+
+    async def _writable(self) -> None:
+        self._journal.journal.check()
+
+    def _keep(self, *records: Record | None) -> None:
+        kept = [record for record in records if record is not None]
+        if kept:
+            self._journal.append(*((RECORD_KIND, encode_record(record)) for record in kept))
+            for record in kept:
+                self._table.apply(record)
+
+    async def _activate(self, payload: bytes) -> bytes:
+        answers: list[Activated] = []
+        for agent, cell, epoch, force in _activate.decode(payload):
+            _only(agent, cell)
+            answer, record = self._table.decide_activate(agent, cell, epoch, force)
+            # One by one: a batch may name an agent twice. A write takes some microseconds.
+            self._keep(record)
+            answers.append(answer)
+        return _encode(answers)
+
+    async def _save(self, payload: bytes) -> bytes:
+        agent, incarnation, state = _save.decode(payload)
+        record = self._table.decide_save(agent, incarnation, state)
+        _only(agent, self._table.holder(agent))
+        self._keep(record)
+        return b""
+
+    async def _release(self, payload: bytes) -> bytes:
+        agent, incarnation = _release.decode(payload)
+        record = self._table.decide_release(agent, incarnation)
+        if record is not None:
+            _only(agent, self._table.holder(agent))
+        self._keep(record)
+        return b""
+
+    def _durably(self, handler: Handler) -> Handler:
+        """Have a method answer when the disk has its records, and those on which its answer rests."""
+
+        async def serve(payload: bytes) -> bytes:
+            answer = await handler(payload)
+            await self._journal.durable()
+            return answer
+
+        return serve
+
+    async def _begin_after_steps(self, payload: bytes) -> bytes:
+        """A power cut must not take the answer of a model and leave the effect that it asked for (W5)."""
+        await self._steps.durable()
+        return await self._begin(payload)
+
+    async def _begin(self, payload: bytes) -> bytes:
+        """Record intents of effects. Each is granted or refused on its own."""
+        answers: list[tuple[EffectGrant | None, ErrorRecord | None]] = []
+        pending: dict[tuple[str, str], Record] = {}
+        answer_bytes = 0
+        for request in _batch.decode(payload):
+            if answer_bytes > ANSWER_BYTES_MAX:
+                break  # Recorded results are long. The caller repeats the others.
+            agent, incarnation, key, idempotent, cell = _begin.decode(request)
+            self._keep_before(agent, key, pending)
+            try:
+                grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
+                _only(agent, self._table.holder(agent), GATEWAY)
+            except AIPError as error:
+                answers.append((None, to_record(error)))
+                continue
+            if record is not None:
+                pending[agent, key] = record
+            answers.append((grant, None))
+            answer_bytes += len(grant.result or b"")
+        self._keep(*pending.values())
+        return _encode(answers)
+
+    async def _end(self, payload: bytes) -> bytes:
+        """Record outcomes of effects."""
+        pending: dict[tuple[str, str], Record] = {}
+        for request in _batch.decode(payload):
+            agent, key, result = _end.decode(request)
+            self._keep_before(agent, key, pending)
+            if (record := self._table.decide_end(agent, key, result)) is not None:
+                pending[agent, key] = record
+        self._keep(*pending.values())
+        return b""
+
+    def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:
+        """Apply pending records first if one of them concerns this effect, since the next decision depends on it."""
+        if (agent, key) in pending:
+            self._keep(*pending.values())
+            pending.clear()
+
+    async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> dict[str, Any]:
+        """Forget the agents of runs, and of conversations by the marks in their keys, durably.
+
+        Returns the number of `agents`, and the conversations that stay because one of their agents is `held` by a cell.
+        """
+        _only("forgotten agents", ROOT)
+        before = len(self._table)
+        records, held = self._table.decide_forget(runs, conversations)
+        for record in records:
+            self._keep(record)
+        count = before - len(self._table)
+        await self._journal.durable()
+        return {"agents": count, "held": held}
+
+    async def _erase_conversations(
+        self, person: str, tenant: str, by: str, mark: str = ""
+    ) -> tuple[int, int]:
+        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy.
+
+        With a `mark`, the hash in a conversation's key, only those of that one.
+        """
+        _only(person, VISITOR.name)
+        erased = self._table.erase(
+            lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
+            mark or owner_name(person).partition(".")[0],  # A service escapes the dots of a key.
+        )
+        self._outdated.set()
+        await self._journal.compact()
+        self.feed.note("conversations.erased", tenant or "default", {"agents": len(erased), "by": by})
+        until = self.clock() + ERASED_STOP_S
+        while (busy := sum(map(len, self._table.outdated(erased).values()))) and self.clock() < until:  # noqa: ASYNC110
+            await asyncio.sleep(RETIRE_EVERY_S)
+        return len(erased), busy
+
+    async def _erase_transcripts(
+        self, person: str, tenant: str | None, by: str, messages: list[str] | None = None
+    ) -> int:
+        """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
+        _only("the transcripts of a person", VISITOR.name)
+        count = await self._steps.erase(person, tenant, None if messages is None else set(messages))
+        if count:
+            project = "all" if tenant is None else tenant or "default"
+            self.feed.note("transcripts.erased", project, {"transcripts": count, "by": by})
+        return count
+
+    # Upgrades -------------------------------------------------------------------------------------------------------
+
+    async def _succeed(
+        self,
+        successor: str,
+        predecessors: list[str],
+        share: int = ALL,
+        seen: dict[str, str] | None = None,
+        watch: tuple[float, bool] | None = None,
+        by: str = "",
+    ) -> tuple[int, int]:
+        """Let the agents of older types, or those of a run, continue as the successor, durably.
+
+        `watch`: for how many seconds its trial is watched, and whether the way back leads to the states from before. `by` is the
+        person who upgrades.
+
+        Returns how many agents continue as the successor, and how many it already had with a state of their own; zeros for a
+        repetition.
+        """
+        run = successor.partition("/")[2].partition(".")[0]
+        _only(successor, *((f"run-{run}",) if run else (VISITOR.name, ROOT)))
+        record = self._table.decide_succeed(successor, predecessors, share, seen)
+        watching = None
+        if watch is not None and self._table.version_beside(successor, predecessors, share):
+            watching = self._table.decide_watch(successor, *watch, self.clock(), is_new=record is not None)
+        await self._switch(record, watching)
+        if record is not None and not run:
+            self.feed.note("upgrade.done", successor, {"from": predecessors, "share": share, "by": by})
+        return self._table.count_inherited(successor) if record is not None else (0, 0)
+
+    async def _take_back(self, successor: str, before: bool, by: str = "") -> tuple[int, int]:
+        """Let the agents of a version continue as the one before it, durably. The answer is as for `succeed`."""
+        _only(successor, VISITOR.name)
+        record = self._table.decide_return(successor, before)
+        older = self._table.upgrades()[successor].before
+        await self._switch(record)
+        state = "before" if before else "now"
+        self.feed.note("upgrade.taken_back", successor, {"to": older, "state": state, "by": by})
+        return self._table.count_inherited(older)
+
+    async def _switch(self, *records: Record | None) -> None:
+        self._keep(*records)
+        await self._journal.durable()
+        self._outdated.set()
+
+    async def _make_final(self) -> None:
+        """Forget the way back from upgrades that have proven themselves."""
+        while True:
+            self._keep(*list(self._table.decide_final(self.clock())))
+            await asyncio.sleep(FINAL_EVERY_S)
+
+    async def _versions(self, successor: str, older: list[str], share: int) -> tuple[dict[str, str], str]:
+        """The version in charge of the agents of each older type, and the one that keeps the agents outside of the share.
+
+        Raises the `UsageError` with which `succeed` would refuse this upgrade.
+        """
+        self._table.decide_succeed(successor, older, share)
+        return self._table.in_charge(older), self._table.version_beside(successor, older, share)
+
+    async def _upgrades(self) -> dict[str, Upgrade]:
+        return self._table.upgrades()
+
+    async def _successor(self, agent: str) -> str:
+        return self._table.successor(agent)
+
+    async def _staying(self, types: list[str]) -> int:
+        return self._table.count_staying(types)
+
+    async def _standing(self) -> dict[str, list[int]]:
+        return self._table.standing()
+
+    async def _retire(self) -> None:
+        while True:
+            await self._outdated.wait()
+            self._outdated.clear()
+            outdated = self._table.outdated()
+            while outdated:
+                try:
+                    await self._retire_each(outdated)
+                except (AIPError, NotSent, CellLost) as error:
+                    self.feed.note("upgrade.waits", self.name, {"error": str(error)[:500]})
+                    await asyncio.sleep(RETIRE_AGAIN_S)
+                await asyncio.sleep(RETIRE_EVERY_S)
+                if self._outdated.is_set():
+                    # Another upgrade, or the way back, does not wait for turns of this one.
+                    self._outdated.clear()
+                    outdated = self._table.outdated()
+                else:
+                    outdated = self._table.outdated(
+                        [agent for agents in outdated.values() for agent in agents]
+                    )
+
+    async def _retire_each(self, outdated: dict[str, dict[str, int]]) -> None:
+        """Have each cell release its outdated agents. An agent that no running cell has is released here."""
+        lost: Exception | None = None
+        members = {cell.cell_id for cell in (await self._members()).cells()}
+        for cell, agents in outdated.items():
+            asked = list(agents)[:RETIRED_MAX]
+            gone = asked
+            if cell in members:
+                try:
+                    answer = await self.peers.request(cell, "retire", _encode({"agents": asked}))
+                except (NotSent, CellLost) as error:
+                    lost = error  # The other cells are still asked.
+                    continue
+                gone = msgspec.msgpack.decode(answer, type=list[str])
+            self._keep(*(self._table.decide_release(agent, agents[agent]) for agent in gone))
+        if lost is not None:
+            raise lost
+
+    async def _members(self) -> Membership:
+        """The membership of now. Requests to cells find their nodes by it."""
+        membership = decode_membership(await self.peers.request(ROOT, "membership"))
+        self.peers.where = {cell.cell_id: cell.node for cell in membership.cells()}.get
+        return membership
+
+    async def closing(self) -> None:
+        await self._steps.close()
+        await self._journal.close(snapshot=True)
+
+
+def _only(agent: str, *names: str) -> None:
+    """Raise `SenderNotAllowed` if the peer has none of these names. Checked after the fence, which has the more precise error."""
+    peer = PEER.get()
+    if peer is not None and peer.name not in names:
+        raise SenderNotAllowed(f"{peer} does not hold {agent}")

@@ -1,0 +1,541 @@
+"""The recorded steps of durable work, in the process of the checkpoint shard (semantics W1, W5).
+
+    cell ── ShardSteps ──► StepStore ──► journal `state/steps` ── after the attempt ──► a file in `state/transcripts`
+
+An entry is in the journal when it is answered, so it survives `kill -9`. It is synced with the next group commit, and before any
+effect begins: no effect outlives the answer of the model that asked for it.
+
+Memory has the work that is in progress. Work that has ended or waits is written to its file in the background, and so is work
+that has been silent for long: its attempt may have died.
+
+Transcripts leave when they are due (`transcript_lifetime.py`), when their run ends, and with their person. Each of these finds
+its transcripts in the index, removes their files, then their records in the journal, and last their rows: after a crash in
+between, a repetition completes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError, Corrupt, InvalidPayload, NotFound, to_record
+from aip.orchestration.run_lifecycle import ENDED
+from aip.runtime import transcript_lifetime as lifetime
+from aip.runtime.batcher import MESSAGE_BYTES_MAX
+from aip.runtime.conversations import conversation_owner
+from aip.runtime.disk import DiskStorage
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.journal import DiskFull
+from aip.runtime.peer_identity import PEER
+from aip.runtime.ports import Clock
+from aip.runtime.spending import Charge
+from aip.runtime.state_journal import StateJournal
+from aip.runtime.step_log import (
+    FORM,
+    RECORD_KIND,
+    FiledRecord,
+    Log,
+    PartRecord,
+    Record,
+    StepTable,
+    Superseded,
+    UnnamedRecord,
+    encode_record,
+    joined,
+)
+from aip.runtime.transcript import StepBegun, StepEnded, Work, decode_entry
+from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
+from aip.runtime.transcript_index import ALL, person_key
+from aip.settings import DEFAULT_LIMITS, Home
+from aip.stored_runs import last_view, last_view_changed
+from aip.system import NO_ROOM
+
+from ..clients.steps import Answer, Append, Open, Read
+from .model_charges import charge_of
+
+FILE_EVERY_S = 0.5
+FILED_AT_ONCE_MAX = 1_000
+SILENT_S = 600.0
+# The journal keeps what was filed until it is compacted: after so many bytes, or so long after something was filed.
+COMPACT_BYTES = 16 * 2**20
+COMPACT_AFTER_S = 60.0
+SWEEP_EVERY_S = 2.0
+PLANS_MAX = 1_000  # Plans with a cached `transcripts` setting.
+# After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
+SWEEP_AFTER_START_S = 60.0
+# Of entries in one answer; one more, the largest, still fits a packet.
+PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
+
+
+Request = Open | Append | Read
+_requests = msgspec.msgpack.Decoder(list[Request])
+_encode = msgspec.msgpack.Encoder().encode
+_DONE = Answer()
+
+
+class StepStore:
+    """`check` raises if the peer does not hold an agent. The journal is made by the first piece of durable work."""
+
+    def __init__(
+        self,
+        home: Home,
+        holder: str,
+        clock: Clock,
+        check: Callable[[str], None],
+        start_task: Callable[[Coroutine[Any, Any, None]], object],
+        note: Callable[[str, str, dict[str, Any]], None],
+    ) -> None:
+        self.files = TranscriptFiles(home.state)
+        self.table = StepTable()
+        self._home = home
+        self._folder = home.state / "steps"
+        self._holder = holder
+        self._clock = clock
+        self._check = check
+        self._start_task = start_task
+        self._note = note
+        self._journal: StateJournal | None = None
+        self._written_bytes = 0  # Since the journal was compacted.
+        self._compact_at: float | None = None
+        self._filing = asyncio.Lock()  # Held to write or remove logs.
+        self._changing: frozenset[str] = frozenset()  # Works whose requests wait, since they may be removed.
+        self._started_s = clock()
+        self._lasting: dict[str, int] = {}  # Runs that had not ended, with the time of their stored view.
+        self._is_closed = False
+        if self._folder.is_dir():
+            self._opened()
+            self._compact_at = clock()  # The last process may have left what it had filed or removed.
+
+    def _opened(self) -> StateJournal:
+        if self._journal is None:
+            with _needing_room("the journal of steps"):
+                storage = DiskStorage(self._folder, holder=self._holder)
+            try:
+                self._journal = StateJournal(storage, self.table, form=FORM, start_task=self._start_task)
+            except BaseException:
+                storage.close()
+                raise
+            self._start_task(self._keep_filing())
+        return self._journal
+
+    def _keep(self, records: Sequence[Record]) -> None:
+        encoded = [(RECORD_KIND, encode_record(record)) for record in records]
+        self._opened().append(*encoded)
+        self._written_bytes += sum(len(data) for _, data in encoded)
+        for record in records:
+            self.table.apply(record)
+
+    async def durable(self) -> None:
+        if self._journal is not None:
+            await self._journal.durable()
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._journal is not None:
+            try:
+                await self.file()
+                await self._end_runs()
+                await self._compact()
+            except (OSError, AIPError) as error:  # The journal has it all.
+                self._not_filed(error)
+            await self._journal.close()
+
+    # Requests of cells ----------------------------------------------------------------------------------------------
+
+    async def serve(self, payload: bytes) -> bytes:
+        """Answer requests in their order, each on its own, as far as the answers fit."""
+        answers, size_bytes = [], 0
+        for request in _requests.decode(payload):
+            try:
+                answers.append(await self._answer(request, PAGE_BYTES_MAX - size_bytes))
+            except AIPError as error:
+                answers.append(Answer(error=to_record(error)))
+            size_bytes += sum(map(len, answers[-1].entries))
+            if size_bytes >= PAGE_BYTES_MAX:
+                break
+        return _encode(answers)
+
+    async def _answer(self, request: Request, room_bytes: int) -> Answer:
+        if isinstance(request, Append):
+            await self._append(request)
+            return _DONE
+        # Files are small and read on the loop: filing must not come between a look at one and the decision.
+        id = request.work.id if isinstance(request, Open) else request.id
+        if isinstance(request, Open) and "message" in request.work.labels:
+            request = Open(await self._of_message(request.work))
+        await self._unchanged(id)
+        filed = self.files.read(id)
+        if isinstance(request, Open):
+            self._check(request.work.agent)
+            self._keep([self.table.decide_open(request.work, filed, self._clock())])
+        log = self.table.whole(id, filed)
+        if log is None or (isinstance(request, Read) and log.attempt != request.attempt):
+            raise Superseded(f"another attempt at {id} has begun")
+        self._check(log.work.agent)
+        page: list[bytes] = []
+        for stored in log.entries[request.number if isinstance(request, Read) else 0 :]:
+            if room_bytes <= 0:
+                break
+            page.append(
+                await asyncio.to_thread(self.files.entry, id, stored) if is_reference(stored) else stored
+            )
+            room_bytes -= len(page[-1])
+        return Answer(log.attempt, log.count, page)
+
+    async def _of_message(self, work: Work) -> Work:
+        """Work that the broker has delivered. Its envelope has neither the labels of its run's plan nor its sender's chain."""
+        labels = work.labels
+        if lifetime.LABEL not in labels and RUN.match(work.run):
+            labels = {**labels, **await asyncio.to_thread(_kept_by_plan, self._home.root, work.run)}
+        is_private = work.is_private or bool(conversation_owner(labels.get("sender", "")))
+        return msgspec.structs.replace(work, labels=labels, is_private=is_private)
+
+    async def _append(self, request: Append) -> None:
+        id, entry, charge = request.id, request.entry, await self._charge(request)
+
+        def decide() -> list[Record]:
+            filed = None if id in self.table.logs else self.files.read(id)
+            return self.table.decide_append(
+                id, request.attempt, request.number, entry, request.state, filed, self._clock(), charge
+            )
+
+        await self._unchanged(id)
+        records = decide()
+        if records and len(entry) > INLINE_BYTES_MAX:
+            digest = digest_of(entry)
+            self._keep([*records[:-1], PartRecord(id, digest)])
+            await self.durable()
+            with _needing_room(f"a step of {len(entry)} bytes"):
+                entry = await asyncio.to_thread(self.files.put_large, id, digest, entry)
+            await self._unchanged(id)
+            log = self.table.whole(id, self.files.read(id))
+            if log is None or digest not in log.parts:  # The work was removed meanwhile.
+                self.files.remove_parts(id, [digest])
+            records = decide()
+        self._keep(records)
+
+    async def _charge(self, request: Append) -> Charge | None:
+        """The entry's charge for the sums of spending. A model's step is written as two entries in a row."""
+        try:
+            ended = decode_entry(request.entry)
+            if not isinstance(ended, StepEnded):
+                return None
+            log = self.table.logs.get(request.id)
+            if log is None or not log.entries:  # It was filed between the two.
+                log = self.files.read(request.id)
+            if log is None or not log.entries:
+                return None
+            last = log.entries[-1]
+            if is_reference(last):
+                last = await asyncio.to_thread(self.files.entry, request.id, last)
+            begun = decode_entry(last)
+            return charge_of(self._home, begun, ended) if isinstance(begun, StepBegun) else None
+        except (Corrupt, InvalidPayload):  # An attempt that reads the entry reports it.
+            return None
+
+    async def _unchanged(self, id: str) -> None:
+        while id in self._changing:
+            async with self._filing:
+                pass
+
+    # Files ----------------------------------------------------------------------------------------------------------
+
+    async def _keep_filing(self) -> None:
+        failing: set[object] = set()
+        while True:
+            for turn in range(round(SWEEP_EVERY_S / FILE_EVERY_S)):
+                await asyncio.sleep(FILE_EVERY_S)
+                # Each on its own: a full disk stops filing, and a sweep makes room.
+                for work in (self.file, self._compact_if_due, *(() if turn else (self.sweep,))):
+                    if self._is_closed:
+                        return
+                    try:
+                        await work()
+                    except (OSError, AIPError) as error:
+                        if work not in failing:
+                            self._not_filed(error)
+                        failing.add(work)
+                    else:
+                        failing.discard(work)
+
+    def _not_filed(self, error: Exception) -> None:
+        self._note("transcript.not_filed", str(self.files.folder), {"error": str(error)[:500]})
+
+    async def file(self) -> None:
+        """Write the work that is not in progress to its files, and let it leave memory."""
+        async with self._filing:
+            silent_s = self._clock() - SILENT_S
+            due = [
+                log for log in self.table.logs.values() if log.state != "running" or log.touched_s < silent_s
+            ]
+            for start in range(0, len(due), FILED_AT_ONCE_MAX):
+                await self._file(due[start : start + FILED_AT_ONCE_MAX])
+
+    async def _file(self, due: list[Log]) -> None:
+        copies = [msgspec.structs.replace(log, entries=[*log.entries], parts=[*log.parts]) for log in due]
+        damaged: dict[str, Corrupt] = {}
+
+        def write() -> None:
+            whole = []
+            for log in copies:
+                try:
+                    whole.append(joined(self.files.read(log.work.id), log))
+                except Corrupt as error:  # It must not keep the others in memory.
+                    damaged[log.work.id] = error
+                    if log.first:  # The work must not go on without its first entries, which are lost.
+                        self.files.remove_parts(log.work.id, self.files.parts_on_disk(log.work.id))
+                    whole.append(lifetime.erased(log, log.touched_s) if log.first else log)
+            self.files.write(whole, self._clock())
+
+        await asyncio.to_thread(write)
+        for error in damaged.values():
+            self._not_filed(error)
+        # Not those to which an attempt has added meanwhile.
+        self._leave([log.work.id for log, copy in zip(due, copies, strict=True) if log == copy])
+
+    def _leave(self, ids: Sequence[str]) -> None:
+        if ids:
+            self._keep([FiledRecord(id) for id in ids])
+            self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
+
+    async def _compact_if_due(self) -> None:
+        if self._written_bytes > COMPACT_BYTES or self._clock() >= (self._compact_at or float("inf")):
+            await self._compact()
+
+    async def _compact(self) -> None:
+        await self._opened().compact()
+        # The next is not due while the work in progress is most of the journal, which would be written again and again.
+        at_hand_bytes = sum(len(entry) for log in self.table.logs.values() for entry in log.entries)
+        self._written_bytes, self._compact_at = -at_hand_bytes, None
+
+    # Removal --------------------------------------------------------------------------------------------------------
+
+    async def sweep(self) -> None:
+        """Remove the transcripts that are due, and end those of runs that have ended."""
+        await self._end_runs()
+        now = self._clock()
+        if now < self._started_s + SWEEP_AFTER_START_S:
+            return
+        index = self.files.index
+        for due_s in await asyncio.to_thread(index.times):
+            if due_s > now:
+                break
+            async with self._filing:
+                await self._sweep(due_s)
+
+    async def _sweep(self, due_s: int) -> None:
+        lasts: dict[str, bool] = {}
+
+        def after(log: Log) -> Log | None:
+            if log.due_s != due_s:  # It was opened or filed again.
+                return log
+            run = log.work.run
+            if lifetime.is_of_task(log.work) and RUN.match(run):
+                if run not in lasts:
+                    lasts[run] = self._end_of(run) is None
+                if lasts[run]:
+                    return msgspec.structs.replace(log)
+            return None
+
+        await self._change(await asyncio.to_thread(self.files.index.ids, ALL, due_s), after)
+        await asyncio.to_thread(self.files.index.drop, due_s)
+
+    async def _end_runs(self) -> None:
+        at_hand = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
+
+        def ended() -> dict[str, float]:
+            found, lasting = {}, {}
+            for run in filter(RUN.match, {*at_hand, *self.files.awaited_runs()}):
+                changed = last_view_changed(self._home, run) if (self._home.runs / run).is_dir() else -1
+                if changed != self._lasting.get(run) and (at_s := self._end_of(run)) is not None:
+                    found[run] = at_s
+                else:
+                    lasting[run] = changed
+            self._lasting = lasting
+            return found
+
+        for run, at_s in (await asyncio.to_thread(ended)).items():
+            async with self._filing:
+                await self._end_run(run, at_s)
+
+    def _end_of(self, run: str) -> float | None:
+        """When a run has ended; None while it lasts. A run that is not in this home has ended long ago."""
+        if not (self._home.runs / run).is_dir():
+            return 0.0
+        try:
+            view = last_view(self._home, run)
+        except (NotFound, ValueError):  # Such a view proves no end.
+            return None
+        return None if view is None or view["state"] not in ENDED else float(view["finished_at_s"] or 0.0)
+
+    async def _end_run(self, run: str, at_s: float) -> None:
+        now, kept = self._clock(), []
+
+        def after(log: Log) -> Log | None:
+            if at_s and log.started_s > at_s and self._end_of(run) is None:  # A person has retried the run.
+                kept.append(log.work.id)
+                return log
+            return lifetime.after_its_run(log, now)
+
+        filed = await asyncio.to_thread(self.files.index.ids, ("awaits", run))
+        at_hand = [id for id, log in self.table.logs.items() if log.work.run == run]
+        if await self._change([*filed, *at_hand], after):
+            await self._compact()
+        if not kept:
+            self.files.forget_run(run)
+
+    async def erase(self, person: str, tenant: str | None, messages: set[str] | None = None) -> int:
+        """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.
+
+        With `messages`, only those of the work for these.
+        """
+        if self._journal is None:
+            return 0
+        now, kept, erased = self._clock(), set(), set()
+
+        def is_meant(log: Log) -> bool:
+            is_for = messages is None or log.work.labels.get("message") in messages
+            return is_for and lifetime.is_of_person(log.work, person, tenant)
+
+        def after(log: Log) -> Log | None:
+            if not is_meant(log):
+                if log.work.person:
+                    kept.add(log.work.id)
+                return log
+            erased.add(log.work.id)
+            is_over = log.state == "succeeded" and log.work.id not in at_hand
+            return None if is_over else lifetime.erased(log, now)
+
+        async with self._filing:
+            filed = await asyncio.to_thread(self.files.index.ids, person_key(person))
+            logs = self.table.logs
+            at_hand = {id for id, log in logs.items() if is_meant(log)}
+            with _needing_room("the marks of erased work"):
+                await self._change([*filed, *at_hand], after)
+                if messages is None and self.table.spending.knows(person, tenant):
+                    self._keep([UnnamedRecord(person, tenant)])
+                await self._compact()
+                await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
+        return len(erased)
+
+    async def forget_runs(self, runs: list[str], whatever_plans_say: bool) -> None:
+        """Remove the transcripts of runs that are being removed, for the orchestrator.
+
+        Those whose plan has a `transcripts` of its own are kept for that long, unless `whatever_plans_say`.
+        """
+        if (peer := PEER.get()) is not None and peer.name != "orchestrator":
+            raise SenderNotAllowed(f"{peer} may not remove the transcripts of runs")
+        if self._journal is None:
+            return
+
+        def after(log: Log) -> Log | None:
+            work = log.work
+            # Another agent may take up again what the run has sent it.
+            is_over = lifetime.is_in_run(work) or lifetime.is_of_task(work) or log.state == "succeeded"
+            is_wanted = lifetime.LABEL in work.labels and not whatever_plans_say
+            return None if work.run in runs and is_over and not is_wanted else log
+
+        def filed() -> list[str]:
+            return [
+                id for run in runs for kind in ("run", "awaits") for id in self.files.index.ids((kind, run))
+            ]
+
+        async with self._filing:
+            at_hand = [id for id, log in self.table.logs.items() if log.work.run in runs]
+            if await self._change([*await asyncio.to_thread(filed), *at_hand], after):
+                await self._compact()
+
+    async def _change(self, ids: Sequence[str], after: Callable[[Log], Log | None]) -> int:
+        """Replace or remove transcripts, and return how many were removed. `after` runs in a thread, and gives the same log to
+        leave one as it is. The caller holds `_filing`."""
+        ids, removed = list(dict.fromkeys(ids)), 0
+        for start in range(0, len(ids), FILED_AT_ONCE_MAX):
+            some = ids[start : start + FILED_AT_ONCE_MAX]
+            self._changing = frozenset(some)
+            try:
+                changed, gone = await asyncio.to_thread(self._change_files, some, after)
+                self._leave([id for id in (*changed, *gone) if id in self.table.logs])
+            finally:
+                self._changing = frozenset()
+            removed += len(gone)
+        return removed
+
+    def _change_files(
+        self, ids: list[str], after: Callable[[Log], Log | None]
+    ) -> tuple[list[str], list[str]]:
+        files, changed, gone = self.files, [], []
+        for id in ids:
+            try:
+                log = self.table.whole(id, files.read(id))
+            except Corrupt:  # It serves no attempt, and may have what is to be removed.
+                files.remove_parts(id, files.parts_on_disk(id))
+                gone.append(id)
+                continue
+            if log is None:
+                gone.append(id)  # A crash may have left its draft.
+            elif (
+                log.is_erased and id in self.table.logs
+            ):  # A crash came between an erasure's file and its record.
+                changed.append(log)
+            elif (new := after(log)) is not log:
+                if new is None or new.is_erased:
+                    files.remove_parts(id, log.parts)
+                if new is None:
+                    gone.append(id)
+                else:
+                    changed.append(new)
+        files.remove(gone)  # First: it makes room.
+        files.write(changed, self._clock())
+        return [log.work.id for log in changed], gone
+
+
+def _kept_by_plan(home: Path, run: str) -> Mapping[str, str]:
+    """The label with the `transcripts` of a run's plan, if it has one. The update of a service may change it."""
+    from ..records.run_spec import spec_version
+
+    return _kept_by_version(home, run, spec_version(Home(home), run))
+
+
+@lru_cache(PLANS_MAX)
+def _kept_by_version(home: Path, run: str, version: tuple[int, int]) -> Mapping[str, str]:
+    from aip.orchestration.parse import parse  # Most shards never read a plan.
+
+    from ..records.run_spec import read_spec
+
+    try:
+        spec = read_spec(Home(home), run)
+    except NotFound:
+        return {}
+    labels = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).labels
+    return {name: value for name, value in labels.items() if name == lifetime.LABEL}
+
+
+def erase_offline(home: Home, person: str, clock: Clock) -> int:
+    """Erase a person's transcripts in all projects while no platform runs. Raises `JournalHeld` if one does."""
+
+    async def erase() -> int:
+        store = StepStore(
+            home, "aip audit erase", clock, lambda _: None, asyncio.ensure_future, lambda *_: None
+        )
+        try:
+            return await store.erase(person, None)
+        finally:
+            await store.close()
+
+    return asyncio.run(erase())
+
+
+@contextmanager
+def _needing_room(what: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+        raise DiskFull(f"the disk has no room for {what}") from None

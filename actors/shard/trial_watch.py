@@ -1,0 +1,191 @@
+"""Watches new versions of agents' code that are on trial, and ends each trial (`aip/runtime/trial.py` has the rule).
+
+    clearly worse          the version before continues all agents
+    too few turns          the share stays as it is, until a person decides
+    neither, at the end    the new version gets all agents
+
+It runs in the process of the checkpoint shard, whose journal has the watch and, ten times in its course, what was counted. So
+after a crash the watch goes on, and its end is one record, as that of an upgrade by hand.
+
+The cells of both versions are asked once a second, and count from the first time on. A cell reports once more when it ends. If it
+ends without a report, its process has crashed, which counts as a failed turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError
+from aip.runtime.checkpoint import CheckpointTable, Record, WatchRecord
+from aip.runtime.placement import Membership
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.succession import ALL, Counts, Upgrade
+from aip.runtime.trial import CRASH, LOOKS, Tally, Verdict, judge, total
+
+from ..base.process import Process
+
+COUNT_EVERY_S = 1.0
+REGISTRY = "registry"
+ENDED = ""  # Instead of a cell: all that have ended.
+
+_encode = msgspec.msgpack.Encoder().encode
+_tally = msgspec.msgpack.Decoder(Tally | None)
+
+
+@dataclass(slots=True)
+class Trial:
+    """The turns of both versions in a trial."""
+
+    since_s: float
+    before: str
+    counts: Counts
+    verdict: Verdict | None = None
+
+    def total(self, version: str) -> Tally:
+        return total(self.counts.get(version, {}).values())
+
+
+class TrialWatch:
+    def __init__(
+        self,
+        process: Process,
+        table: CheckpointTable,
+        members: Callable[[], Awaitable[Membership]],
+        switch: Callable[[Record], Awaitable[None]],
+    ) -> None:
+        """`switch` journals a record, durably."""
+        self._process = process
+        self._table = table
+        self._members = members
+        self._switch = switch
+        self._trials: dict[str, Trial] = {}  # The last one of each version.
+        self._left: set[str] = set()  # Cells that have reported for the last time.
+
+    async def keep(self) -> None:
+        while True:
+            await asyncio.sleep(COUNT_EVERY_S)
+            watched = [kind for kind, upgrade in self._table.upgrades().items() if upgrade.watch is not None]
+            if not watched:
+                self._left.clear()
+            for successor in watched:
+                try:
+                    await self._look(successor)
+                except (AIPError, NotSent, CellLost) as error:  # The orchestrator is restarted, for example.
+                    self._process.feed.note("upgrade.waits", successor, {"error": str(error)[:500]})
+
+    async def _look(self, successor: str) -> None:
+        """Count, and judge when another tenth of the watch has passed."""
+        upgrade = self._table.upgrades().get(successor)
+        if upgrade is None or upgrade.watch is None:
+            return
+        watch, trial = upgrade.watch, self._trial(successor, upgrade)
+        membership = await self._members()
+        for version in (successor, upgrade.before):
+            await self._count(trial, version, membership)
+        now = self._process.clock()
+        looks = int(LOOKS * (now - watch.since_s) / (watch.until_s - watch.since_s))
+        if looks <= watch.looks or self._table.upgrades().get(successor) != upgrade:
+            return
+        new, old = trial.total(successor), trial.total(upgrade.before)
+        verdict = judge(new, old)
+        if now < watch.until_s and not verdict.is_worse:
+            counts = {kind: dict(found) for kind, found in trial.counts.items()}
+            going_on = msgspec.structs.replace(watch, looks=looks, counts=counts)
+            await self._record(successor, upgrade, WatchRecord(successor, going_on))
+            return
+        record: Record
+        if verdict.is_worse:
+            record, version = self._table.decide_return(successor, watch.before), upgrade.before
+        elif verdict is Verdict.UNKNOWN:
+            record, version = WatchRecord(successor, None), upgrade.before
+        else:
+            record, version = self._table.decide_whole(successor), successor
+        # Addresses without a digest mean this version from now on. Until the switch the other one passes messages on.
+        named = _encode({"name": version})
+        await self._process.peers.request_with_retry(REGISTRY, "make_newest", named)
+        if await self._record(successor, upgrade, record):
+            trial.verdict = verdict
+            counted = {"new": _shown(new), "before": _shown(old)}
+            self._process.feed.note("upgrade.judged", successor, {"verdict": verdict, **counted})
+
+    async def _record(self, successor: str, upgrade: Upgrade, record: Record) -> bool:
+        """Journal a decision, unless a person has decided in the meantime."""
+        if self._table.upgrades().get(successor) != upgrade:
+            return False
+        await self._switch(record)
+        return True
+
+    # Counting -------------------------------------------------------------------------------------------------------
+
+    def _trial(self, successor: str, upgrade: Upgrade) -> Trial:
+        watch, trial = upgrade.watch, self._trials.get(successor)
+        assert watch is not None
+        if trial is None or trial.since_s != watch.since_s:
+            counts = {kind: dict(watch.counts.get(kind, {})) for kind in (successor, upgrade.before)}
+            trial = self._trials[successor] = Trial(watch.since_s, upgrade.before, counts)
+        return trial
+
+    async def _count(self, trial: Trial, version: str, membership: Membership) -> None:
+        """Ask the cells of a version for their turns."""
+        found = trial.counts[version]
+        cells = membership.pools.get(membership.types.get(version, ""), ())
+        running = {f"{cell.cell_id}#{cell.generation}": cell.cell_id for cell in cells}
+        for name in found.keys() - running.keys() - {ENDED}:
+            found[ENDED] = total([found.get(ENDED, Tally()), found.pop(name), CRASH])
+        asked = _encode({"kind": version, "since_s": trial.since_s})
+        for name, cell in running.items():
+            try:
+                tally = _tally.decode(await self._process.peers.request(cell, "count", asked))
+            except (NotSent, CellLost):
+                continue  # The next membership says whether it has ended.
+            if tally is not None and name not in self._left:
+                found[name] = tally
+
+    async def counted(self, cell: str, generation: int, tallies: dict[str, tuple[float, Any]]) -> None:
+        """Take the last report of a cell that ends: by type, when its trial began, and the turns."""
+        name = f"{cell}#{generation}"
+        if name in self._left:
+            return  # The report was repeated.
+        self._left.add(name)
+        for successor, upgrade in list(self._table.upgrades().items()):
+            if upgrade.watch is None:
+                continue
+            trial = self._trial(successor, upgrade)
+            for version, found in trial.counts.items():
+                if version in tallies and tallies[version][0] == trial.since_s:
+                    found.pop(name, None)
+                    last = msgspec.convert(tallies[version][1], Tally)
+                    found[ENDED] = total([found.get(ENDED, Tally()), last])
+            if any(name in found for found in upgrade.watch.counts.values()):
+                # The journal has the cell as running. The next platform would take it for one that has crashed.
+                counts = {kind: dict(found) for kind, found in trial.counts.items()}
+                going_on = msgspec.structs.replace(upgrade.watch, counts=counts)
+                await self._record(successor, upgrade, WatchRecord(successor, going_on))
+
+    # For people -----------------------------------------------------------------------------------------------------
+
+    async def trial(self, successor: str) -> dict[str, Any]:
+        """How the trial of a version stands, or has ended: `watched`, `all`, `back` or `stays`."""
+        upgrade, trial = self._table.upgrades().get(successor), self._trials.get(successor)
+        if upgrade is None:
+            state = "all" if self._table.in_charge([successor])[successor] == successor else "back"
+        elif upgrade.share == ALL:
+            state = "all"
+        else:
+            state = "watched" if upgrade.watch else "stays"
+        return {
+            "state": state,
+            "until_s": upgrade.watch.until_s if upgrade and upgrade.watch else None,
+            "verdict": trial.verdict if trial else None,
+            "new": _shown(trial.total(successor)) if trial else None,
+            "before": _shown(trial.total(trial.before)) if trial else None,
+        }
+
+
+def _shown(tally: Tally) -> dict[str, int]:
+    return {"turns": tally.turns, "failures": tally.failures}

@@ -1,0 +1,664 @@
+"""The checks of `aip doctor`: whether this machine can run a platform, and whether the running platform is in order.
+
+`gather` reads facts about the machine and changes nothing. `examine` is pure, and makes one `Finding` per check from these facts.
+A check is `ok`, `warn` (a platform runs, but with a disadvantage) or `fail` (it does not run).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+import importlib.util
+import os
+import resource
+import shutil
+import stat
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from aip.actors.guard import central_opa
+from aip.actors.launch import launcher, ray_head, volume
+from aip.actors.records import processes, running
+from aip.actors.records.platform import PlatformRecord, read_record, version_difference, versions_here
+from aip.actors.retention import growth
+from aip.at_rest import NODES, seal_of, sealing_of
+from aip.at_rest.conversion import lying_open
+from aip.at_rest.settings import key_name
+from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
+from aip.errors import AIPError
+from aip.governance.kill import settings as kill_settings
+from aip.governance.kill.nodes import NodeReports
+from aip.governance.kill.site import headquarters_status
+from aip.governance.policy import opa_client
+from aip.memory import settings as memory_settings
+from aip.memory.embedding import load
+from aip.runtime.disk import open_journals
+from aip.settings import Home
+from aip.settings.file import SettingsInvalid, check, section
+from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
+
+PYTHONS = ((3, 11), (3, 13))  # First and last, as in pyproject.toml.
+RAY_VERSION = "2.61"  # Pinned: ray_head.py knows this Ray's session folder and start hook.
+RAY_IMPORT_WARN_S = 1.2  # Every actor imports Ray once, which takes about 0.4 s on a machine of 2020.
+RAY_IMPORT_TIMEOUT_S = 60.0
+# This module compiles a grammar (1 s of CPU) in each process that imports jsonschema, as Ray does.
+SLOW_IMPORTS = ("rfc3987_syntax",)
+# An idle Ray takes 0.3 GiB, and each cell 50 MB. With less memory than this, Ray's memory monitor kills workers early.
+MEMORY_BYTES_MIN = 2 * 2**30
+# For journals and artifacts. The raylet accepts no work when the disk is 95 % full.
+DISK_BYTES_MIN = 1 * 2**30
+FULL_WARN_DAYS = 30  # Time enough to get a larger disk.
+SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise. Containers often have 64 MiB.
+OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
+# Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
+NETWORK_FILE_SYSTEMS = frozenset(
+    {
+        "9p", "afs", "ceph", "cifs", "gpfs", "lustre", "nfs", "nfs4", "smb3", "smbfs", "afpfs", "webdav",
+        "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
+    }
+)  # fmt: skip
+
+
+class Status(StrEnum):
+    OK = "ok"
+    WARN = "warn"
+    FAIL = "fail"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    check: str
+    status: Status
+    text: str
+    hint: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """Facts about the machine. None means that something does not exist or cannot be read."""
+
+    python: tuple[int, int]
+    ray_version: str | None
+    ray_import_s: float | None
+    ray_import_error: str
+    slow_imports: tuple[str, ...]
+    shm_free_bytes: int | None
+    open_files_hard: int
+    memory_available_bytes: int
+    home: str
+    home_problem: str
+    home_free_bytes: int
+    temp_root: str | None
+    temp_problem: str
+    temp_free_bytes: int
+    platform_mode: int | None
+    token_mode: int | None
+    settings_problem: str
+    signers_lacking: str  # Why kill orders cannot be lowered; empty if they can.
+    record_state: str  # absent | running | guest | stale | corrupt
+    other_rays: int
+    difference: str  # Between the versions of the running platform and of this installation.
+    ray_open_files: int | None  # The limit for the processes of the running Ray.
+    sandbox: HostFeatures
+    podman: Podman | None
+    podman_problem: str
+    opa: str  # The organisation's OPA server and its answer; empty without one.
+    opa_problem: str
+    headquarters: Mapping[str, Any] | None  # Of a site, as in `aip status`.
+    embedding: str  # The model that compares meanings in memories.
+    embedding_problem: str
+    sealed_under: str  # The name of the key that seals secrets on disk; empty if they lie open.
+    at_rest_problem: str
+    now_s: float
+    installed_at_s: float
+    # By node of the platform, how far its clock is ahead of this one, if it is wrong.
+    clocks_off: Mapping[str, float]
+    home_file_system: str = ""  # Its kind, such as `ext4`.
+    parts: tuple[growth.Part, ...] = ()  # Of the home.
+    is_linux: bool = True
+
+
+def doctor(home: Home) -> list[Finding]:
+    return examine(gather(home))
+
+
+def examine(facts: Facts) -> list[Finding]:
+    """All checks, in the order in which problems should be solved."""
+    return [
+        _python(facts),
+        _ray(facts),
+        _ray_import(facts),
+        _home(facts),
+        _sockets(facts),
+        _permissions(facts),
+        _settings(facts),
+        _signers(facts),
+        _record(facts),
+        _versions(facts),
+        _shared_memory(facts),
+        _open_files(facts),
+        _memory(facts),
+        _disk(facts),
+        _growth(facts),
+        _at_rest(facts),
+        _clock(facts),
+        _sandbox(facts),
+        _images(facts),
+        _opa(facts),
+        _headquarters(facts),
+        _embedding(facts),
+        _other_rays(facts),
+    ]
+
+
+def _python(facts: Facts) -> Finding:
+    first, last = PYTHONS
+    text = f"Python {facts.python[0]}.{facts.python[1]}"
+    if first <= facts.python <= last:
+        return Finding("python", Status.OK, text)
+    hint = f"use Python {first[0]}.{first[1]} to {last[0]}.{last[1]}"
+    return Finding("python", Status.FAIL, text, hint)
+
+
+def _ray(facts: Facts) -> Finding:
+    hint = f'install it: pip install "ray[default]=={RAY_VERSION}.*"'
+    if facts.ray_version is None:
+        return Finding("ray", Status.FAIL, "Ray is not installed", hint)
+    if not facts.ray_version.startswith(RAY_VERSION + "."):
+        return Finding("ray", Status.FAIL, f"Ray {facts.ray_version}, not {RAY_VERSION}", hint)
+    return Finding("ray", Status.OK, f"Ray {facts.ray_version}")
+
+
+def _ray_import(facts: Facts) -> Finding:
+    if facts.ray_import_s is None:
+        hint = "reinstall Ray in this environment"
+        return Finding("ray import", Status.FAIL, f"`import ray` fails: {facts.ray_import_error}", hint)
+    text = f"`import ray` takes {facts.ray_import_s:.1f} s, once in every actor"
+    if facts.ray_import_s <= RAY_IMPORT_WARN_S:
+        return Finding("ray import", Status.OK, text)
+    hint = "the machine is busy or slow"
+    if facts.slow_imports:
+        hint = f"{', '.join(facts.slow_imports)} takes most of a second of it: uninstall it if no program needs it"
+    return Finding("ray import", Status.WARN, text, hint)
+
+
+def _home(facts: Facts) -> Finding:
+    if facts.home_problem:
+        hint = "set AIP_HOME to a folder that you own and can write to"
+        return Finding("home", Status.FAIL, facts.home_problem, hint)
+    if facts.home_file_system in NETWORK_FILE_SYSTEMS:
+        text = f"AIP_HOME is {facts.home}, on a network file system ({facts.home_file_system})"
+        hint = "use a local disk, or use it from this machine only: replicas miss what another machine writes there"
+        return Finding("home", Status.WARN, text, hint)
+    return Finding("home", Status.OK, f"AIP_HOME is {facts.home}")
+
+
+def _sockets(facts: Facts) -> Finding:
+    if facts.temp_root is None:
+        hint = (
+            f"set TMPDIR to a writable folder with a path of at most {ray_head.temp_root_bytes_max()} bytes"
+        )
+        return Finding("sockets", Status.FAIL, facts.temp_problem, hint)
+    return Finding("sockets", Status.OK, f"Ray's sockets are in {facts.temp_root}")
+
+
+def _permissions(facts: Facts) -> Finding:
+    """The token lets its owner run code as this user, so that no other account may read it."""
+    for name, mode, path in (
+        ("platform folder", facts.platform_mode, f"{facts.home}/platform"),
+        ("token", facts.token_mode, f"{facts.home}/platform/token"),
+    ):
+        if mode is not None and mode & 0o077:
+            hint = f"chmod go= {path}, then `aip down` and `aip up`: the token may have been read"
+            return Finding(
+                "permissions", Status.FAIL, f"other accounts can access the {name} (mode {mode:o})", hint
+            )
+    return Finding("permissions", Status.OK, "only this account can access the token and the platform folder")
+
+
+def _settings(facts: Facts) -> Finding:
+    if not facts.settings_problem:
+        return Finding("settings", Status.OK, "aip.yaml is valid, or does not exist")
+    hint = "correct it: no platform starts with it, and a running one keeps its former settings"
+    return Finding("settings", Status.FAIL, facts.settings_problem, hint)
+
+
+def _signers(facts: Facts) -> Finding:
+    if not facts.signers_lacking:
+        return Finding("kill orders", Status.OK, "enough operators are registered to lower one")
+    hint = "register operators with `aip kill reset key NAME` before there is an order to lower"
+    return Finding("kill orders", Status.WARN, facts.signers_lacking, hint)
+
+
+def _record(facts: Facts) -> Finding:
+    if facts.record_state == "corrupt":
+        hint = f"remove {facts.home}/platform/platform.json"
+        return Finding("platform", Status.FAIL, "the record of the platform is unreadable", hint)
+    if facts.record_state == "stale":
+        hint = "`aip up` or `aip down` removes what it left"
+        return Finding("platform", Status.WARN, "the last platform ended without `aip down`", hint)
+    text = {
+        "running": "a platform is running",
+        "guest": "a platform is running on a Ray that another program started",
+    }.get(facts.record_state, "no platform is running")
+    return Finding("platform", Status.OK, text)
+
+
+def _versions(facts: Facts) -> Finding:
+    if not facts.difference:
+        return Finding("versions", Status.OK, "the platform and this installation have the same versions")
+    hint = "use the installation that started the platform, or restart it with this one: `aip down`, `aip up`"
+    return Finding(
+        "versions", Status.FAIL, f"the running platform has other versions: {facts.difference}", hint
+    )
+
+
+def _shared_memory(facts: Facts) -> Finding:
+    if not facts.is_linux:
+        return Finding("shared memory", Status.OK, "Ray's object store is a temporary file on this system")
+    free_bytes = facts.shm_free_bytes
+    text = "no shared memory" if free_bytes is None else f"{size(free_bytes)} of shared memory free"
+    if free_bytes is not None and free_bytes >= SHM_BYTES_MIN:
+        return Finding("shared memory", Status.OK, text)
+    hint = f"give {SHARED_MEMORY} {size(SHM_BYTES_MIN)} (docker run --shm-size): otherwise large values are on disk"
+    return Finding("shared memory", Status.WARN, text, hint)
+
+
+def _open_files(facts: Facts) -> Finding:
+    if facts.ray_open_files is not None and 0 <= facts.ray_open_files < OPEN_FILES_MIN:
+        text = f"the running Ray may open {facts.ray_open_files:,} files: about {facts.ray_open_files // 3:,} processes"
+        return Finding("open files", Status.WARN, text, "start it after `ulimit -n 65536`")
+    unbounded = facts.open_files_hard == resource.RLIM_INFINITY
+    text = "open files are unlimited" if unbounded else f"up to {facts.open_files_hard:,} open files"
+    if unbounded or facts.open_files_hard >= OPEN_FILES_MIN:
+        return Finding("open files", Status.OK, text)
+    return Finding(
+        "open files", Status.WARN, text, f"raise the hard limit of ulimit -n to {OPEN_FILES_MIN:,} or more"
+    )
+
+
+def _memory(facts: Facts) -> Finding:
+    text = f"{size(facts.memory_available_bytes)} of memory available"
+    if facts.memory_available_bytes >= MEMORY_BYTES_MIN:
+        return Finding("memory", Status.OK, text)
+    return Finding("memory", Status.WARN, text, f"free some: {size(MEMORY_BYTES_MIN)} or more is recommended")
+
+
+def _disk(facts: Facts) -> Finding:
+    free, where = min((facts.home_free_bytes, facts.home), (facts.temp_free_bytes, facts.temp_root or "/"))
+    text = f"{size(free)} free on the disk of {where}"
+    if free >= DISK_BYTES_MIN:
+        return Finding("disk", Status.OK, text)
+    return Finding("disk", Status.WARN, text, "free some: journals and artifacts are written there")
+
+
+def _growth(facts: Facts) -> Finding:
+    if not facts.parts:
+        return Finding("growth", Status.OK, "the data directory is still empty")
+    sizes = "; ".join(
+        f"{part.name} {size(part.size_bytes)}, +{size(part.bytes_a_day)} a day"
+        + (f", kept {part.kept_days:g} days" if part.kept_days else "")
+        for part in facts.parts
+    )
+    days = growth.days_until_full(facts.parts, facts.home_free_bytes)
+    full = (
+        "not full within ten years"
+        if days is None
+        else f"full in about {days} days"
+        if days > 1
+        else "full within two days"
+    )
+    is_unset = any(part.name == "runs" and part.kept_days is None for part in facts.parts)
+    unset = ". Runs are kept for good: aip.yaml has no `retention.runs_days`" if is_unset else ""
+    text = f"at this rate the disk is {full}: {sizes}{unset}"
+    if days is None or days > FULL_WARN_DAYS:
+        return Finding("growth", Status.OK, text)
+    hint = "set a shorter `retention` in aip.yaml and run `aip gc`, move audit/archive to other storage, or add room"
+    return Finding("growth", Status.WARN, text, hint)
+
+
+def _at_rest(facts: Facts) -> Finding:
+    """Files that a thief of the disk can read."""
+    others = "kill orders, code, policies, projects and the audit log"
+    if facts.at_rest_problem:
+        hint = "provide the key, and run `aip keys seal` while no platform runs: see docs/operate/security.md"
+        text = f"{facts.at_rest_problem}; unencrypted on disk are {others}"
+        return Finding("data at rest", Status.WARN, text, hint)
+    if facts.sealed_under:
+        text = (
+            f"secrets, keys, runs, artifacts and journals are encrypted with {facts.sealed_under}; unencrypted on disk "
+            f"are {others}"
+        )
+        return Finding("data at rest", Status.OK, text)
+    text = (
+        f"unencrypted on disk are secrets, keys, runs, artifacts, journals (so memories too), {others}: use an "
+        "encrypted disk"
+    )
+    return Finding("data at rest", Status.OK, text)
+
+
+def _clock(facts: Facts) -> Finding:
+    """Ids and deadlines need a correct clock, and other nodes follow this one (N8). A clock before the installation is wrong."""
+    if facts.now_s < facts.installed_at_s:
+        days = (facts.installed_at_s - facts.now_s) / 86_400
+        text = f"the clock is {days:.1f} days before AIP was installed"
+        return Finding("clock", Status.WARN, text, "set it, by NTP")
+    if facts.clocks_off:
+        offsets = ", ".join(f"{node} by {ahead_s:+.1f} s" for node, ahead_s in facts.clocks_off.items())
+        hint = (
+            "enable NTP there (timedatectl set-ntp true): AIP corrects the difference, other programs do not"
+        )
+        return Finding("clock", Status.WARN, f"clocks of other nodes are wrong: {offsets}", hint)
+    return Finding("clock", Status.OK, "the clock is plausible")
+
+
+def _other_rays(facts: Facts) -> Finding:
+    count = facts.other_rays
+    text = (
+        f"{count} other Ray node{'s' if count > 1 else ''} on this machine, which AIP does not touch"
+        if count
+        else "no other Ray on this machine"
+    )
+    return Finding("other Rays", Status.OK, text)
+
+
+def _sandbox(facts: Facts) -> Finding:
+    """Report the isolation features for `isolation: container`. If a required one is missing, only such agents are refused."""
+    if not facts.is_linux:
+        hint = "plans with `isolation: container` or an `image` are refused here: see docs/operate/install.md"
+        return Finding("sandbox", Status.WARN, "sandboxes need Linux", hint)
+    means = facts.sandbox
+    has = ", ".join(mean.value for mean in sorted(means.has)) or "none"
+    if missing := means.missing(Demand()):
+        lacks = "; ".join(f"{mean.value} ({means.why.get(mean, 'not there')})" for mean in missing)
+        hint = "only plans with agents of `isolation: container` are refused here: see docs/guides/sandbox.md"
+        return Finding("sandbox", Status.WARN, f"missing: {lacks}; there: {has}", hint)
+    further = ", ".join(f"no {mean.value}" for mean in HostFeature if mean not in means.has | DEFAULT)
+    text = f"`isolation: container` uses {means.user}, {has}"
+    return Finding("sandbox", Status.OK, f"{text}; {further}, which is optional" if further else text)
+
+
+def _images(facts: Facts) -> Finding:
+    """Whether agents can have an `image`. Plans without images do not need podman."""
+    hint = "only plans with an `image` are refused here: see docs/guides/sandbox.md"
+    if facts.podman_problem:
+        return Finding("images", Status.WARN, f"podman does not work: {facts.podman_problem}", hint)
+    if facts.podman is None:
+        return Finding("images", Status.OK, "no podman: only plans with an `image` are refused")
+    text = f"podman {facts.podman.version} with {facts.podman.runtime}"
+    if facts.podman.uncontrolled:
+        return Finding(
+            "images", Status.WARN, f"{text} cannot limit {', '.join(facts.podman.uncontrolled)}", hint
+        )
+    return Finding("images", Status.OK, f"`image` is run by {text}")
+
+
+def _opa(facts: Facts) -> Finding:
+    """Whether the organisation's OPA server answers. If it is configured, every effect of a connector needs its decision."""
+    if facts.opa_problem:
+        hint = "effects through connectors are refused until it answers: see docs/guides/policies.md"
+        return Finding("OPA server", Status.WARN, facts.opa_problem, hint)
+    text = facts.opa or "no OPA server is configured: the active policy decides alone"
+    return Finding("OPA server", Status.OK, text)
+
+
+def _headquarters(facts: Facts) -> Finding:
+    """Whether a site hears from its headquarters. Without that its effects end some day."""
+    site = facts.headquarters
+    if site is None:
+        return Finding("headquarters", Status.OK, "this platform is not an edge site")
+    if not site["problem"]:
+        return Finding("headquarters", Status.OK, f"{site['of']} answers")
+    days = site["silent_s"] / 86_400
+    text = f"{site['of']} was not heard for {days:.1f} days: {site['problem']}"
+    left = f"end in {site['left_s'] / 86_400:.1f} days" if site["left_s"] else "have ended, until it answers"
+    return Finding(
+        "headquarters",
+        Status.WARN,
+        text,
+        f"restore the connection, or correct `site:` of aip.yaml: effects {left}",
+    )
+
+
+def _embedding(facts: Facts) -> Finding:
+    """Whether memories find by meaning, too."""
+    if facts.embedding_problem:
+        hint = "memories find by words and relations alone: see docs/guides/memory.md"
+        return Finding("embedding", Status.WARN, facts.embedding_problem, hint)
+    return Finding("embedding", Status.OK, f"memories compare meanings with the model `{facts.embedding}`")
+
+
+def size(count_bytes: int) -> str:
+    """A number of bytes as text, such as `3.5 GiB`."""
+    value, units = float(count_bytes), ["B", "KiB", "MiB", "GiB"]
+    while value >= 1024 and len(units) > 1:
+        value /= 1024
+        units.pop(0)
+    return f"{value:.4g} {units[0]}"
+
+
+# Reading the machine
+
+
+def gather(home: Home) -> Facts:
+    import_s, import_error = _time_ray_import()
+    temp_root, temp_problem = _temp_root()
+    record, record_state, other_rays = _platform(home)
+    sandbox = probe()
+    podman, podman_problem = _podman(sandbox.podman)
+    settings_problem, signers_lacking = _settings_of(home)
+    opa, opa_problem = _opa_server(home)
+    embedding, embedding_problem = _embedding_of(home)
+    sealed_under, at_rest_problem = _sealing(home)
+    return Facts(
+        python=sys.version_info[:2],
+        ray_version=_version("ray"),
+        ray_import_s=import_s,
+        ray_import_error=import_error,
+        slow_imports=tuple(name for name in SLOW_IMPORTS if importlib.util.find_spec(name) is not None),
+        shm_free_bytes=_free(str(SHARED_MEMORY)),
+        open_files_hard=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        memory_available_bytes=psutil.virtual_memory().available,
+        home=str(home.root),
+        home_problem=_home_problem(home.root),
+        home_free_bytes=_free(str(_nearest(home.root))) or 0,
+        temp_root=temp_root,
+        temp_problem=temp_problem,
+        temp_free_bytes=_free(temp_root or "/") or 0,
+        platform_mode=_mode(home.platform),
+        token_mode=_mode(home.platform / "token"),
+        settings_problem=settings_problem,
+        signers_lacking=signers_lacking,
+        record_state=record_state,
+        other_rays=other_rays,
+        difference=version_difference(record.versions, versions_here()) if record else "",
+        ray_open_files=open_files_max(record.pid) if record else None,
+        sandbox=sandbox,
+        podman=podman,
+        podman_problem=podman_problem,
+        opa=opa,
+        opa_problem=opa_problem,
+        embedding=embedding,
+        embedding_problem=embedding_problem,
+        sealed_under=sealed_under,
+        at_rest_problem=at_rest_problem,
+        now_s=time.time(),
+        installed_at_s=Path(launcher.__file__).stat().st_mtime,
+        headquarters=headquarters_status(home.state / "kill", time.time()),
+        clocks_off=NodeReports(home.state / "kill").clocks_off(),
+        home_file_system=file_system_of(home.root),
+        parts=growth.measure(home, time.time()),
+        is_linux=is_linux(),
+    )
+
+
+def _sealing(home: Home) -> tuple[str, str]:
+    """The name of the key that seals the home, and what is wrong with that."""
+    try:
+        sealing = sealing_of(home)
+        if sealing is None:
+            wanted = key_name(home)
+            return (
+                "",
+                f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
+                if wanted
+                else "",
+            )
+        if sealing.key != NODES or launcher.find(home) is not None:  # Else it is absent on purpose.
+            seal_of(home, sealing)
+        bare = lying_open(home) + open_journals(home)
+    except SettingsInvalid:
+        return "", ""  # Reported by the check of the settings.
+    except (AIPError, OSError) as error:
+        return "", str(error)
+    if bare:
+        more = f" and {len(bare) - 1} more" if len(bare) > 1 else ""
+        return sealing.key, f"this data directory is encrypted, but {bare[0]}{more} is unencrypted on disk"
+    return sealing.key, ""
+
+
+def _time_ray_import() -> tuple[float | None, str]:
+    """Import Ray in a child process, as an actor does. The time includes the short start of the interpreter."""
+    began_s = time.monotonic()
+    try:
+        done = subprocess.run(  # our own interpreter
+            [sys.executable, "-c", "import ray"],
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=RAY_IMPORT_TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        return None, f"not done after {RAY_IMPORT_TIMEOUT_S:g} s"
+    if done.returncode:
+        return None, (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
+    return time.monotonic() - began_s, ""
+
+
+def _version(distribution: str) -> str | None:
+    try:
+        return importlib.metadata.version(distribution)
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+def _temp_root() -> tuple[str | None, str]:
+    try:
+        return ray_head.temp_root(), ""
+    except AIPError as error:
+        return None, error.message
+
+
+def _settings_of(home: Home) -> tuple[str, str]:
+    """The error of aip.yaml, and why kill orders could not be lowered; both empty if there is no problem."""
+    try:
+        check(home)
+        return "", kill_settings.signers_lacking(home)
+    except AIPError as error:
+        return error.message, ""
+
+
+def _platform(home: Home) -> tuple[PlatformRecord | None, str, int]:
+    """The record of the running platform, the state of the record, and the number of foreign raylets."""
+    record, state, ours = None, "absent", set[int]()
+    try:
+        record = read_record(home)
+    except AIPError:
+        state = "corrupt"
+    if record is not None:
+        alive = "guest" if record.is_guest else "running"
+        state = alive if running.head_is_alive(record) else "stale"
+        ours = {record.pid, *(process.pid for process in processes.owned_processes(record))}
+    raylets = [p for p in all_processes() if p.pid not in ours and _is_raylet(p)]
+    return record if state in {"running", "guest"} else None, state, len(raylets)
+
+
+def _is_raylet(process: psutil.Process) -> bool:
+    try:
+        return process.name() == "raylet"
+    except process_errors():
+        return False
+
+
+def _opa_server(home: Home) -> tuple[str, str]:
+    try:
+        settings = opa_client.load_settings(home)
+        if not settings.url:
+            return "", ""
+        revision = asyncio.run(central_opa.ask_opa_once(settings, home))
+        return f"{settings.url} answers ({revision or 'without a revision'})", ""
+    except SettingsInvalid:
+        return "", ""  # The check of the settings reports it.
+    except AIPError as error:
+        return "", error.message
+
+
+def _embedding_of(home: Home) -> tuple[str, str]:
+    try:
+        name = section(home, memory_settings.NAME, memory_settings.MemorySettings).embedding
+        load(name)
+        return name, "" if name != memory_settings.NONE else "no embedding model is set"
+    except SettingsInvalid:
+        return "", ""  # The check of the settings reports it.
+    except AIPError as error:
+        return "", error.message
+
+
+def _podman(place: str) -> tuple[Podman | None, str]:
+    if not place:
+        return None, ""
+    try:
+        return podman_here(place), ""
+    except AIPError as error:
+        return None, error.message
+
+
+def file_system_of(path: Path) -> str:
+    """The kind of the file system that has this path, or will have it; empty if it is not known."""
+    try:
+        # Of mounts at one place, the last hides the others.
+        kinds = {Path(one.mountpoint): one.fstype for one in psutil.disk_partitions(all=True)}
+    except OSError:
+        return ""
+    real = Path(os.path.realpath(path))
+    return next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+
+
+def _nearest(path: Path) -> Path:
+    """The path itself, or its nearest existing parent folder."""
+    return next(folder for folder in (path, *path.parents) if folder.exists())
+
+
+def _home_problem(root: Path) -> str:
+    nearest = _nearest(root)
+    if not nearest.is_dir():
+        return f"{nearest} is not a folder"
+    if not os.access(nearest, os.W_OK | os.X_OK):
+        return f"{nearest} cannot be written to"
+    # The root of a pod's volume belongs to root, and is the pod's by its group.
+    owners = (os.getuid(), 0) if volume.IN_POD in os.environ else (os.getuid(),)
+    if nearest == root and root.stat().st_uid not in owners:
+        return f"{root} belongs to another user"
+    return ""
+
+
+def _mode(path: Path) -> int | None:
+    try:
+        return stat.S_IMODE(path.stat().st_mode)
+    except OSError:
+        return None
+
+
+def _free(path: str) -> int | None:
+    try:
+        return shutil.disk_usage(path).free
+    except OSError:
+        return None

@@ -1,0 +1,1 @@
+"""Providers of models: their names, prices and context windows."""

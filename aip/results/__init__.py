@@ -1,0 +1,15 @@
+"""The results of the platform's methods and routes. Each is a `TypedDict`: a plain dict whose keys an editor knows."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+
+class ErrorView(TypedDict):
+    """An error inside a result (docs/reference/errors.md)."""
+
+    code: str
+    message: str
+    retryable: bool
+    hint: str
+    details: dict[str, Any]

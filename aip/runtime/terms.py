@@ -1,0 +1,140 @@
+"""The terms on which a capability runs (durable, an effect, approved first), and the times that agents name
+(docs/guides/durable.md)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from ..errors import UsageError
+
+if TYPE_CHECKING:
+    from datetime import datetime, timedelta
+
+APPROVER = re.compile(r"(user|role):[^\s:=]{1,128}\Z")
+APPROVERS_MAX = 64  # As for an approval that the policy demands.
+WAIT_S_MAX = 366 * 86_400.0  # Of a sleep or an approval. Records of work that waits are kept for longer.
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Approval:
+    """A person's approval that each call of a capability needs first (docs/guides/durable.md).
+
+        aip.Approval("role:editor", "user:ada", when="usd > 50", question="Refund this?", expires="24h")
+
+    One of the approvers is enough. `when` is a condition on the arguments in CEL; where it cannot be evaluated, the approval is
+    needed. After `expires` the call counts as denied.
+    """
+
+    approvers: tuple[str, ...]
+    when: str
+    question: str
+    expires_s: float | None
+
+    def __init__(
+        self,
+        *approvers: str,
+        when: str = "",
+        question: str = "",
+        expires: str | float | timedelta | None = None,
+    ) -> None:
+        if not 0 < len(approvers) <= APPROVERS_MAX or not all(
+            isinstance(one, str) and APPROVER.match(one) for one in approvers
+        ):
+            raise UsageError(
+                f"Approval{approvers!r}: name 1 to {APPROVERS_MAX} approvers",
+                hint='such as "role:editor" or "user:ada"',
+            )
+        if not isinstance(when, str) or not isinstance(question, str):
+            raise UsageError("Approval: `when` and `question` are texts", hint='such as when="usd > 50"')
+        expires_s = None if expires is None else seconds_of(expires, "Approval(expires=…)")
+        if expires_s == 0:
+            raise UsageError("Approval(expires=…) leaves no time to decide", hint='such as "24h"')
+        for name, value in zip(self.__slots__, (approvers, when, question, expires_s), strict=True):
+            object.__setattr__(self, name, value)
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "approvers": list(self.approvers),
+            "when": self.when,
+            "question": self.question,
+            "expires_s": self.expires_s,
+        }
+
+    @classmethod
+    def from_json(cls, given: Mapping[str, Any]) -> Approval:
+        texts = {name: given.get(name, "") for name in ("when", "question")}
+        approvers = given.get("approvers")
+        return cls(
+            *(approvers if isinstance(approvers, list) else ()), **texts, expires=given.get("expires_s")
+        )
+
+
+def timer_of(
+    at: datetime | float | None,
+    after: str | float | timedelta | None,
+    every: str | float | timedelta | None,
+    key: str,
+) -> dict[str, Any]:
+    """The fields of `aip.messaging.messages.Timer`. Raises `UsageError`."""
+    from datetime import datetime
+
+    if not isinstance(key, str):
+        raise UsageError(f"send: the key {key!r} is not a string")
+    if at is not None and after is not None:
+        raise UsageError("send: both `at` and `after` are given", hint="give one of them")
+    timer: dict[str, Any] = {}
+    if at is not None:
+        at_s = at.timestamp() if isinstance(at, datetime) and at.utcoffset() is not None else at
+        if isinstance(at_s, bool) or not isinstance(at_s, int | float) or not 0 < at_s < float("inf"):
+            raise UsageError(
+                f"send: at={at!r} is not a time",
+                hint="give a datetime with a time zone, or seconds since the Unix epoch",
+            )
+        timer["at"] = float(at_s)
+    if after is not None:
+        timer["after_s"] = seconds_of(after, "send: after")
+    if every is not None:
+        timer["every_s"] = seconds_of(every, "send: every")
+        if not timer["every_s"]:
+            raise UsageError("send: a timer cannot repeat every 0 s", hint='give a duration, such as "1h"')
+    if not timer:
+        raise UsageError(
+            "send: `key` names a timer, and no time is given", hint="add `at`, `after` or `every`"
+        )
+    return {**timer, "key": key}
+
+
+def seconds_of(duration: str | float | timedelta, where: str) -> float:
+    """The seconds of a duration: a number of them, a `timedelta`, or a text such as `1h30m`. Raises `UsageError`."""
+    from datetime import timedelta
+
+    from ..formats.amounts import duration_s
+
+    found: Any = duration_s(duration) if isinstance(duration, str) else duration
+    found = found.total_seconds() if isinstance(found, timedelta) else found
+    if isinstance(found, bool) or not isinstance(found, int | float) or not 0 <= found <= WAIT_S_MAX:
+        raise UsageError(
+            f"{where}: {duration!r} is not a duration from 0 to {WAIT_S_MAX // 86400:g} days",
+            hint='give seconds, a timedelta, or a text such as "90s" or "3d"',
+        )
+    return float(found)
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """How a capability is run, as `@capability` describes."""
+
+    durable: bool = False
+    effect: bool = False
+    approval: Approval | None = None
+
+    def as_json(self) -> dict[str, Any]:
+        """As in a manifest, which has only those that are set."""
+        flags = {name: True for name in ("durable", "effect") if getattr(self, name)}
+        return flags if self.approval is None else {**flags, "approval": self.approval.as_json()}
+
+
+PLAIN = Terms()

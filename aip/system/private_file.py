@@ -1,0 +1,137 @@
+"""Write files that only their owner can read. A file appears under its name complete and synced to disk, or not at all.
+
+A process that is killed while it writes leaves a draft, `.NAME.*.part`. The next process that writes to the folder removes
+it when it is an hour old. Journals have rules of their own (`aip/runtime/journal.py`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import BinaryIO
+
+from . import sync_file
+
+DRAFT_AGE_MAX_S = 3_600  # Since its last change. A living writer, such as a long export, rests for less.
+FOLDERS_MAX = 1_000  # Folders that a process remembers as cleared.
+_DRAFT = re.compile(r"\..+\.[0-9a-f]{16}\.part\Z", re.DOTALL)
+
+
+@contextmanager
+def private_file(
+    path: Path, *, replace: bool = False, mode: int = 0o600, sync: bool = True
+) -> Iterator[BinaryIO]:
+    """A new file, which gets its name when the block ends without an error.
+
+    Raises `FileExistsError` if the name is taken, even by a file that appeared in the meantime, unless `replace` is set. Without
+    `sync` the file survives the death of its process, but not a power cut.
+    """
+    if not replace and path.exists():
+        raise FileExistsError(f"{path} exists already")
+    _remove_old_drafts(path.parent)
+    # Not named by process or thread: their ids repeat, after a restart and between containers that share the folder.
+    draft = path.with_name(f".{path.name}.{os.urandom(8).hex()}.part")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    descriptor = os.open(draft, flags, mode)
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            if sync:
+                sync_file(file.fileno())
+        if replace:
+            draft.replace(path)
+        else:
+            try:
+                os.link(draft, path)  # Unlike a rename, this never replaces a file.
+            except FileExistsError:
+                raise
+            except OSError:  # The file system has no hard links.
+                draft.rename(path)
+        if sync:
+            sync_folder(path.parent)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+@lru_cache(FOLDERS_MAX)
+def _remove_old_drafts(folder: Path) -> None:
+    """Remove drafts of killed writers, once for each process, because a folder may have many files."""
+    with suppress(OSError):  # Tidying never fails a write: a folder or a draft may be closed to this user.
+        for path in folder.iterdir():
+            if is_draft(path) and time.time() - path.stat().st_mtime > DRAFT_AGE_MAX_S:
+                path.unlink()
+
+
+def write_private(
+    path: Path, data: bytes | str, *, replace: bool = False, mode: int = 0o600, sync: bool = True
+) -> None:
+    """Write a whole file, as `private_file` does. Text is encoded as UTF-8."""
+    with private_file(path, replace=replace, mode=mode, sync=sync) as file:
+        file.write(data.encode() if isinstance(data, str) else data)
+
+
+def is_draft(path: Path) -> bool:
+    """Whether a file is a draft of `private_file`."""
+    return _DRAFT.match(path.name) is not None
+
+
+def name_of_draft(path: Path) -> str:
+    """The name that the file would have got."""
+    return path.name[1:].rsplit(".", 2)[0]
+
+
+def append_private(path: Path, data: bytes) -> None:
+    """Add to the end of a file, which is made if it is missing: all or nothing. On disk when this returns."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    try:
+        append_whole(descriptor, data)
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def append_whole(descriptor: int, data: bytes) -> None:
+    """Append all of the data, or raise `OSError` and leave none of it: on a full disk a write may take only a part."""
+    written = os.write(descriptor, data)
+    if written < len(data):
+        end = os.lseek(descriptor, 0, os.SEEK_CUR)
+        if os.fstat(descriptor).st_size == end:  # Else another process has found room, and appended.
+            cut_file(descriptor, end - written)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def cut_file(descriptor: int, size_bytes: int) -> None:
+    """Shorten a file that otherwise only grows, and touch it: inotify(7) reports a cut alone like an append."""
+    os.ftruncate(descriptor, size_bytes)
+    os.utime(descriptor)
+
+
+def shred(path: Path) -> None:
+    """Overwrite a file, then remove it. An SSD or a copy-on-write file system may keep the old blocks: encrypt such a disk."""
+    with path.open("r+b") as file:
+        file.write(bytes(os.fstat(file.fileno()).st_size))
+        file.flush()
+        sync_file(file.fileno())
+    path.unlink()
+    sync_folder(path.parent)
+
+
+def is_exposed(file: Path | int) -> bool:
+    """Whether anybody but the owner of a file may read, write or run it."""
+    return bool(os.stat(file).st_mode & 0o077)
+
+
+def sync_folder(folder: Path) -> None:
+    """Make renames and removals in a folder durable."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,658 @@
+"""A platform in one process, without Ray, for tests of agents.
+
+    async with aip.testing.platform(Greeter) as p:
+        assert await p.call("greeter/ada", "greet", name="Ada") == "hello, Ada"
+
+Cells, guard, mailboxes, activation, checkpoints and effects are those of a real platform (`aip.runtime`). Only two things differ:
+cells call each other as functions, and checkpoints and recorded steps are kept in memory.
+
+    platform(Greeter, cells=2)                        spreads the agents over two cells
+    platform(configured(Writer, "critic", tone=1))    hosts a class under a name and with a configuration, like an agent of a plan
+    platform(Writer, budget={"tokens": 1_000})        limits all calls of the test together; `p.spent` is their spending
+    platform(Clerk, effects={"tickets": function})    gives agents the connector `tickets` (`ctx.effect("tickets", {...})`)
+    platform(Clerk, answers={"colour": "red"})        answers `ctx.question("Which colour?", name="colour")`; None declines
+    platform(Clerk, approver=lambda asked: True)      decides approvals: True approves, False or a comment denies
+    platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
+    p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
+
+Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
+for the outside world:
+
+    it returns                  the outcome is a copy of the result
+    it raises `EffectFailed`    nothing happened, and the same key can be tried again
+    it raises anything else     the outcome is unknown: `EffectInDoubt`
+
+A synchronous function is itself the irreversible step. Of an asynchronous one the call is that step, and its end the outcome. A
+test has no grants of a plan, no policy and no allow-lists of connectors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import inspect
+import json
+import os
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
+
+from aip.actors.guard.principal import PrincipalCheck
+
+from ..agent import agent_of, type_name
+from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, NotFound
+from ..governance.effects.connector import CONCURRENCY_MAX, RATE_PER_S_MAX, ConnectorConfig
+from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
+from ..governance.effects.request_auth import KEY_BYTES, Stamp, StampVerifier, cell_key, signed, stamp_of
+from ..governance.effects.vault import Vault
+from ..governance.kill import KillCheck, KillOrder, KillOrders, Level, check_target
+from ..ids import check_address, project_of
+from ..orchestration.budget import BudgetCheck, Ledger
+from ..orchestration.budget import BudgetLeases as BudgetLeases
+from ..orchestration.conditions import holds
+from ..orchestration.parse.plan_file import added_source
+from ..providers.catalogue import with_listed
+from ..providers.names import with_defaults
+from ..runtime import codec
+from ..runtime.activation import AgentType
+from ..runtime.approval import APPROVED, Asked, Grant, denial, label
+from ..runtime.cell import Cell
+from ..runtime.checkpoint import MemoryCheckpoints
+from ..runtime.context_propagation import contain
+from ..runtime.credential import Credentials
+from ..runtime.envelope import Envelope, Kind
+from ..runtime.executor import executor_of
+from ..runtime.guard import Check, Guard, Permit
+from ..runtime.placement import CellRecord, Membership, Placement
+from ..runtime.ports import CellLost, EffectGrant, NotSent
+from ..runtime.question import encode_answers
+from ..runtime.step_log import MemorySteps
+from ..settings import DEFAULT_LIMITS, Limits
+
+if TYPE_CHECKING:
+    from ..models.scripted import ScriptedModel, tool_call
+    from ..runtime.playback import Player
+    from .transcripts import play
+
+Approver = Callable[[Asked], bool | str]
+Outside = Callable[[Any], Any | Awaitable[Any]]
+
+CLIENT = "client/test"
+ACCOUNT = "test"
+RUN = "r-test"
+CREDENTIALS = Credentials(os.urandom(32), "user:test")
+STAMP_KEY = bytes(KEY_BYTES)  # No secret is needed within one process.
+
+
+class MemoryAudit:
+    """An audit log in memory."""
+
+    def __init__(self) -> None:
+        self.entries: list[tuple[str, str, dict[str, Any]]] = []
+        self.admissions = 0
+        self.calls: list[tuple[str, str, str]] = []  # The id, cause and error code of each finished call.
+
+    def admitted(self, envelope: Envelope) -> None:
+        self.admissions += 1
+
+    def settled(self, envelope: Envelope, started: float, ended: float, code: str) -> None:
+        self.calls.append((envelope.id, envelope.causation, code))
+
+    def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
+        self.entries.append((kind, subject, dict(detail)))
+
+    async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
+        self.note(kind, subject, detail)
+
+    def of(self, kind: str) -> list[tuple[str, dict[str, Any]]]:
+        return [(subject, detail) for k, subject, detail in self.entries if k == kind]
+
+
+class LocalBudgets:
+    """`Budgets` with a ledger in this process."""
+
+    def __init__(self, holder: str, ledger: Ledger) -> None:
+        self._leases = BudgetLeases(holder)
+        self._ledger = ledger
+
+    async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
+        while self._leases.of(account).spend(amounts) is not None:
+            await self.fill(account, amounts)
+
+    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
+        while self._leases.of(account).hold(amounts) is not None:
+            await self.fill(account, amounts)
+
+    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
+        lease = self._leases.of(account)
+        lease.unhold(held)
+        lease.charge(spent)
+
+    async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
+        self._ledger.part(account, part, limits)
+
+    async def fill(self, account: str, need: Mapping[str, int]) -> None:
+        lease = self._leases.of(account)
+        if lease.covers(need):
+            return
+        draw = lease.request(need)
+        assert draw is not None, "a local ledger answers at once, so no other draw is pending"
+        refusal = lease.granted(self._ledger.grant(draw))
+        if refusal is not None and not lease.covers(need):
+            raise refusal
+
+    async def close(self, account: str) -> None:
+        lease = self._leases.find(account)
+        if lease is not None and lease.has_unreported and (draw := lease.request()) is not None:
+            lease.granted(self._ledger.grant(draw))
+        given = None if lease is None else lease.close()
+        if lease is not None and given is not None:
+            self._ledger.settle(given.reservation, given.spent)
+            lease.closed()
+
+    @property
+    def checks(self) -> list[Check | Permit]:
+        return [BudgetCheck(self._leases)]
+
+
+class LocalResolver:
+    """Resolves a name to the agent `NAME/any`, and a capability to the first agent that has it."""
+
+    def __init__(
+        self,
+        kinds: Sequence[AgentType],
+        added: dict[str, Any],
+        updated: list[str],
+        sent: list[tuple[str, str, Any]],
+        timers: dict[str, dict[str, Any]] | None = None,
+    ) -> None:
+        self._timers = {} if timers is None else timers
+        self._kinds = kinds
+        self._added = added
+        self._updated = updated
+        self._sent = sent
+
+    async def resolve(self, capability: str, person: str = "") -> str:
+        for kind in self._kinds:
+            if capability in kind.load().capabilities:
+                return f"{kind.name}/any"
+        raise NotFound(f"no agent of this test has the capability {capability!r}")
+
+    async def named(self, run: str, name: str) -> str:
+        return check_address(f"{name}/any")
+
+    async def resource_updated(self, uri: str) -> None:
+        self._updated.append(uri)
+
+    async def send(self, message: Mapping[str, Any]) -> str:
+        timer = message.get("timer")
+        if timer and timer.get("cancels"):
+            self._timers.pop(timer["key"], None)
+            return ""
+        sent = message["recipient"], message["capability"], codec.decode(message["content"])
+        self._sent.append(sent)
+        id = f"m-{len(self._sent)}"
+        if timer:
+            self._timers[timer["key"] or id] = timer | dict(
+                zip(("target", "capability", "message"), sent, strict=True)
+            )
+        return id
+
+    async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
+        self._added |= json.loads(added_source(tasks))
+
+
+class LocalLabels:
+    """Labels of data by run or conversation."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, set[str]] = {}
+
+    def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
+        seen = self._seen.setdefault(envelope.run or envelope.conversation or envelope.sender, set())
+        seen.update(more)
+        return sorted(seen)
+
+
+class LocalTransport:
+    """Delivers frames between cells by function calls."""
+
+    def __init__(self, cells: Mapping[str, Cell]) -> None:
+        self._cells = cells
+
+    async def transmit(self, cell: str, frame: bytes) -> bytes:
+        target = self._cells.get(cell)
+        if target is None:
+            raise NotSent(cell)
+        ack = await target.receive(frame)
+        if self._cells.get(cell) is not target:
+            raise CellLost(cell)
+        return ack
+
+
+class LocalKillOrders:
+    """The kill orders of a test. Their number serves as revision, like that of the kill switch's shared page."""
+
+    def __init__(self) -> None:
+        self._history: list[KillOrder] = []
+        self._children: dict[str, list[str]] = {}
+        self.check = KillCheck(
+            self.revision,
+            self._orders,
+            on_spawn=self._record_spawn,
+            write=self.write,
+            children=lambda: self._children,
+        )
+
+    def revision(self) -> int:
+        return len(self._history)
+
+    def write(self, order: KillOrder) -> None:
+        self._history.append(order)
+
+    def _record_spawn(self, parent: str, child: str) -> None:
+        self._children.setdefault(parent, []).append(child)
+
+    def _orders(self) -> KillOrders:
+        orders = KillOrders()
+        for order in self._history:
+            orders.apply(order)
+        orders.inherit(self._children)
+        return orders
+
+
+class CallableConnector:
+    """A connector that calls a function. Its rate limit is too high for a test to reach."""
+
+    kind: ClassVar[str] = "test"
+    config = ConnectorConfig(rate_per_s=RATE_PER_S_MAX, burst=100_000, concurrency=CONCURRENCY_MAX)
+
+    def __init__(self, name: str, outside: Outside) -> None:
+        self._name = name
+        self._outside = outside
+
+    def check(self, request: Any) -> Any:
+        return request
+
+    def describe(self, wish: Any) -> str:
+        return f"{self._name}: {wish}"
+
+    async def prepare(self, wish: Any, key: str, now: float) -> CallableEffect:
+        return CallableEffect(lambda: self._outside(wish))
+
+
+class CallableEffect:
+    def __init__(self, call: Callable[[], Any]) -> None:
+        self._call = call
+        self._answer: Any = None
+
+    def commit(self) -> None:
+        self._answer = self._call()
+
+    async def result(self) -> Any:
+        answer = await self._answer if inspect.isawaitable(self._answer) else self._answer
+        return codec.decode(codec.encode(answer))
+
+    async def discard(self) -> None:
+        pass
+
+
+class EffectLedger:
+    """Records intents and outcomes of effects in the test's checkpoints."""
+
+    def __init__(self, checkpoints: MemoryCheckpoints) -> None:
+        self._checkpoints = checkpoints
+
+    async def begin_effect(
+        self, agent: str, incarnation: int, key: str, idempotent: bool, cell: str
+    ) -> EffectGrant:
+        table = self._checkpoints.table
+        grant, record = table.decide_begin(agent, incarnation, key, idempotent, cell)
+        if record is not None:
+            table.apply(record)
+        return grant
+
+    async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
+        await self._checkpoints.end_effect(agent, incarnation, key, result)
+
+
+class AllowAll:
+    """Grants and allows every effect."""
+
+    async def check(self, stamp: Stamp) -> None:
+        pass
+
+    async def rule(self, proposal: Proposal) -> Ruling:
+        return Ruling(True)
+
+
+class LocalFence:
+    def __init__(self, check: KillCheck, revision: Callable[[], int]) -> None:
+        self._check = check
+        self.revision = revision
+
+    def against(self, envelope: Envelope, now: float) -> AIPError | None:
+        return self._check.effect(envelope, now)
+
+
+def effect_gateway(
+    effects: Mapping[str, Outside],
+    checkpoints: MemoryCheckpoints,
+    audit: Audit,
+    kill: KillCheck,
+    revision: Callable[[], int],
+    clock: Callable[[], float],
+) -> Gateway:
+    return Gateway(
+        {name: CallableConnector(name, outside) for name, outside in effects.items()},
+        stamps=StampVerifier(STAMP_KEY, revision),
+        grants=AllowAll(),
+        policy=AllowAll(),
+        fence=LocalFence(kill, revision),
+        ledger=EffectLedger(checkpoints),
+        audit=audit,
+        vault=Vault(str, clock),
+        clock=clock,
+    )
+
+
+class LocalEffects:
+    """The effects of one cell, which are stamped as on a real platform and passed to the gateway by a function call."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        cell: str,
+        generation: int,
+        revision: Callable[[], int],
+        clock: Callable[[], float],
+    ) -> None:
+        self._gateway = gateway
+        self._cell = cell
+        self._generation = generation
+        self._revision = revision
+        self._clock = clock
+        self._count = 0
+
+    async def perform(
+        self,
+        cause: Envelope,
+        agent: str,
+        incarnation: int,
+        connector: str,
+        request: Any,
+        key: str,
+        until: float,
+    ) -> Any:
+        body = codec.encode(request)
+        self._count += 1
+        stamp = stamp_of(
+            cause,
+            cell=self._cell,
+            generation=self._generation,
+            agent=agent,
+            incarnation=incarnation,
+            epoch=self._revision(),
+            at=self._clock(),
+            nonce=f"{self._cell}-{self._count}",
+            connector=connector,
+            key=key,
+            deadline=until,
+        )
+        key_of_cell = cell_key(STAMP_KEY, self._cell, self._generation)
+        return await self._gateway.perform(signed(stamp, key_of_cell, body), body)
+
+
+class TestPlatform:
+    """A platform in this process. `call`, `tell` and `stream` send messages as a client."""
+
+    __test__ = False
+
+    def __init__(
+        self,
+        kinds: Sequence[AgentType],
+        cells: int,
+        limits: Limits,
+        checks: Sequence[Check | Permit],
+        budget: Mapping[str, int] | None,
+        effects: Mapping[str, Outside],
+        answers: Mapping[str, Any],
+        approver: Approver | None = None,
+    ) -> None:
+        self.approver = approver
+        self.approvals: list[Asked] = []  # Those that the approver was asked for.
+        self.answers = dict(answers)
+        self.audit = MemoryAudit()
+        self.checkpoints = MemoryCheckpoints()
+        self.steps = MemorySteps()
+        self.cells: dict[str, Cell] = {}
+        self.limits = limits
+        self._kinds = kinds
+        self._checks = checks
+        self._orders = LocalKillOrders()
+        fence = self._orders.check, self._orders.revision
+        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, time.time)
+        self._executor = executor_of(limits)
+        self._ledger = Ledger()
+        self._labels = LocalLabels()
+        self._account = "" if budget is None else ACCOUNT
+        self._ledger.open(ACCOUNT, budget or {})
+        self._sequence = 0
+        self.added: dict[str, Any] = {}  # Tasks that agents added with `ctx.add_tasks`, by name.
+        self.updated: list[str] = []  # URIs that agents gave `ctx.resource_updated`.
+        self.sent: list[tuple[str, str, Any]] = []  # Target, capability and content of each `ctx.send`.
+        self.timers: dict[str, dict[str, Any]] = {}  # Those that are set, by key. None goes off.
+        names = [f"cell-test-{index}" for index in range(cells)]
+        self.membership = Membership(
+            epoch=1,
+            pools={
+                "test": tuple(
+                    CellRecord(cell_id=name, pool="test", node="here", generation=1) for name in names
+                )
+            },
+            types={kind.name: "test" for kind in kinds},
+        )
+        self.placement = Placement(self.membership)
+        for name in names:
+            self.add_cell(name)
+
+    def add_cell(self, name: str, generation: int = 1) -> Cell:
+        budgets = LocalBudgets(f"{name}#{generation}", self._ledger)
+        cell = self.cells[name] = Cell(
+            name,
+            generation,
+            types={kind.name: kind for kind in self._kinds},
+            locator=self.placement,
+            transport=LocalTransport(self.cells),
+            checkpoints=self.checkpoints,
+            audit=self.audit,
+            guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
+            resolver=LocalResolver(self._kinds, self.added, self.updated, self.sent, self.timers),
+            budgets=budgets,
+            effects=LocalEffects(self._gateway, name, generation, self._orders.revision, time.time),
+            credentials=CREDENTIALS,
+            labels=self._labels,
+            steps=self.steps,
+            holds=holds,
+            clock=time.time,
+            rng=random.Random(generation),
+            limits=self.limits,
+            executor=self._executor,
+        )
+        return cell
+
+    def _envelope(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any],
+        kind: Kind,
+        timeout_s: float | None,
+        fields: Any,
+    ) -> tuple[Cell, Envelope]:
+        cell = next(iter(self.cells.values()))
+        self._sequence += 1
+        fields = {
+            "budget": self._account,
+            "run": RUN,
+            "tenant": project_of(target),
+            "answers": encode_answers(self.answers),
+            **fields,
+        }
+        envelope = cell.request(
+            CLIENT, self._sequence, target, capability, arguments, kind=kind, timeout_s=timeout_s, **fields
+        )
+        return cell, envelope
+
+    def kill(self, target: str, level: Level = Level.TERMINATE) -> None:
+        """Issue a kill order, which is in force on return, as with `aip kill`."""
+        order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", level=level)
+        self._orders.write(order)
+
+    def lift(self, target: str) -> None:
+        order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", lifted=True)
+        self._orders.write(order)
+
+    @property
+    def spent(self) -> Mapping[str, int]:
+        """The spending of all finished turns, by unit of the budget."""
+        return self._ledger.statement(ACCOUNT).spent
+
+    async def call(
+        self,
+        target: str,
+        capability: str,
+        /,
+        *,
+        timeout_s: float | None = None,
+        fields: Any = None,
+        **arguments: Any,
+    ) -> Any:
+        return await self.call_with(target, capability, arguments, timeout_s, fields)
+
+    async def call_with(
+        self,
+        target: str,
+        capability: str,
+        arguments: Mapping[str, Any],
+        timeout_s: float | None = None,
+        fields: Any = None,
+    ) -> Any:
+        """`call` with the arguments as a map. It is repeated after each decision of the approver, as by a run."""
+        fields = dict(fields or {})
+        labels, grants, denials = tuple(fields.get("labels", ())), list[Grant](), dict[str, Any]()
+        decided: set[str] = set()
+        while True:
+            cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, timeout_s, fields)
+            try:
+                return codec.decode(await cell.dispatch(envelope) or b"\xc0")
+            except ApprovalNeeded as needed:
+                if self.approver is None or "approval" not in needed.details:
+                    raise
+                asked = msgspec.convert(needed.details["approval"], Asked)
+                if asked.digest in decided:
+                    raise
+            decided.add(asked.digest)
+            self.approvals.append(asked)
+            decision = self.approver(asked)
+            comment = decision if isinstance(decision, str) else ""
+            if decision is True:
+                grants.append(Grant(asked.digest, asked.approvers[0]))
+            elif asked.goes_on:
+                denials[asked.digest] = denial(CREDENTIALS.owner, comment)
+            else:
+                raise ApprovalDenied(
+                    f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
+                )
+            fields["idempotency_key"] = envelope.idempotency_key or envelope.id
+            fields["labels"] = (*labels, (APPROVED, label(grants)))
+            fields["answers"] = encode_answers(self.answers | denials)
+
+    def play(self, player: Player) -> None:
+        """Answer the steps of this platform's own calls from a transcript."""
+        for cell in self.cells.values():
+            cell.player_of = lambda envelope: player if envelope.sender == CLIENT else None
+
+    async def tell(self, target: str, capability: str, /, **arguments: Any) -> None:
+        cell, envelope = self._envelope(target, capability, arguments, Kind.TELL, None, {})
+        await cell.dispatch_tell(envelope)
+
+    async def stream(
+        self, target: str, capability: str, /, *, timeout_s: float | None = None, **arguments: Any
+    ) -> AsyncIterator[Any]:
+        cell, envelope = self._envelope(target, capability, arguments, Kind.STREAM, timeout_s, {})
+        async for part in cell.dispatch_stream(envelope):
+            yield codec.decode(part)
+
+    async def watch(
+        self, target: str, capability: str, listener: Callable[[float | None, str], None], /, **arguments: Any
+    ) -> Any:
+        """Call an agent, and pass its progress messages to `listener`."""
+        cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, None, {})
+        return codec.decode(await cell.dispatch(envelope, listener) or b"\xc0")
+
+
+def configured(thing: Any, name: str = "", config: Mapping[str, Any] | None = None, **more: Any) -> AgentType:
+    """An agent class or function under a name and with a configuration, like an entry in `agents` of a plan."""
+    kind, given = agent_of(thing), {**(config or {}), **more}
+    if (kind.__module__, kind.__name__) == ("aip.models.agent", "ModelAgent"):
+        given = with_listed(with_defaults(given), time.time())
+    return AgentType(name or type_name(kind), "", cls=kind, config=given)
+
+
+@asynccontextmanager
+async def platform(
+    *things: Any,
+    cells: int = 1,
+    limits: Limits = DEFAULT_LIMITS,
+    checks: Sequence[Check | Permit] = (),
+    budget: Mapping[str, int] | None = None,
+    effects: Mapping[str, Outside] | None = None,
+    answers: Mapping[str, Any] | None = None,
+    approver: Approver | None = None,
+) -> AsyncIterator[TestPlatform]:
+    """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs."""
+    kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
+    running = TestPlatform(kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver)
+    loop = asyncio.get_running_loop()
+    factory = loop.get_task_factory()
+    loop.set_default_executor(executor_of(limits))
+    contain(loop)
+    for cell in running.cells.values():
+        cell.start()
+    try:
+        yield running
+    finally:
+        for cell in list(running.cells.values()):
+            await cell.stop()
+        loop.set_task_factory(factory)
+
+
+def __getattr__(name: str) -> Any:
+    """Import what tests of models need when it is named."""
+    module = {
+        "ScriptedModel": "models.scripted",
+        "tool_call": "models.scripted",
+        "play": "testing_transcripts",
+    }
+    if name not in module:
+        raise AttributeError(f"module 'aip.testing' has no attribute {name!r}")
+    return getattr(importlib.import_module(f"aip.{module[name]}"), name)
+
+
+__all__ = [
+    "AIPError",
+    "Level",
+    "LocalTransport",
+    "MemoryAudit",
+    "ScriptedModel",
+    "TestPlatform",
+    "configured",
+    "platform",
+    "play",
+    "tool_call",
+]

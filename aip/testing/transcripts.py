@@ -1,0 +1,120 @@
+"""Tests from real conversations: `aip.testing.play` runs an agent against a saved transcript (docs/guides/testing.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from ..agent import Agent
+from ..errors import AIPError, InvalidPayload, NotFound, UsageError
+from ..runtime import codec
+from ..runtime.activation import AgentType
+from ..runtime.model_tools import Reference
+from ..runtime.playback import Player, checked_transcript
+from ..runtime.recorder import Asked
+
+TRANSCRIPT_BYTES_MAX = 512 * 2**20  # Twice what a whole transcript can have.
+
+
+async def play(
+    agent: Any,
+    transcript: str | os.PathLike[str] | Mapping[str, Any],
+    *,
+    live: Collection[str] = (),
+    exact: bool = True,
+    answers: Mapping[str, Any] | None = None,
+) -> Any:
+    """Replay a transcript against an agent (a class, or `configured`), without models and tools. Returns its answer.
+
+    Raises `AssertionError` if it calls other tools, sends its model other instructions or results, or ends differently from the
+    transcript. `live` names own capabilities that really run. Without `exact` the model may be sent other texts.
+    """
+    from . import configured, platform
+
+    saved = _read(transcript)
+    kind = agent if isinstance(agent, AgentType) else configured(agent)
+    cls, address = kind.load(), f"{kind.name}/any"
+    if unknown := sorted(set(live) - cls.capabilities.keys()):
+        raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
+    steps = [one for one in saved["steps"] if not one.get("dropped")]
+    player = Player(steps, lambda asked: _is_live(asked, address, live))
+    async with platform(kind, *_described(kind, steps), answers=answers, approver=lambda _: True) as p:
+        p.play(player)
+        try:
+            outcome = {"result": await p.call_with(address, saved["capability"], saved["arguments"] or {})}
+        except AIPError as error:
+            outcome = {"error": error.code, "message": error.message}
+    differences = [one for one in player.differences if exact or not one.startswith("step ")]
+    if not differences:
+        differences = [*_other_end(saved, outcome, cls), *player.skipped()]
+    if differences:
+        raise AssertionError("\n  ".join(("the agent departs from its transcript:", *differences[:10])))
+    return outcome.get("result")
+
+
+def _is_live(asked: Asked, address: str, live: Collection[str]) -> bool:
+    return asked.kind == "call" and asked.target == address and asked.capability in live
+
+
+def _other_end(saved: Mapping[str, Any], outcome: Mapping[str, Any], cls: type[Agent]) -> list[str]:
+    then = (saved.get("error") or {}).get("code")
+    if outcome.get("error") != then:
+        now = f"{outcome['error']} ({outcome['message']})" if "error" in outcome else "an answer"
+        return [f"it ends in {now} instead of {then or 'an answer'}"]
+    spec = cls.capabilities.get(saved["capability"])
+    if then or (spec is not None and spec.kind == "stream"):  # The parts of a stream are not on record.
+        return []
+    result = codec.as_json(outcome["result"])
+    return (
+        [] if result == saved.get("result") else [f"it answers {result!r} instead of {saved.get('result')!r}"]
+    )
+
+
+def _read(transcript: str | os.PathLike[str] | Mapping[str, Any]) -> Mapping[str, Any]:
+    if isinstance(transcript, Mapping):
+        return checked_transcript(dict(transcript), "this")
+    path = Path(transcript)
+    try:
+        if path.stat().st_size > TRANSCRIPT_BYTES_MAX:
+            raise InvalidPayload(
+                f"{path} has more than {TRANSCRIPT_BYTES_MAX} bytes, the limit of a transcript"
+            )
+        # As bytes: `json` then finds the encoding, also that of a file that PowerShell has redirected.
+        return checked_transcript(json.loads(path.read_bytes()), str(path))
+    except FileNotFoundError:
+        raise NotFound(
+            f"there is no transcript {path}", hint="save one with `aip transcript test ID`"
+        ) from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidPayload(f"{path} is not JSON: {error}") from None
+
+
+class _Described(Agent):
+    """Stands for an agent whose capabilities are tools: it describes those that are named or on record, and answers none."""
+
+    open_ended = True
+
+    def describe(self) -> Mapping[str, Any]:
+        return {"capabilities": {name: {} for name in self.config["capabilities"]}}
+
+
+def _described(kind: AgentType, steps: list[Mapping[str, Any]]) -> list[AgentType]:
+    """A stand-in for each agent in the `tools` of this one."""
+    tools = kind.config.get("tools")
+    known: dict[str, set[str]] = {}
+    for reference in map(Reference.parse, getattr(kind.cls, "tools", ()) if tools is None else tools):
+        if reference.agent is None or reference.agent == kind.name:
+            continue
+        called = {
+            one["capability"] for one in steps if one["kind"] == "call" and one["agent"] == reference.agent
+        }
+        names = known.setdefault(reference.agent, called)
+        if reference.capability and not any(one.startswith(f"{reference.capability}.") for one in called):
+            names.add(reference.capability)
+    return [
+        AgentType(name, "", cls=_Described, config={"capabilities": sorted(some)})
+        for name, some in known.items()
+    ]
