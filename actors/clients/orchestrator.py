@@ -3,15 +3,96 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from aip.errors import ErrorRecord
 
 from ..ipc.request import Client, Request, idempotent
+
+if TYPE_CHECKING:
+    from aip.council.agenda import Question, Vote
+    from aip.orchestration.schedules import Schedule
+    from aip.projects.quota import Use
+    from aip.results.platform import (
+        ConsensusStatus,
+        CouncilView,
+        DecisionView,
+        PlatformStatus,
+        QuestionRow,
+        ScheduleView,
+        SlotBid,
+    )
+    from aip.runtime.drain import Drained
+    from aip.runtime.placement import Membership
+
+    from ..records.pool import PoolSpec
+    from ..records.run_spec import RunSpec
 
 START_WITHIN_S = 60.0  # A first use waits for Ray to start the process, which takes long on a busy machine.
 
 
+class Amount(msgspec.Struct):
+    count: int = 0
+    size_bytes: int = 0
+
+
+class SweepReport(msgspec.Struct):
+    """The data that a sweep has removed, or would remove. The bytes of runs include their artifacts."""
+
+    dry_run: bool
+    retention: dict[str, float | None]
+    runs: Amount = msgspec.field(default_factory=Amount)
+    conversations: int = 0
+    code: Amount = msgspec.field(default_factory=Amount)
+    artifacts: Amount = msgspec.field(default_factory=Amount)
+    audit: Amount = msgspec.field(default_factory=Amount)  # Segments that move to the archive.
+    run_ids: list[str] = []
+    kept: dict[str, str] = {}  # Runs that are due and still needed, with the reason.
+    problems: dict[str, str] = {}  # By kind of data: the error that has stopped its removal.
+
+
 class OrchestratorClient(Client):
+    """With `is_bound`, a run must fit its project's quota, or `QuotaExceeded` is raised."""
+
     process = "orchestrator"
+    late_types = {
+        "Drained": "aip.runtime.drain",
+        "Membership": "aip.runtime.placement",
+        "PoolSpec": "aip.actors.records.pool",
+        "Question": "aip.council.agenda",
+        "RunSpec": "aip.actors.records.run_spec",
+        "Schedule": "aip.orchestration.schedules",
+        "Use": "aip.projects.quota",
+        "Vote": "aip.council.agenda",
+    }
+
+    # The platform
+
+    @idempotent
+    async def status(self) -> PlatformStatus: ...
+
+    @idempotent
+    async def expect(self) -> None:
+        """Restart the idle timer for a program that is about to use the platform. Reading its status does not."""
+
+    @idempotent
+    async def drain(self, finish_s: float) -> Drained:
+        """Prepare the end of the platform (`aip/runtime/drain.py`). A second request gets the answer of the first."""
+
+    @idempotent
+    async def ready(self) -> None:
+        """Raise the reason why the platform is not ready now, if there is one."""
+
+    @idempotent
+    async def admit(self) -> None:
+        """Return if new work may begin, after a wait for an audit log that is starting. Raises the reason if not."""
+
+    @idempotent
+    async def audited(self) -> None:
+        """Return when the audit log runs. Raises the error of its start."""
 
     @idempotent
     async def want_broker(self) -> None: ...
@@ -21,6 +102,166 @@ class OrchestratorClient(Client):
 
     @idempotent
     async def want_effects(self) -> None: ...
+
+    @idempotent
+    async def keep_node_agents(self, nodes: list[str], everywhere: bool) -> tuple[list[str], list[str]]:
+        """Keep agents on these nodes, or on all ordinary ones too, until the next call. Returns them, and those that leave."""
+
+    @idempotent
+    async def outlived(self, child: str, generation: int) -> None:
+        """Have Ray end a process that has outlived SIGKILL."""
+
+    # Pools and cells
+
+    @idempotent
+    async def declare_pool(
+        self,
+        spec: PoolSpec,
+        manifests: Mapping[str, Any],
+        predecessors: Mapping[str, Sequence[str]] | None = ...,
+    ) -> None:
+        """Make code reachable, and tell all processes. Raises `UsageError` for a name that a service has.
+
+        `predecessors` has, by type, the older versions that it succeeds or is about to succeed.
+        """
+
+    @idempotent
+    async def declared(self) -> list[PoolSpec]:
+        """All pools, each a version of some code, in the order in which they were declared."""
+
+    @idempotent
+    async def wake(self, address: str) -> None:
+        """Start a cell for an agent that has messages and whose pool has none; for one of a service, the process of its run."""
+
+    @idempotent
+    async def load(self, cell: str, agents: int, turns: int = ...) -> int:
+        """Take a cell's heartbeat. The answer is the epoch, so that the cell notices a membership that it missed."""
+
+    @idempotent
+    async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:
+        """Take a cell's report of its agents by run, and decide on one more agent for each of these `runs`."""
+
+    @idempotent
+    async def project_use(self, tenant: str) -> Use:
+        """The usage of a project, without its stored data."""
+
+    @idempotent
+    async def membership(self) -> Membership: ...
+
+    @idempotent
+    async def epoch(self) -> int: ...
+
+    @idempotent
+    async def join(self, name: str, agents: int = ...) -> bytes:
+        """Push memberships to a client, which may host `agents` and renews its lease so. Returns the newest, encoded."""
+
+    @idempotent
+    async def part(self, name: str) -> None:
+        """End the lease of a client that leaves."""
+
+    @idempotent
+    async def client_cells(self) -> list[str]:
+        """The clients that host agents of their own, which no membership has."""
+
+    # Runs
+
+    @idempotent
+    async def submit(self, spec: RunSpec, is_bound: bool = ...) -> str:
+        """Accept a run. Its specification is on disk and in the journal, both synced, when this returns."""
+
+    @idempotent
+    async def update(self, spec: RunSpec, is_bound: bool = ..., of_others: bool = ...) -> str:
+        """Let the service of this plan go on as the submission says, or start it if it does not run. Returns its run.
+
+        Without `of_others` it must be of the same person. Raises `UsageError` and `Denied`.
+        """
+
+    @idempotent
+    async def revive(
+        self, run: str, verb: str = ..., is_bound: bool = ..., usd_micro: int | None = ...
+    ) -> None:
+        """Start the process of a run again, which continues from its journal. Only a timer and `cancel` skip the queue."""
+
+    @idempotent
+    async def bring_back(self, run: str) -> None:
+        """Start the process of a run that rests. Raises `NotFound` for one that has ended."""
+
+    @idempotent
+    async def recode(self, spec: RunSpec, by: str) -> None:
+        """Continue a run with other code. Its process ends first, since it has read the former specification."""
+
+    @idempotent
+    async def run_ended(self, run: str, state: str, wake_at: float = ...) -> None:
+        """Take the report of a run that it has ended, or rests until `wake_at` or until a person acts."""
+
+    @idempotent
+    async def run_with_key(self, key: str) -> str:
+        """The run that was submitted under an idempotency key; "" if there is none."""
+
+    @idempotent
+    async def slots_of(self, run: str) -> SlotBid | None: ...
+
+    @idempotent
+    async def gc(self, by: str, dry_run: bool = ..., older_than_s: float | None = ...) -> SweepReport: ...
+
+    @idempotent
+    async def remove_run(self, run: str, by: str) -> list[str]:
+        """Remove a run and the runs that it has started, with the artifacts that no other run has."""
+
+    # Schedules
+
+    @idempotent
+    async def schedule_create(self, schedule: Schedule, template: RunSpec) -> ScheduleView:
+        """Create a schedule, durably. The same request again is the same schedule."""
+
+    @idempotent
+    async def schedules(self) -> list[ScheduleView]: ...
+
+    @idempotent
+    async def schedule_show(self, name: str) -> ScheduleView: ...
+
+    @idempotent
+    async def schedule_pause(self, name: str) -> ScheduleView: ...
+
+    @idempotent
+    async def schedule_resume(self, name: str) -> ScheduleView: ...
+
+    @idempotent
+    async def schedule_remove(self, name: str) -> ScheduleView:
+        """Remove a schedule. Its running runs continue."""
+
+    @idempotent
+    async def schedule_run(self, name: str, at: float) -> str:
+        """Start one run now, whatever `overlap` says. `at` identifies it: the same request again is the same run."""
+
+    # The consensus group, only with replicas
+
+    @idempotent
+    async def consensus(self) -> ConsensusStatus: ...
+
+    @idempotent
+    async def replace_member(self, member: str) -> None:
+        """Have a new member take the place of this one, which stays until the new one has caught up."""
+
+    @idempotent
+    async def transfer_lead(self, member: str = ...) -> str:
+        """Have a member lead; without a name, the follower that is furthest. Returns its name."""
+
+    # Councils
+
+    @idempotent
+    async def council_ask(self, council: str, question: Question) -> None: ...
+
+    @idempotent
+    async def council_show(self, council: str, tenant: str = ...) -> CouncilView: ...
+
+    @idempotent
+    async def council_vote(
+        self, council: str, number: int, member: str, vote: Vote, tenant: str = ...
+    ) -> QuestionRow: ...
+
+    @idempotent
+    async def council_decision(self, council: str, number: int, tenant: str = ...) -> DecisionView: ...
 
 
 class OnDemandClient(Client):

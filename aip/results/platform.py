@@ -1,0 +1,134 @@
+"""The platform's status, its consensus group, schedules and councils."""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict
+
+
+class ProcessTree(TypedDict):
+    """A process, or a supervisor with its children."""
+
+    name: str
+    state: str
+    pid: int | None
+    restarts: int
+    children: list[ProcessTree]
+
+
+class MemberRow(TypedDict):
+    member: str
+    node: str
+    role: str
+    lost_s: float | None
+    behind: int | None
+    disk_s: float | None
+
+
+class ConsensusSummary(TypedDict):
+    """The consensus group. It `holds` while a majority answers; `next` is the next step of its repair."""
+
+    replicas: int
+    holds: bool
+    needed: int
+    term: int
+    members: list[MemberRow]
+    next: str
+
+
+class ConsensusStatus(ConsensusSummary):
+    problem: str
+    batches: NotRequired[int]
+    sent_bytes: NotRequired[int]
+
+
+class PlatformStatus(TypedDict):
+    platform_id: str
+    since_s: float
+    tree: ProcessTree
+    not_ready: dict[str, str] | None
+    agents: int
+    nodes: list[str]
+    clocks_off: dict[str, float]
+    headquarters: dict[str, Any] | None
+    nodes_refused: dict[str, str]
+    consensus: ConsensusSummary | None
+    slot_markets: dict[str, dict[str, int]]
+    active_runs: list[str]
+    kill_orders: list[dict[str, Any]]
+    idle_stop_s: float
+    epoch: int
+    checks: list[str]
+
+
+class SlotBid(TypedDict):
+    """The kind of node for which a run waits or pays, its bid and its price."""
+
+    kind: str
+    bid: int | None
+    price: int | None
+
+
+class PlannedTime(TypedDict):
+    at_s: float
+    at: str
+
+
+class ScheduleView(TypedDict):
+    name: str
+    plan: str
+    state: str
+    cron: str
+    timezone: str
+    overlap: str
+    catch_up: str
+    jitter_s: float
+    created_at_s: float
+    created_by: str
+    starts_at_s: float | None
+    ends_at_s: float | None
+    next: list[PlannedTime]
+    waiting: list[str]
+    running: list[str]
+    last_run: str
+    last_at_s: float | None
+    started: int
+    missed: int
+    skipped: int
+    trouble: str
+
+
+class ReplicaRow(TypedDict):
+    member: str
+    role: str
+    view: int | None
+    executed: int | None
+
+
+class QuestionRow(TypedDict):
+    """A question before a council, with the votes by member."""
+
+    number: int
+    state: str
+    project: str
+    run: str
+    task: str
+    generation: int
+    text: str
+    votes: dict[str, Any]
+
+
+class CouncilView(TypedDict):
+    name: str
+    id: str
+    needed: int
+    replicas: list[ReplicaRow]
+    questions: list[QuestionRow]
+
+
+class DecisionView(TypedDict):
+    """The outcome of a question, with the signatures of replicas by member."""
+
+    type: str
+    council: str
+    outcome: dict[str, Any]
+    signatures: dict[str, str]
