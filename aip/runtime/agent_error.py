@@ -97,9 +97,8 @@ def _with_causes(error: BaseException, code_root: str) -> str:
     text = _text(error)
     for cause in _raised_from(error):
         said = _said(cause)
-        if not said or not f": {text}".endswith(
-            f": {said}"
-        ):  # Wrappers often end with the message that they wrap.
+        # Wrappers often end with the message that they wrap.
+        if not said or not f": {text}".endswith(f": {said}"):
             text += f", caused by {_text(cause)[:CAUSE_CHARS_MAX]}{_place(cause, code_root)}"
     return text
 

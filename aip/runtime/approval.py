@@ -89,9 +89,8 @@ def digest_of(envelope: Envelope) -> str:
 def party(address: str, run: str) -> str:
     """An address without its run: type and code, and the plan's name for the agent."""
     kind, slash, key = address.partition("/")
-    if (
-        kind == "client"
-    ):  # The broker repeats the call of a client. An approval is part of one person's message.
+    # The broker repeats the call of a client. An approval is part of one person's message.
+    if kind == "client":
         return "client/"
     return f"{kind}{slash}{name_of(key, run) or key}"
 

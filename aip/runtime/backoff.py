@@ -76,9 +76,8 @@ def retry_after_s(header: str | None, now_s: float) -> float | None:
 
         try:
             date = parsedate_to_datetime(header)
-            seconds = (
-                date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s
-            )  # All dates of HTTP are in UTC.
+            # All dates of HTTP are in UTC.
+            seconds = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s
         except (ValueError, OverflowError):
             return None
     return max(0.0, seconds) if seconds < float("inf") else None

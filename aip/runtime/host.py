@@ -101,9 +101,8 @@ class Host:
         self.closing = False  # No agent is activated here any more.
         self.intake = Intake.ALL
         self._paying: Counter[str] = Counter()  # Account -> running turns of this cell that work on it.
-        self._held: set[str] = (
-            set()
-        )  # Agents with mail that a kill order held back when it was last looked at.
+        # Agents with mail that a kill order held back when it was last looked at.
+        self._held: set[str] = set()
         self._imports: dict[str, asyncio.Future[None]] = {}  # By type, while its class is imported.
         self._importing = asyncio.Lock()
         self._failed_starts: dict[str, deque[float]] = {}  # Address -> when they failed.

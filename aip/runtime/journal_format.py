@@ -32,9 +32,8 @@ import msgspec
 from ..errors import Corrupt, FromLater
 
 INDEX_MAX = 2**63 - 1
-SEARCH_BYTES_MAX = (
-    2**30
-)  # CRC work on a bad tail. Only contents made to look like records need more, and they are refused.
+# CRC work on a bad tail. Only contents made to look like records need more, and they are refused.
+SEARCH_BYTES_MAX = 2**30
 
 VERSION_MAX = 9  # One digit.
 

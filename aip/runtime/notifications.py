@@ -240,9 +240,8 @@ class Delivery:
         try:
             while (notification := self._outbox.head(receiver)) is not None:
                 if (pause_s := notification.due_at - self._clock()) > 0:
-                    await asyncio.sleep(
-                        min(pause_s, BACKOFF.max_s)
-                    )  # The receiver may be replaced meanwhile.
+                    # The receiver may be replaced meanwhile.
+                    await asyncio.sleep(min(pause_s, BACKOFF.max_s))
                 else:
                     await self._deliver(notification)
         finally:

@@ -56,12 +56,10 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.name}#{self.generation}"
 
 
-VISITOR = PeerIdentity(
-    "client", 0
-)  # The identity of all clients: any process that may open the sockets may be one.
-PEER: ContextVar[PeerIdentity | None] = ContextVar(
-    "peer", default=None
-)  # The process whose request is being handled.
+# The identity of all clients: any process that may open the sockets may be one.
+VISITOR = PeerIdentity("client", 0)
+# The process whose request is being handled.
+PEER: ContextVar[PeerIdentity | None] = ContextVar("peer", default=None)
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True):

@@ -278,9 +278,8 @@ class Recorder:
 
     async def _begin(self, asked: Asked) -> tuple[StepBegun, StepEnded | None]:
         """The step, and its outcome if that is to be replayed."""
-        if (
-            self._is_closed
-        ):  # In a background task that has outlived its turn. No attempt would ask for its record.
+        # In a background task that has outlived its turn. No attempt would ask for its record.
+        if self._is_closed:
             return StepBegun(0, 0.0, asked.kind, asked.name, b"", asked.target, key=asked.key), None
         if self._failure is not None:
             raise self._failure

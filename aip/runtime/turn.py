@@ -220,9 +220,8 @@ class CellTurn:
         while task.uncancel() > 0:
             continue
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(
-                0
-            )  # One that is still to be delivered comes now, not in the middle of later work.
+            # One that is still to be delivered comes now, not in the middle of later work.
+            await asyncio.sleep(0)
 
     # Handling the message -------------------------------------------------------------------------------------------
 

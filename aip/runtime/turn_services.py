@@ -132,9 +132,8 @@ class TurnServices:
         """Take a lease of the account, so that this cell knows its rest when a policy decides on an effect."""
         if account and self.budgets is not None:
             try:
-                await self.budgets.fill(
-                    account, _ONE_MESSAGE
-                )  # As a lease: returned unspent when the turn ends.
+                # As a lease: returned unspent when the turn ends.
+                await self.budgets.fill(account, _ONE_MESSAGE)
             except (BudgetExceeded, NotFound):
                 return  # The budget is used up, which is known now too; or the run is over and has no ledger any more.
 
