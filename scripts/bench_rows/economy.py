@@ -132,7 +132,7 @@ async def _transfers(home: Home, client: BankClient, payers: int, record_bytes: 
 async def _pay(client: BankClient, payers: int, count: int) -> float:
     async def pay() -> None:
         for _ in range(count // payers):
-            await client.transfer(OWNER, BUYER, 1_000, by="user:bench")
+            await client.pay(OWNER, BUYER, 1_000, by="user:bench")
 
     return await _timed(pay, payers)
 

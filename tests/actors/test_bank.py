@@ -54,7 +54,7 @@ class Client:
         return msgspec.msgpack.decode(await self.cell.ask(NAME, method, **arguments))
 
     async def pay(self, source: str, target: str, usd_micro: int, **more: Any) -> Any:
-        return await self.bank.transfer(source, target, usd_micro, by="user:ada", **more)
+        return await self.bank.pay(source, target, usd_micro, by="user:ada", **more)
 
 
 @pytest.fixture
