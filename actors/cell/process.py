@@ -37,6 +37,7 @@ from ..base.metrics import cell_measures
 from ..base.process import Process, rpc
 from ..base.run_log import capture
 from ..base.waker import Waker
+from ..clients.cell import PeerTransport
 from ..clients.checkpoints import SHARD, ShardCheckpoints
 from ..clients.effects import StampedEffects
 from ..clients.ledger import LedgerClient
@@ -45,7 +46,6 @@ from ..clients.resolver import REGISTRY, RegistryResolver
 from ..clients.steps import ShardSteps
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
-from ..ipc.peers import PeerTransport
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed
 from .watchdog import Watchdog

@@ -52,10 +52,11 @@ from aip.settings import Limits
 
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
-from ..ipc.peers import Peers, PeerTransport
+from ..ipc.peers import Peers
 from ..records.membership import adopt, decode
 from . import waiting_calls
 from .broker import BrokerClient
+from .cell import PeerTransport
 from .ready_gate import ROOT, ReadyGate
 
 BANK, AUDIT_LOG = "bank", "audit"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import count
 from typing import Any
 from weakref import WeakValueDictionary
@@ -22,10 +23,10 @@ from aip.orchestration.budget import (
     Reservation,
 )
 
-from .run import Requests, ask_run
-
-ROOT = "orchestrator"
-_encode = msgspec.msgpack.Encoder().encode
+from ..ipc.peers import Peers
+from ..ipc.request import Client, Request, idempotent
+from .orchestrator import OrchestratorClient
+from .run import RunClient
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -40,6 +41,41 @@ class Grant(msgspec.Struct, frozen=True):
     left: dict[str, int] = {}
 
 
+class PayerClient(Client):
+    """Requests to the ledger of an account: that of its run, which is brought back if it rests, or the orchestrator's."""
+
+    def __init__(self, peers: Peers, account: str) -> None:
+        payer = account.partition("/")[0]
+        is_project = payer.startswith(PROJECT_PAYS)
+        self._payer = OrchestratorClient(peers) if is_project else RunClient(peers, payer, brings_back=True)
+        super().__init__(peers, self._payer.process)
+
+    async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
+        return await self._payer.retrying(request, payload, timeout_s)
+
+    @idempotent
+    async def draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
+        """Record what a lease has spent, then grant from `at_least` to `wanted` of each unit."""
+
+    @idempotent
+    async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
+        """Close a lease."""
+
+    @idempotent
+    async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
+        """Reserve the most that one call can cost, or return the refusal."""
+
+    @idempotent
+    async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
+        """Charge what the call has cost, and free the rest."""
+
+    @idempotent
+    async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
+        """Open a part of an account for an agent to which the work is passed on."""
+
+
 class LedgerClient:
     """Spends a cell's budget leases, and renews them from the ledger of the run or project that pays.
 
@@ -47,7 +83,7 @@ class LedgerClient:
     spends faster than the ledger answers.
     """
 
-    def __init__(self, peers: Requests, holder: str) -> None:
+    def __init__(self, peers: Peers, holder: str) -> None:
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
         self._peers = peers
@@ -67,24 +103,23 @@ class LedgerClient:
         """Reserve at the ledger, which has journaled it when this returns. Raises `BudgetExceeded`."""
         await self._unheld(account)  # The rest of an earlier hold may be the room for this one.
         name = f"{self._holder}+{next(self._numbers)}"
-        asked = {"name": name, "account": account, "amounts": dict(amounts)}
+        payer = PayerClient(self._peers, account)
         try:
-            refusal = await self._ask(account, "hold", asked)
+            refusal = await payer.hold(name, account, dict(amounts))
             if refusal is not None and self.leases.find(account) is not None:
                 await self._close_lease(account)  # So may the unused part of this cell's lease.
-                refusal = await self._ask(account, "hold", asked)
+                refusal = await payer.hold(name, account, dict(amounts))
         except BaseException:
             self._unhold_soon(account, name, {})  # The ledger may have granted it.
             raise
         if refusal is not None:
-            raise from_record(msgspec.convert(refusal, ErrorRecord))
+            raise from_record(refusal)
         self._holds.setdefault(account, {})[name] = dict(amounts)
 
     def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         holds = self._holds[account]
-        name = next(
-            name for name, amounts in holds.items() if amounts == held
-        )  # Equal holds stand for each other.
+        # Equal holds stand for each other.
+        name = next(name for name, amounts in holds.items() if amounts == held)
         del holds[name]
         if not holds:
             del self._holds[account]
@@ -97,11 +132,10 @@ class LedgerClient:
 
         async def report() -> AIPError | None:
             try:
-                await self._ask(account, "unhold", {"name": name, "account": account, "spent": dict(spent)})
+                await PayerClient(self._peers, account).unhold(name, account, dict(spent))
             except AIPError as error:
-                return (
-                    None if isinstance(error, NotFound) else error
-                )  # A run that has ended has charged it in full.
+                # A run that has ended has charged it in full.
+                return None if isinstance(error, NotFound) else error
             finally:
                 tasks.discard(task)
                 if not tasks:
@@ -124,7 +158,7 @@ class LedgerClient:
         return {} if lease is None else lease.left_in_all()
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
-        await self._ask(account, "split", {"account": account, "part": part, "limits": dict(limits)})
+        await PayerClient(self._peers, account).split(account, part, dict(limits))
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None:
         """Renew a lease until it covers this need. Raises `BudgetExceeded`."""
@@ -189,26 +223,15 @@ class LedgerClient:
         return lock
 
     async def _draw(self, draw: LeaseRequest) -> LeaseGrant:
-        answer = await self._ask(draw.account, "draw", msgspec.to_builtins(draw))
-        granted = msgspec.convert(answer, Grant)
+        payer = PayerClient(self._peers, draw.account)
+        granted = await payer.draw(
+            draw.account, draw.holder, dict(draw.spent), dict(draw.wanted), dict(draw.at_least)
+        )
         given = Reservation(granted.id, granted.account, granted.holder, granted.amounts, granted.spent)
         error = None if granted.refusal is None else from_record(granted.refusal)
         return LeaseGrant(given, error if isinstance(error, BudgetExceeded) else None, granted.left)
 
     async def _give_back(self, account: str, given: LeaseReturn) -> None:
-        settled = {
-            "account": account,
-            "holder": self._holder,
-            "reservation": given.reservation,
-            "spent": dict(given.spent),
-        }
-        try:
-            await self._ask(account, "settle", settled)
-        except NotFound:
-            return  # The run is over, with its ledger.
-
-    async def _ask(self, account: str, method: str, arguments: Any) -> Any:
-        payer, payload = account.partition("/")[0], _encode(arguments)
-        if payer.startswith(PROJECT_PAYS):
-            return msgspec.msgpack.decode(await self._peers.request_with_retry(ROOT, method, payload))
-        return msgspec.msgpack.decode(await ask_run(self._peers, payer, method, payload))
+        payer = PayerClient(self._peers, account)
+        with suppress(NotFound):  # The run is over, with its ledger.
+            await payer.settle(account, self._holder, given.reservation, dict(given.spent))

@@ -215,16 +215,6 @@ class Peers:
             self.forget(name)
 
 
-class PeerTransport:
-    """`Transport` of a cell over `Peers`."""
-
-    def __init__(self, peers: Peers) -> None:
-        self._peers = peers
-
-    async def transmit(self, cell: str, frame: bytes) -> bytes:
-        return await self._peers.request(cell, "deliver", frame)
-
-
 async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position
 ) -> tuple[bytes, Position]:

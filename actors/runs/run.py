@@ -75,6 +75,7 @@ from aip.telemetry.metrics import Measure
 from ..base.process import Process, rpc
 from ..base.run_log import RunLogs, begin_new_log, log_path
 from ..base.waker import Waker
+from ..clients.cell import PeerTransport
 from ..clients.checkpoints import SHARD
 from ..clients.ready_gate import ReadyGate
 from ..clients.registry import CHANGE_EVERY_S
@@ -83,7 +84,6 @@ from ..clients.run import ROOT
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.paths import NodePaths
-from ..ipc.peers import PeerTransport
 from ..records.membership import adopt, decode
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts

@@ -49,13 +49,14 @@ from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.placement import CellRecord, Membership, Placement
 from aip.settings import Home, Limits
 
+from ..clients.cell import PeerTransport
 from ..clients.ledger import LedgerClient
 from ..clients.ready_gate import ReadyGate
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
 from ..ipc.paths import CONTROL
-from ..ipc.peers import Peers, PeerTransport
+from ..ipc.peers import Peers
 from ..launch.detached import start_detached
 from ..records.membership import decode
 from ..records.platform import PlatformRecord, check_client_version

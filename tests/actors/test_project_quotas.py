@@ -40,7 +40,7 @@ class Root:
             page.put(msgspec.structs.replace(project, quota=quota))
         self.tenancy = ProjectQuotas(home, term, {"acme.1": self.pool})
 
-    async def request_with_retry(self, name: str, method: str, payload: bytes) -> bytes:
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         assert name == "orchestrator"
         return await rpc(self.tenancy.methods[method])(payload)
 

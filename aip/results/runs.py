@@ -1,0 +1,141 @@
+"""Runs, with their tasks, events and logs."""
+
+from typing import Any, NotRequired, TypedDict
+
+from . import ErrorView
+
+RunEvent = dict[str, Any]  # `index`, `event` and `at_s`, with the fields of that kind of event.
+
+
+class TaskView(TypedDict):
+    """A task in the view of its run. `items` counts the units of a `for_each` or a vote."""
+
+    state: str
+    generation: int
+    agent: str | None
+    capability: str | None
+    attempts: int
+    started_at_s: float | None
+    finished_at_s: float | None
+    error: ErrorView | None
+    position: str
+    role: NotRequired[str]
+    expired: NotRequired[bool]
+    skipped_because: NotRequired[str]
+    sleeps_until_s: NotRequired[float]
+    items: NotRequired[dict[str, int]]
+    vote: NotRequired[dict[str, Any]]
+    votes: NotRequired[dict[str, Any]]
+    gate: NotRequired[dict[str, Any]]
+    progress: NotRequired[dict[str, Any]]
+    spent: NotRequired[dict[str, int]]
+
+
+class GateView(TypedDict):
+    """A gate that waits for a person. With `schema` it is an agent's question; with `for_task`, an approval for that task."""
+
+    task: str
+    question: str
+    approvers: list[str]
+    expires_at_s: float | None
+    default: str | None
+    schema: NotRequired[Any]
+    for_task: NotRequired[str]
+    goes_on: NotRequired[bool]
+    agent: NotRequired[str]
+    capability: NotRequired[str]
+    arguments: NotRequired[Any]
+
+
+class Spend(TypedDict):
+    """Amounts by unit."""
+
+    spent: dict[str, int]
+    reserved: dict[str, int]
+    limits: dict[str, int]
+
+
+class RunView(TypedDict):
+    """The whole state of a run, without the inputs and results of its tasks. One that has not begun lacks optional keys."""
+
+    run: str
+    plan: str
+    state: str
+    reason: str
+    accepted_at_s: float | None
+    finished_at_s: float | None
+    tasks: dict[str, TaskView]
+    gates: list[GateView]
+    critical_path: NotRequired[list[dict[str, Any]]]
+    version: NotRequired[int]
+    moved_by: NotRequired[str]
+    error: NotRequired[ErrorView | None]
+    submitted_by: NotRequired[str]
+    in_flight: NotRequired[int]
+    spend: NotRequired[Spend]
+    efficiency: NotRequired[float | None]
+    stale_reports: NotRequired[int]
+    outputs: NotRequired[Any]
+    plan_file: NotRequired[str]
+    fsyncs: NotRequired[int]
+    is_waiting: NotRequired[bool]
+    wakes_at_s: NotRequired[float]
+    serves: NotRequired[list[str]]
+    slots: NotRequired[Any]
+
+
+class RunRow(TypedDict):
+    """A run as lists show it. `project` is "" for the home's own, and None while the run is being submitted."""
+
+    run: str
+    plan: str
+    state: str
+    reason: str
+    submitted_by: str
+    accepted_at_s: float | None
+    finished_at_s: float | None
+    tasks: int
+    tasks_done: int
+    tasks_failed: int
+    error: str
+    usd_micro: int
+    usd_micro_max: int | None
+    gates: list[GateView]
+    out_of_budget: bool
+    project: str | None
+
+
+class AttemptView(TypedDict):
+    unit: int
+    attempt: int
+    state: str
+    agent: str
+    started_at_s: float
+    finished_at_s: float | None
+    error: dict[str, Any] | None
+    spent: dict[str, int]
+
+
+class TaskDetail(TypedDict):
+    """The attempts of a task, and the beginning of the input and output of one of its units."""
+
+    task: str
+    needs: list[str]
+    unit: int
+    units: int
+    input: dict[str, Any] | None
+    output: dict[str, Any] | None
+    attempts: list[AttemptView]
+    attempts_total: int
+    files: list[dict[str, Any]]
+
+
+class LogLine(TypedDict):
+    """A line that an agent logged or printed. `owner` is the person in whose conversation it did so."""
+
+    at: float
+    agent: str
+    task: str
+    level: str
+    text: str
+    owner: NotRequired[str]
