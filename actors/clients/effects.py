@@ -1,10 +1,10 @@
-"""A cell's client of the effect gateway. Each request has a stamp that proves which cell asks, and for which agent."""
+"""Requests to the effect gateway. That of a cell has a stamp that proves which cell asks, and for which agent."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -21,13 +21,53 @@ from aip.settings import Home
 
 from ..ipc.peers import Peers
 from ..ipc.platform_keys import cell_stamp_key
+from ..ipc.request import Client, Encoded, Request, at_most_once, idempotent
+from .orchestrator import OrchestratorClient
 
-GATEWAY = "effects"
-ROOT = "orchestrator"
+if TYPE_CHECKING:
+    from aip.governance.effects.keeping import KeptEffect
+
 # Effects of a connector that one cell sends at once. Those of four cells fit the gateway's queue.
 AT_ONCE = 200
 
-_encode = msgspec.msgpack.Encoder().encode
+
+class EffectsClient(Client):
+    """The gateway is started by its first use, and again after it has stayed away. An effect's deadline is not extended for that."""
+
+    process = "effects"
+    late_types = {"KeptEffect": "aip.governance.effects.keeping"}
+    _is_started = False
+
+    async def start(self) -> None:
+        if not self._is_started:
+            await OrchestratorClient(self.peers).want_effects()
+            self._is_started = True
+
+    async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
+        await self.start()
+        try:
+            return await super().retrying(request, payload, timeout_s)
+        except PlatformUnavailable:
+            self._is_started = False
+            raise
+
+    @at_most_once
+    async def effect(self, stamp_and_request: tuple[Stamp, bytes], /) -> Encoded: ...
+
+    @idempotent
+    async def send_kept(self, effect_and_credential: tuple[KeptEffect, str], /) -> None:
+        """Send an effect that the broker has queued. An unreadable effects.yaml loses none."""
+
+    @idempotent
+    async def describe(self, connector: str, request: Any) -> str: ...
+
+    @idempotent
+    async def connectors(self) -> dict[str, dict[str, Any]]:
+        """The configured connectors as in the file, with secrets by name."""
+
+    @idempotent
+    async def reload(self) -> list[str]:
+        """Apply effects.yaml as a whole, or not at all. Secrets are read again within a minute."""
 
 
 class StampedEffects:
@@ -52,7 +92,7 @@ class StampedEffects:
         reputation: Callable[[str, Envelope], float],
     ) -> None:
         """Facts for the gateway's policy that only a cell knows: `names` and `reputation` of an agent, the budget `left`."""
-        self._peers = peers
+        self._gateway = EffectsClient(peers)
         self._home = home
         self._check = check
         self._clock = clock
@@ -63,7 +103,6 @@ class StampedEffects:
         self._generation = generation
         self._revision = revision
         self._issue()
-        self._wanted = False
         self._places = KeyedSemaphore(AT_ONCE)
         self._count = 0  # Makes each stamp under one key unique.
 
@@ -81,9 +120,7 @@ class StampedEffects:
         key: str,
         until: float,
     ) -> Any:
-        if not self._wanted:
-            await self._peers.request_with_retry(ROOT, "want_effects")
-            self._wanted = True
+        await self._gateway.start()  # Before the stamp, which would grow stale.
         body = codec.encode(request)
         try:
             async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
@@ -124,15 +161,8 @@ class StampedEffects:
             reputation=self._reputation(agent, cause),
         )
         stamp = self._issued_for(stamp)
-        frame = _encode((signed(stamp, self._key, body), body))
-        left_s = max(1.0, until - stamp.at)
-        try:
-            return codec.decode(
-                await self._peers.request_at_most_once(GATEWAY, "effect", frame, timeout_s=left_s)
-            )
-        except PlatformUnavailable:
-            self._wanted = False
-            raise
+        effect = self._gateway.effect.within(max(1.0, until - stamp.at))
+        return codec.decode(await effect((signed(stamp, self._key, body), body)))
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
         """The stamp under the current key, or under a new one if that was revoked and the order has been lowered."""

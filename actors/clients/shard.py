@@ -1,9 +1,139 @@
-"""Requests to the checkpoint shard."""
+"""Requests to the checkpoint shard. Those of the hot path are tuples, and travel in batches (`checkpoints.py`, `steps.py`)."""
 
 from __future__ import annotations
 
-from ..ipc.request import Client
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, TypedDict
+
+from aip.errors import ErrorRecord
+from aip.runtime.ports import Activated, EffectGrant
+
+from ..ipc.request import Client, at_most_once, idempotent
+
+if TYPE_CHECKING:
+    from aip.results.registry import TrialView
+    from aip.runtime.succession import Upgrade
+    from aip.runtime.trial import Tally
+
+# Agent, cell, epoch of the membership, and whether the agent is taken from another cell.
+Activation = tuple[str, str, int, bool]
+# Agent, incarnation, key, whether the effect is idempotent, and the cell on whose behalf it is begun.
+Intent = tuple[str, int, str, bool, str]
+# Agent, key and result.
+Outcome = tuple[str, str, bytes | None]
+Granted = tuple[EffectGrant | None, ErrorRecord | None]
+
+
+class Forgotten(TypedDict):
+    """The number of `agents`, and the conversations that stay because one of their agents is `held` by a cell."""
+
+    agents: int
+    held: list[str]
 
 
 class ShardClient(Client):
     process = "checkpoint-0"
+    late_types = {"Tally": "aip.runtime.trial", "Upgrade": "aip.runtime.succession"}
+
+    @idempotent
+    async def writable(self) -> None:
+        """Raises the error of a journal that cannot be written."""
+
+    @idempotent
+    async def activate(self, activations: list[Activation], /) -> list[Activated]: ...
+
+    @idempotent
+    async def save(self, agent_incarnation_state: tuple[str, int, bytes], /) -> None: ...
+
+    @idempotent
+    async def release(self, agent_incarnation: tuple[str, int], /) -> None: ...
+
+    @at_most_once
+    async def begin(self, intents: list[Intent], /) -> list[Granted]:
+        """Record intents of effects, durably. Each is granted or refused on its own; a repeated one would be in doubt."""
+
+    @at_most_once
+    async def begin_soon(self, intents: list[Intent], /) -> list[Granted]:
+        """`begin`, on disk soon after the answer."""
+
+    @idempotent
+    async def end(self, outcomes: list[Outcome], /) -> None:
+        """Record outcomes of effects, durably."""
+
+    @idempotent
+    async def end_soon(self, outcomes: list[Outcome], /) -> None: ...
+
+    @idempotent
+    async def forget(self, runs: Sequence[str] = ..., conversations: Sequence[str] = ...) -> Forgotten:
+        """Forget the agents of runs, and of conversations by the marks in their keys, durably."""
+
+    @idempotent
+    async def forget_transcripts(self, runs: list[str], whatever_plans_say: bool) -> None:
+        """Remove the transcripts of runs that are being removed, for the orchestrator.
+
+        Those whose plan has a `transcripts` of its own are kept for that long, unless `whatever_plans_say`.
+        """
+
+    @idempotent
+    async def erase_conversations(
+        self, person: str, tenant: str, by: str, mark: str = ...
+    ) -> tuple[int, int]:
+        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy.
+
+        With a `mark`, the hash in a conversation's key, only those of that one.
+        """
+
+    @idempotent
+    async def erase_transcripts(
+        self, person: str, tenant: str | None, by: str, messages: list[str] | None = ...
+    ) -> int:
+        """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
+
+    @idempotent
+    async def succeed(
+        self,
+        successor: str,
+        predecessors: Sequence[str],
+        share: int = ...,
+        seen: dict[str, str] | None = ...,
+        watch: tuple[float, bool] | None = ...,
+        by: str = ...,
+    ) -> tuple[int, int]:
+        """Let the agents of older types, or those of a run, continue as the successor, durably.
+
+        `watch`: for how many seconds its trial is watched, and whether the way back leads to the states from before. `by` is the
+        person who upgrades.
+
+        Returns how many agents continue as the successor, and how many it already had with a state of their own; zeros for a
+        repetition.
+        """
+
+    @idempotent
+    async def take_back(self, successor: str, before: bool, by: str = ...) -> tuple[int, int]:
+        """Let the agents of a version continue as the one before it, durably. The answer is as for `succeed`."""
+
+    @idempotent
+    async def versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
+        """The version in charge of the agents of each older type, and the one that keeps the agents outside of the share.
+
+        Raises the `UsageError` with which `succeed` would refuse this upgrade.
+        """
+
+    @idempotent
+    async def upgrades(self) -> dict[str, Upgrade]: ...
+
+    @idempotent
+    async def successor(self, agent: str) -> str: ...
+
+    @idempotent
+    async def staying(self, types: Sequence[str]) -> int: ...
+
+    @idempotent
+    async def standing(self) -> dict[str, list[int]]: ...
+
+    @idempotent
+    async def trial(self, successor: str) -> TrialView: ...
+
+    @idempotent
+    async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
+        """Take the last report of a cell that ends: by type, when its trial began, and the turns."""

@@ -34,13 +34,14 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 
 from ..base.process import Process, rpc
+from ..clients.registry import Updates
 from ..ipc.platform_keys import credentials_of
 from ..records.deployed_types import FORM, TYPE_DECLARED, TYPE_RETRACTED, DeployedTypes, TypeRecord
 from ..records.run_spec import ownership
 from ..runs.evidence import all_evidence
 from .agent_directory import AgentDirectory
 from .reputation_records import ReputationRecords, lower_bounds
-from .resource_updates import ResourceUpdates, Updates
+from .resource_updates import ResourceUpdates
 from .seen_signatures import SeenSignatures
 
 LEASE_S = 5.0  # Five missed heartbeats.

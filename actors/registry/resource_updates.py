@@ -10,17 +10,9 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 
-import msgspec
+from ..clients.registry import Updates
 
 KEPT_MAX = 10_000  # Changed within a second or two; some 2 MB.
-
-
-class Updates(msgspec.Struct, frozen=True):
-    """The revision of the deployed types, and what has changed up to the update `last`: pairs of a project and a URI."""
-
-    revision: int
-    last: int
-    changed: list[tuple[str, str]] = []
 
 
 class ResourceUpdates:

@@ -1,0 +1,35 @@
+"""Requests to the kill switch. Orders need none: they are written to the fence (`kill/service.py`)."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from aip.governance.kill.lease import Grant, Renewal
+
+from ..ipc.request import Client, at_most_once, idempotent
+
+
+class KillClient(Client):
+    process = "kill"
+
+    @at_most_once
+    async def observe(
+        self,
+        kind: Literal["spent", "quorum"],
+        run: str = ...,
+        unit: str = ...,
+        amount: int = ...,
+        held: bool = ...,
+    ) -> None:
+        """Tell the detectors the `amount` that a run has spent of a unit, or whether the quorum of replicas is `held`."""
+
+    @idempotent
+    async def lease(self, renewal: Renewal, /) -> Grant:
+        """Renew a node's lease: at once if there is news, else after `wait_s`.
+
+        Orders that were raised on the node are durable when this returns.
+        """
+
+    @idempotent
+    async def good_bye(self, node: str) -> None:
+        """Forget a node whose agent leaves because its last cell has ended."""

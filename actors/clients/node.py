@@ -1,0 +1,91 @@
+"""Requests to node agents. Each has the name of its node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypedDict
+
+import msgspec
+
+from ..ipc.paths import CONTROL
+from ..ipc.request import Client, Encoded, idempotent
+
+if TYPE_CHECKING:
+    from aip.governance.session_labels import Fact
+    from aip.results.nodes import ProcessRow
+    from aip.telemetry.metrics import MetricsReport
+
+
+class NodeTotals(TypedDict):
+    """The sums of a node as name, value and label, its processes, and the address that Prometheus scrapes."""
+
+    series: list[tuple[str, float, str]]
+    processes: list[ProcessRow]
+    exporter: str
+
+
+class Cosignature(TypedDict):
+    line: str
+    key: str
+
+
+class NodeClient(Client):
+    late_types = {"Fact": "aip.governance.session_labels", "MetricsReport": "aip.telemetry.metrics"}
+
+    @idempotent
+    async def measured(self, report: MetricsReport, /) -> None: ...
+
+    @idempotent
+    async def metrics(self) -> NodeTotals: ...
+
+    @idempotent
+    async def sightings(self, known: int, /) -> list[Fact]:
+        """The labels that sessions on the node have seen, after so many (`ipc/label_sync.py`)."""
+
+    @idempotent
+    async def witness(self, old_size: int, proof: list[bytes], note: str, key: str) -> Cosignature:
+        """Cosign a checkpoint of the audit log. Raises `WitnessRefused`."""
+
+    @idempotent
+    async def code(self, digest: str) -> str:
+        """Fetch a code bundle from the control node, once. Returns its folder."""
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True):
+    """Whole lines of a file, from the byte `start` on."""
+
+    name: str
+    start: int
+    data: bytes
+
+
+class SyncRequest(msgspec.Struct, frozen=True):
+    """The request of a node agent: new lines of its files, and the state that it has already."""
+
+    node: str
+    policy: str = ""  # The mark of its policy.
+    known: dict[str, int] = {}  # Spawns of other nodes: file -> its size there.
+    spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
+    logs: tuple[Piece, ...] = ()
+
+
+class SyncResponse(msgspec.Struct, frozen=True):
+    policy: str = ""
+    files: dict[str, bytes] | None = None  # All files of the policy, if its mark has changed.
+    spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
+
+
+class ControlClient(Client):
+    """The requests of other nodes to the agent of the control node."""
+
+    process = CONTROL
+
+    @idempotent
+    async def visit(self, request: SyncRequest, /) -> SyncResponse: ...
+
+    @idempotent
+    async def code(self, digest: str) -> bytes:
+        """A code bundle as a tar file. Raises `NotFound`."""
+
+    @idempotent
+    async def secret(self, name: str, public: bytes) -> Encoded:
+        """A secret, encrypted for this key of a cell. Raises `Denied` for other processes, and `NotFound`."""

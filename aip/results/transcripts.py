@@ -1,0 +1,72 @@
+"""Transcripts of durable work (docs/guides/transcripts.md)."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+
+class TranscriptSummary(TypedDict):
+    """It has nothing of what was said."""
+
+    id: str
+    agent: str
+    address: str
+    capability: str
+    run: str
+    task: str
+    project: str
+    person: str
+    is_private: bool
+    state: str
+    error_code: str | None
+    started_at_s: float
+    updated_at_s: float
+    kept_until_s: float | None
+    children: list[str]
+    steps_total: int
+    usage: dict[str, int]
+
+
+class TranscriptRow(TranscriptSummary):
+    readable: bool
+
+
+class TranscriptPage(TypedDict):
+    """`next` is the `before` of the following page, or None."""
+
+    transcripts: list[TranscriptRow]
+    next: str | None
+    damaged: list[str]
+
+
+class StepView(TypedDict):
+    number: int
+    kind: str
+    name: str
+    agent: str
+    address: str
+    capability: str
+    key: str
+    attempt: int
+    tries: int
+    started_at_s: float
+    ended_at_s: float | None
+    state: str
+    dropped: bool
+    request: Any
+    continues: dict[str, int] | None
+    result: Any
+    is_stream: bool
+    error: dict[str, Any] | None
+    usage: dict[str, int] | None
+    labels: list[str]
+    approvals: list[dict[str, Any]]
+
+
+class TranscriptView(TranscriptSummary):
+    version: int
+    arguments: Any
+    result: Any
+    error: dict[str, Any] | None
+    attempts: list[dict[str, Any]]
+    steps: list[StepView]
