@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field
 
 from aip.actors.bank.sales import DEPTH, PriceTooHigh
-from aip.actors.clients.client_cell import buy, price_of
+from aip.actors.clients.bank import BankClient, Order
 from aip.actors.ipc.peers import Peers
 from aip.actors.records.running import find, sockets_of
 
@@ -53,11 +53,11 @@ class Offer(Agent):
     async def on_start(self, ctx: Context) -> None:
         record = find(Home.find())
         assert record is not None  # This process is a part of it.
-        self._peers = Peers(sockets_of(record))
+        self._bank = BankClient(Peers(sockets_of(record)))
         self._bids: dict[bytes, int] = {}  # By the work.
 
     async def on_stop(self, ctx: Context) -> None:
-        self._peers.close()
+        self._bank.peers.close()
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         """The answer of the agent that is sold. It has one capability, whatever the plan calls it, except `bid`."""
@@ -68,17 +68,17 @@ class Offer(Agent):
         )
         async with ctx.reserve(usd_micro=most) as held:
             held.settle(usd_micro=0)  # A call that fails costs nothing.
-            sold = await buy(
-                self._peers,
-                self.config.offer,
-                _buyer(ctx),
-                f"{ctx.agent} {ctx.idempotency_key}",
-                ctx.remaining_s,
+            order = Order(
+                offer=self.config.offer,
+                buyer=_buyer(ctx),
+                key=f"{ctx.agent} {ctx.idempotency_key}",
+                timeout_s=ctx.remaining_s,
                 arguments=arguments,
                 by=ctx.principal.id,
                 price_max=most,
                 depth=int(ctx.labels.get(DEPTH, "0")),
             )
+            sold = await self._bank.purchase(order)
             held.settle(usd_micro=sold["usd_micro"])
         return sold["answer"]
 
@@ -87,7 +87,7 @@ class Offer(Agent):
         most = asked.get("max_price")
         if not isinstance(most, dict) or USD_MICRO not in most:
             raise InvalidPayload("an offer has a price in dollars", hint="write max_price: {usd: 0.01}")
-        price = await price_of(self._peers, self.config.offer, _buyer(ctx))
+        price = await self._bank.quote(self.config.offer, _buyer(ctx))
         limit = int(self.config.price_max.scaleb(6))
         if price > limit:
             raise PriceTooHigh(f"{self.config.offer} costs {dollars(price)}, more than {dollars(limit)}")

@@ -36,16 +36,20 @@ from aip.projects.project import ANYONE
 from aip.protocols.x402.errors import FacilitatorFailed, PaymentNeeded, SettlementInDoubt
 from aip.protocols.x402.payment import Outcome, Payment, State
 from aip.protocols.x402.settings import NAME, FacilitatorSettings
+from aip.results.bank import Doubt, Sold
 from aip.runtime.backoff import Backoff
 from aip.settings.file import FILE
 
+from ..base.process import Process
+from ..clients.bank import BankClient
+from ..ipc.request import handles
 from ..records.live_settings import LiveSettings
+from .books import StoredBooks
+from .sales import Sales
 
 if TYPE_CHECKING:
     from aip.protocols.x402.facilitator import Facilitator
 
-    from .process import Bank
-    from .sales import Sales
 
 ACCOUNT = "outside:x402"
 SETTLE_S = 30.0  # A payment must be good for so long after the call.
@@ -63,8 +67,9 @@ class _Asked(msgspec.Struct, frozen=True):
 
 
 class PaidCalls:
-    def __init__(self, bank: Bank, sales: Sales) -> None:
+    def __init__(self, bank: Process, books: StoredBooks, sales: Sales) -> None:
         self._bank = bank
+        self._books = books
         self._sales = sales
         self._facilitators: dict[str, Facilitator] = {}  # By URL.
         self._vault = Vault(partial(secret.resolve, home=bank.site.home), bank.clock)
@@ -87,7 +92,7 @@ class PaidCalls:
         payment: Mapping[str, Any],
         facilitator: str,
         timeout_s: float = 60.0,
-    ) -> dict[str, Any]:
+    ) -> Sold:
         """Call what `offer` (PROJECT/NAME) sells to anyone: the answer, what it cost, the transaction, and the sale for `sent`.
 
         `buyer` and `key` are the payer and the id of the `payment`, which fits the terms that the gateway has named. Raises
@@ -115,9 +120,9 @@ class PaidCalls:
         facilitator: str,
         arguments: Mapping[str, Any],
         timeout_s: float,
-    ) -> dict[str, Any]:
+    ) -> Sold:
         seller, sold = self._sales.projects.page().offer(offer, ANYONE)
-        bank, books, id = self._bank, self._bank.books, self._sales.attempt(base)
+        bank, books, id = self._bank, self._books, self._sales.attempt(base)
         if (answered := self._answered.get(id)) is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(answered.wait(), SENT_WITHIN_S)
@@ -132,7 +137,7 @@ class PaidCalls:
             await self._facilitator(facilitator).verify(payment.request, payment.payer)
             now = bank.clock()
             account, until = account_of(seller.name), now + timeout_s + SETTLE_S
-            bank.write(books.hold(Entry(id, now, ACCOUNT, account, sold.usd_micro, offer, until=until)))
+            books.write(books.hold(Entry(id, now, ACCOUNT, account, sold.usd_micro, offer, until=until)))
             try:
                 asked = Settlement(
                     id, now, facilitator, payment.request, offer, payment.payer, payment.network, call
@@ -140,9 +145,9 @@ class PaidCalls:
                 settlement = books.settle(asked)
                 answer = await self._sales.call(offer, seller, sold, buyer, arguments, timeout_s, payment.id)
             except BaseException:
-                bank.write(books.void(id, bank.clock()))
+                books.write(books.void(id, bank.clock()))
                 raise
-            bank.write(settlement)
+            books.write(settlement)
             await self._settled(id, is_first=True)
         else:
             if before.call != call:
@@ -154,10 +159,10 @@ class PaidCalls:
         transaction = self._asked.get(id, _Asked()).word
         return {"answer": answer, "usd_micro": payment.usd_micro, "transaction": transaction, "sale": id}
 
-    def sent(self, sale: str) -> None:
-        """Close a sale whose payer has his answer."""
+    @handles(BankClient.sent)
+    async def _sent(self, sale: str) -> None:
         # The answer does not wait for this record: after a crash at this moment the payer can fetch his answer again.
-        self._bank.write(self._bank.books.close(sale))
+        self._books.write(self._books.close(sale))
         if (answered := self._answered.pop(sale, None)) is not None:
             answered.set()
 
@@ -193,10 +198,10 @@ class PaidCalls:
         return task
 
     async def _ask(self, id: str, *, is_first: bool) -> Outcome:
-        bank, books = self._bank, self._bank.books
+        bank, books = self._bank, self._books
         one, held = books.settlements[id], books.held[id]
         facilitator = self._facilitator(one.url)
-        await bank.journal.durable()  # Whatever dies now: it is known that somebody may have paid.
+        await books.journal.durable()  # Whatever dies now: it is known that somebody may have paid.
         outcome = await facilitator.settle(one.request, one.payer, one.network)
         if is_first and outcome.state is State.UNKNOWN:
             is_first = False  # Asked once more, as the official server does: it may be a matter of seconds.
@@ -204,12 +209,11 @@ class PaidCalls:
         now = bank.clock()
         if outcome.state is State.PAID:
             self._asked[id] = _Asked(outcome.word)
-            bank.write(books.post(id, held.usd_micro, now))
-            await bank.journal.durable()
+            await books.commit(books.post(id, held.usd_micro, now))
             detail = {"buyer": one.payer, "usd_micro": held.usd_micro, "transaction": outcome.word, "id": id}
             bank.feed.note("bank.sale", one.purpose, detail)
         elif is_first:
-            bank.write([*books.void(id, now), *books.close(id)])
+            books.write([*books.void(id, now), *books.close(id)])
         else:
             failures = self._asked.get(id, _Asked()).failures + 1
             self._asked[id] = _Asked(outcome.word, failures, now + AGAIN.pause_s(failures, bank.rng))
@@ -218,7 +222,7 @@ class PaidCalls:
 
     def ask_again(self) -> None:
         """Ask for settlements in doubt whose time has come."""
-        now, books = self._bank.clock(), self._bank.books
+        now, books = self._bank.clock(), self._books
         for known in (self._asked, self._answered):
             for id in known.keys() - books.settlements.keys():
                 del known[id]
@@ -227,14 +231,14 @@ class PaidCalls:
             self._settle(id)
 
     def _in_doubt(self) -> list[str]:
-        books = self._bank.books
+        books = self._books
         return [
             id for id in books.settlements if id in books.held and id.partition(".")[0] not in self._in_use
         ]
 
-    def doubts(self) -> list[dict[str, Any]]:
-        """The settlements in doubt, the oldest first."""
-        books = self._bank.books
+    @handles(BankClient.doubts)
+    async def _doubts(self) -> list[Doubt]:
+        books = self._books
         return [
             {
                 "id": id,
@@ -247,16 +251,17 @@ class PaidCalls:
             for id in self._in_doubt()
         ]
 
-    async def decide(self, id: str, is_paid: bool, by: str) -> None:
-        """End a doubt, as the platform's owner has found out."""
-        bank, books = self._bank, self._bank.books
+    @handles(BankClient.decide)
+    async def _decide(self, id: str, is_paid: bool, by: str) -> None:
+        bank, books = self._bank, self._books
         if id not in self._in_doubt():
             raise NotFound(f"no settlement {id[:80]!r} is in doubt", hint="see `aip bank doubts`")
         if id in self._settling:
             raise UsageError(f"{id} is being asked for at this moment", hint="try again in a minute")
         now, one, usd_micro = bank.clock(), books.settlements[id], books.held[id].usd_micro
-        bank.write(books.post(id, usd_micro, now) if is_paid else [*books.void(id, now), *books.close(id)])
-        await bank.journal.durable()
+        await books.commit(
+            books.post(id, usd_micro, now) if is_paid else [*books.void(id, now), *books.close(id)]
+        )
         bank.feed.note(
             "bank.decided", one.purpose, {"id": id, "paid": is_paid, "usd_micro": usd_micro, "by": by}
         )

@@ -20,7 +20,7 @@ import os
 import time
 from collections.abc import Awaitable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -30,15 +30,18 @@ from aip.formats.amounts import dollars
 from aip.ids import CALLS, project_account
 from aip.projects import ProjectStore
 from aip.projects.project import Offer, Project
+from aip.results.bank import Sold
 from aip.runtime.credential import Claims
 
-from ..clients.client_cell import ClientCell, OnDemandCell
+from ..base.process import Process
+from ..clients.bank import BankClient
+from ..clients.client_cell import ASK_TIMEOUT_S, ClientCell, OnDemandCell
+from ..clients.registry import RegistryClient
 from ..ipc.platform_keys import credentials_of
+from ..ipc.request import handles
 from ..records.name_resolution import resolve_type
+from .books import StoredBooks
 from .stakes import PromiseBroken, Stakes
-
-if TYPE_CHECKING:
-    from .process import Bank
 
 TIMEOUT_S_MAX = 3_600.0  # As an attempt of a message.
 GRACE_S = 30.0  # Between the end of a call and that of its hold.
@@ -56,11 +59,12 @@ class PriceTooHigh(Refused):
 
 
 class Sales:
-    def __init__(self, bank: Bank) -> None:
+    def __init__(self, bank: Process, books: StoredBooks) -> None:
         self._bank = bank
+        self._books = books
         self.projects = ProjectStore(bank.site.home)
         self.cell = OnDemandCell(self._client)
-        self.stakes = Stakes(bank, self.projects)
+        self.stakes = Stakes(bank, books, self.projects)
         self._running: dict[str, asyncio.Task[Any] | None] = {}  # By buyer, offer and idempotency key.
         self._types: dict[tuple[str, str], tuple[str, float]] = {}  # By name and project, and until when.
 
@@ -74,7 +78,7 @@ class Sales:
         price_max: int | None = None,
         timeout_s: float = 60.0,
         depth: int = 0,
-    ) -> dict[str, Any]:
+    ) -> Sold:
         """Call what `offer` (PROJECT/NAME) sells, for the project `buyer`: the answer, and what it cost.
 
         `by` is the person on whose behalf it is bought, `depth` the number of sales from which this one follows.
@@ -90,20 +94,19 @@ class Sales:
         id, is_paid = self._payment(name)
         if is_paid:  # Its answer is fetched again, which breaks no promise.
             sold = msgspec.structs.replace(sold, stake=0)
-        books, now, account = self._bank.books, self._bank.clock(), account_of(buyer)
+        books, now, account = self._books, self._bank.clock(), account_of(buyer)
         pays, stake = sold.usd_micro > 0 and not is_paid, None
         if pays:
             until = now + timeout_s + GRACE_S
             price = Entry(id, now, account, account_of(seller.name), sold.usd_micro, offer, until)
             stake = self.stakes.back(offer, sold, buyer, id, until) if sold.stake else None
-            self._bank.write([*books.hold(price), *(books.hold(stake) if stake else ())])
+            books.write([*books.hold(price), *(books.hold(stake) if stake else ())])
 
         def end(paid: int, lost: int = 0) -> None:
             """Pay the price or free it, and so with the stake."""
             if pays:
                 now = self._bank.clock()
-                ended = [*books.post(id, paid, now), *(books.post(stake.id, lost, now) if stake else ())]
-                self._bank.write(ended)
+                books.write([*books.post(id, paid, now), *(books.post(stake.id, lost, now) if stake else ())])
 
         try:
             answer = await self.call(offer, seller, sold, account, arguments, timeout_s, key, depth, name)
@@ -117,36 +120,36 @@ class Sales:
             raise
         if pays:
             end(sold.usd_micro)
-            await self._bank.journal.durable()
+            await self._books.journal.durable()
             self._bank.feed.note(
                 "bank.sale", offer, {"buyer": buyer, "usd_micro": sold.usd_micro, "by": by, "id": id}
             )
         return {"answer": answer, "usd_micro": 0 if is_paid else sold.usd_micro}
 
-    def quote(self, offer: str, buyer: str) -> int:
-        """The price of an offer for a project, in micro-dollars. Raises `NotFound`, `OfferClosed`."""
+    @handles(BankClient.quote)
+    async def _quote(self, offer: str, buyer: str) -> int:
         _, sold = self.projects.page().offer(offer, buyer)
         self.stakes.check(offer, sold)
         return sold.usd_micro
 
-    def give_up(self, offer: str, buyer: str, key: str) -> None:
-        """End a sale whose buyer no longer waits."""
+    @handles(BankClient.give_up)
+    async def _give_up(self, offer: str, buyer: str, key: str) -> None:
         if running := self._running.get(_name(buyer, offer, key)):
             running.cancel()
 
     def _payment(self, base: str) -> tuple[str, bool]:
         """The id of the payment for a call, and whether it has been paid."""
         id = self.attempt(base)
-        if id in self._bank.books.held or base in self._running:
+        if id in self._books.held or base in self._running:
             raise PlatformUnavailable(
                 "a call with this idempotency key is in progress", hint="wait for its answer"
             )
-        return id, bool(self._bank.books.paid(id))
+        return id, bool(self._books.paid(id))
 
     def attempt(self, base: str) -> str:
         """The id of the newest payment for a call. A call that failed is paid under a new one."""
         for attempt in range(1, ATTEMPTS_MAX + 1):
-            if self._bank.books.paid(id := f"{base}.{attempt}") != 0:
+            if self._books.paid(id := f"{base}.{attempt}") != 0:
                 return id
         raise UsageError(f"{ATTEMPTS_MAX} calls with this idempotency key have failed", hint="use a new one")
 
@@ -172,7 +175,7 @@ class Sales:
         self._running[name] = asyncio.current_task()
         try:
             async with self.cell as cell:
-                address = f"{await self._newest(cell, sold.agent, tenant)}/{own}"
+                address = f"{await self._newest(sold.agent, tenant)}/{own}"
 
                 def call(timeout_s: float) -> Awaitable[Any]:
                     return cell.call(
@@ -189,15 +192,15 @@ class Sales:
 
                 if not sold.stake:
                     return await call(timeout_s)
-                return await self.stakes.judged(cell, offer, sold, buyer, address, arguments, timeout_s, call)
+                return await self.stakes.judged(offer, sold, buyer, address, arguments, timeout_s, call)
         finally:
             del self._running[name]
 
-    async def _newest(self, cell: ClientCell, name: str, tenant: str) -> str:
+    async def _newest(self, name: str, tenant: str) -> str:
         """The newest type of this name."""
         known, until = self._types.get((name, tenant), ("", 0.0))
         if time.monotonic() > until:
-            types = msgspec.msgpack.decode(await cell.ask("registry", "types"))
+            types = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).types()
             known = resolve_type(name, types, tenant)
             if len(self._types) >= TYPES_MAX:
                 self._types.clear()

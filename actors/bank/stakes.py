@@ -21,7 +21,7 @@ import hashlib
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -32,22 +32,19 @@ from aip.formats.amounts import dollars
 from aip.formats.json_schema import UntrustedSchema
 from aip.identity.reputation import Beta, Evidence, Factor
 from aip.ids import new_id, type_of
-from aip.projects.project import PENALTY_TIMES
+from aip.projects import ProjectStore
+from aip.projects.project import PENALTY_TIMES, Offer
 from aip.runtime import codec
 
-from ..records.deployed_types import TypeRecord
-
-if TYPE_CHECKING:
-    from aip.projects import ProjectStore
-    from aip.projects.project import Offer
-
-    from ..clients.client_cell import ClientCell
-    from .process import Bank
+from ..base.process import Process
+from ..clients.bank import BankClient
+from ..clients.client_cell import ASK_TIMEOUT_S
+from ..clients.registry import RegistryClient
+from ..ipc.request import handles
+from .books import StoredBooks
 
 KEPT_MAX = 10_000  # Buyers and offers whose good answers are counted.
 LATE, INVALID = "late", "schema"
-
-_types = msgspec.msgpack.Decoder(list[TypeRecord])
 
 
 class OfferClosed(Refused):
@@ -65,48 +62,46 @@ class PromiseBroken(AIPError):
 
 
 class Stakes:
-    def __init__(self, bank: Bank, projects: ProjectStore) -> None:
+    def __init__(self, bank: Process, books: StoredBooks, projects: ProjectStore) -> None:
         self._bank = bank
+        self._books = books
         self._projects = projects
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         # By type and capability. What a type has declared never changes.
         self._schemas: dict[tuple[str, str], UntrustedSchema] = {}
         self._kept: Counter[tuple[str, str]] = Counter()  # Good answers since the last bad one.
 
-    async def deposit(self, offer: str, usd_micro: int, by: str) -> None:
-        """Bring the stake of an offer to this amount, from or to the account of its project. Raises `NoFunds`."""
+    @handles(BankClient.stake)
+    async def _stake(self, offer: str, usd_micro: int, by: str) -> None:
         bank, now = self._bank, self._bank.clock()
         stake, project = stake_of(offer), account_of(offer.partition("/")[0])
-        missing = usd_micro - bank.books.balance(stake).usd_micro
+        missing = usd_micro - self._books.balance(stake).usd_micro
         if missing:
             payer, payee = (project, stake) if missing > 0 else (stake, project)
             entry = Entry(new_id("b", now, bank.rng), now, payer, payee, abs(missing), f"{offer} stake")
-            bank.write(bank.books.transfer(entry))
-            await bank.journal.durable()
+            await self._books.commit(self._books.transfer(entry))
             bank.feed.note("bank.stake", offer, {"usd_micro": usd_micro, "by": by})
 
     def return_withdrawn(self) -> None:
         """Pay back what backs no offer any more."""
-        bank, now, offers = self._bank, self._bank.clock(), self._projects.page()
-        for stake in bank.books.stakes():
+        books, now, offers = self._books, self._bank.clock(), self._projects.page()
+        for stake in books.stakes():
             offer, free = stake.account.partition(":")[2], stake.usd_micro - stake.held
             seller, _, name = offer.partition("/")
             known = offers.project(seller).offers.get(name) if seller in offers.projects else None
             if free and (known is None or not known.stake):
-                id, project = new_id("b", now, bank.rng), account_of(seller)
-                bank.write(
-                    bank.books.transfer(Entry(id, now, stake.account, project, free, f"{offer} stake"))
-                )
+                id, project = new_id("b", now, self._bank.rng), account_of(seller)
+                books.write(books.transfer(Entry(id, now, stake.account, project, free, f"{offer} stake")))
 
     def check(self, offer: str, sold: Offer) -> None:
         """Raise `OfferClosed` if the stake does not back another call."""
-        stake, usd_micro = self._bank.books.balance(stake_of(offer)), PENALTY_TIMES * sold.usd_micro
+        stake, usd_micro = self._books.balance(stake_of(offer)), PENALTY_TIMES * sold.usd_micro
         if sold.stake and stake.usd_micro - stake.held < usd_micro:
             raise OfferClosed(f"the stake of {offer} has less than the {dollars(usd_micro)} that back a call")
 
     def back(self, offer: str, sold: Offer, buyer: str, payment: str, until: float) -> Entry | None:
         """The part of the stake that is to be held for a call; None for a sale that was compensated. Raises `OfferClosed`."""
-        books, now = self._bank.books, self._bank.clock()
+        books, now = self._books, self._bank.clock()
         sale, _, attempt = payment.rpartition(".")
         if any(books.paid(f"{sale}.{number} stake") for number in range(1, int(attempt))):
             return None
@@ -116,7 +111,6 @@ class Stakes:
 
     async def judged(
         self,
-        cell: ClientCell,
         offer: str,
         sold: Offer,
         buyer: str,
@@ -134,7 +128,7 @@ class Stakes:
         except TimeoutError:
             raise DeadlineExceeded(f"earlier calls of {buyer} to {offer} took too long") from None
         try:
-            schema = await self._schema(cell, address.partition("/")[0], sold.capability)
+            schema = await self._schema(address.partition("/")[0], sold.capability)
             began, left_s = time.monotonic(), until - time.monotonic()
             proof = {"agent": address, "arguments_sha256": _sha256(arguments)}
             try:
@@ -163,23 +157,22 @@ class Stakes:
     ) -> None:
         """Record a broken promise, whose compensation the books have."""
         bank = self._bank
-        await bank.journal.durable()
+        await self._books.journal.durable()
         detail = {"buyer": buyer, "by": by, "id": payment, "usd_micro": usd_micro, **broken.details}
         await bank.feed.record("bank.promise_broken", offer, detail)
         factor = Factor.RESPONSIVENESS if broken.details["reason"] == LATE else Factor.QUALITY
         account = account_of(buyer)
         marks = {type_of(broken.details["agent"]): {factor: Beta(self._kept.pop((offer, account), 0), 1.0)}}
-        evidence = Evidence(payment, account, bank.clock(), marks)
-        report = msgspec.msgpack.encode({"evidence": evidence})
-        await bank.peers.request_with_retry("registry", "report", report)
+        await RegistryClient(bank.peers).report(Evidence(payment, account, bank.clock(), marks))
         broken.details["usd_micro"] = usd_micro
         paid = f", and the seller has paid {dollars(usd_micro)}" if usd_micro else ""
         broken.hint = f"it costs nothing{paid}"
 
-    async def _schema(self, cell: ClientCell, kind: str, capability: str) -> UntrustedSchema:
+    async def _schema(self, kind: str, capability: str) -> UntrustedSchema:
         """The schema that a type has declared for its answers."""
         if (kind, capability) not in self._schemas:
-            types = {one.name: one.manifest for one in _types.decode(await cell.ask("registry", "manifests"))}
+            declared = await RegistryClient(self._bank.peers, timeout_s=ASK_TIMEOUT_S).manifests()
+            types = {one.name: one.manifest for one in declared}
             known = types.get(kind, {}).get("capabilities", {}).get(capability, {})
             if len(self._schemas) >= KEPT_MAX:
                 self._schemas.clear()

@@ -4,23 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from typing import TypeVar
 
-import msgspec
-
-from aip.errors import AIPError, ErrorRecord, NoMajority, from_record
+from aip.errors import AIPError, NoMajority, from_record
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
 
-from ..ipc.peers import REPLICATOR, Peers
+from ..ipc.peers import Peers
 from ..records.platform import PlatformRecord
 from ..records.running import find, sockets_of
+from .audit import AuditClient
+from .consensus import ReplicatorClient
 
 MAJORITY_WITHIN_S = 60.0  # Without any progress.
 LOOK_EVERY_S = 2.0
 END_WITHIN_S = 5.0
+
+T = TypeVar("T")
+
+
+def blocking(
+    platform: PlatformRecord, send: Callable[[Peers], Awaitable[T]], within_s: float | None = None
+) -> T:
+    """Wait for requests to a platform, in a thread of their own: the caller's may have an event loop."""
+
+    async def run() -> T:
+        with closing(Peers(sockets_of(platform))) as peers:
+            return await asyncio.wait_for(send(peers), within_s)
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, run()).result()
 
 
 def await_majority(
@@ -29,43 +45,33 @@ def await_majority(
     """Wait until a majority has all files, if a platform with replicas runs. Raises `NoMajority`, or the replicator's error."""
     platform = find(home) if home.is_replicated else None
     if platform is not None:
-        with ThreadPoolExecutor(1) as thread:  # The caller's thread may have an event loop.
-            thread.submit(asyncio.run, _flush(platform, patience_s, on_progress)).result()
+        blocking(platform, lambda peers: _flush(peers, patience_s, on_progress))
 
 
-async def _flush(platform: PlatformRecord, patience_s: float, on_progress: Callable[[str], None]) -> None:
-    peers = Peers(sockets_of(platform))
+async def _flush(peers: Peers, patience_s: float, on_progress: Callable[[str], None]) -> None:
     flushed = asyncio.ensure_future(peers.flush_replicas())
     deadline, sent_mib = time.monotonic() + patience_s, 0
     try:
         while not (await asyncio.wait([flushed], timeout=LOOK_EVERY_S))[0]:
             with suppress(NotSent, CellLost, TimeoutError):
-                answer = await asyncio.wait_for(peers.request(REPLICATOR, "progress"), LOOK_EVERY_S)
-                progress = msgspec.msgpack.decode(answer)
-                if progress["error"] is not None:
-                    raise from_record(msgspec.convert(progress["error"], ErrorRecord))
-                if progress["sent_bytes"] >> 20 > sent_mib:
-                    deadline, sent_mib = time.monotonic() + patience_s, progress["sent_bytes"] >> 20
+                progress = await asyncio.wait_for(ReplicatorClient(peers).progress.once(), LOOK_EVERY_S)
+                if progress.error is not None:
+                    raise from_record(progress.error)
+                if progress.sent_bytes >> 20 > sent_mib:
+                    deadline, sent_mib = time.monotonic() + patience_s, progress.sent_bytes >> 20
                     on_progress(f"the replicas have received {sent_mib} MiB")
             if time.monotonic() > deadline:
                 raise NoMajority(f"no majority of the replicas has answered within {patience_s:g} s")
     finally:
         flushed.cancel()
-        peers.close()
 
 
 def is_confirmed(home: Home, within_s: float) -> bool:
     """Whether a majority has all files after at most this long. False while no platform runs."""
-
-    async def flush(platform: PlatformRecord) -> None:
-        with closing(Peers(sockets_of(platform))) as peers:
-            await asyncio.wait_for(peers.request(REPLICATOR, "flush"), within_s)
-
     if (platform := find(home)) is None:
         return False
     try:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(asyncio.run, flush(platform)).result()
+        blocking(platform, lambda peers: ReplicatorClient(peers).flush.once(), within_s)
     except (AIPError, NotSent, CellLost, OSError):
         return False
     return True
@@ -74,14 +80,11 @@ def is_confirmed(home: Home, within_s: float) -> bool:
 def send_rest(platform: PlatformRecord, on_progress: Callable[[str], None]) -> None:
     """Have the audit log signed and the last changes replicated, before a platform ends."""
 
-    async def send() -> None:
-        with closing(Peers(sockets_of(platform))) as peers:
-            async with asyncio.timeout(END_WITHIN_S):
-                await peers.request("audit", "checkpoint")
-                await peers.request(REPLICATOR, "flush")
+    async def send(peers: Peers) -> None:
+        await AuditClient(peers).checkpoint.once()
+        await ReplicatorClient(peers).flush.once()
 
     try:
-        with ThreadPoolExecutor(1) as thread:
-            thread.submit(asyncio.run, send()).result()
+        blocking(platform, send, END_WITHIN_S)
     except (AIPError, NotSent, CellLost, TimeoutError):
         on_progress("the replicas may lack the last changes: they get them at the next start")

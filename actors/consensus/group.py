@@ -14,9 +14,6 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any
-
-import msgspec
 
 from aip.consensus import repair
 from aip.consensus.client import reports_of, request_to
@@ -24,12 +21,15 @@ from aip.consensus.members import Step
 from aip.consensus.requests import UNANSWERED, Change, Ended, MemberReport, Transfer, member_id, member_name
 from aip.consensus.settings import ConsensusSettings, group_of, settings_of
 from aip.errors import AIPError, ErrorRecord, NoMajority, NotFound, PlatformUnavailable, UsageError, to_record
+from aip.results.platform import ConsensusStatus, ConsensusSummary, MemberRow
 from aip.runtime.supervision import ChildSpec, ChildState, Restart
 from aip.settings.file import SettingsInvalid
 from aip.telemetry.metrics import Measure
 
 from ..base.process import Process
 from ..base.supervisor import Branch, Child
+from ..clients.consensus import ReplicatorClient
+from ..clients.kill import KillClient
 from ..ipc.paths import CONTROL
 from ..ipc.peers import REPLICATOR
 from ..ipc.platform_keys import platform_key
@@ -65,9 +65,8 @@ class ConsensusGroup:
             self._replace_after_s = ConsensusSettings().replace_after_s
         self._folders = MemberFolders(root.site.root, record.folder)
         self._transport = MemberTransport(group_key(platform_key(home), record.group), root.peers)
-        self._found: dict[
-            str, set[int] | None
-        ] = {}  # By node, the members with a folder there. None: being listed.
+        # By node, the members with a folder there. None: being listed.
+        self._found: dict[str, set[int] | None] = {}
         self._places: dict[int, str] = {}  # By member, the node of its process.
         self._reports: dict[int, MemberReport] = {}
         self._newest: MemberReport | None = None
@@ -202,8 +201,8 @@ class ConsensusGroup:
         elif time.monotonic() < self._starting_until:
             return
         with suppress(AIPError, *UNANSWERED):  # The kill switch is being restarted.
-            event = msgspec.msgpack.encode({"kind": "quorum", "held": held})
-            await asyncio.wait_for(self._root.peers.request("kill", "observe", event), LOOK_EVERY_S)
+            observe = KillClient(self._root.peers).observe
+            await asyncio.wait_for(observe.once("quorum", held=held), LOOK_EVERY_S)
 
     @property
     def holds(self) -> bool:
@@ -263,18 +262,22 @@ class ConsensusGroup:
 
     # Requests of people
 
-    async def status(self) -> dict[str, Any]:
+    async def status(self) -> ConsensusStatus:
         await self._hear_members()
-        problem, sent = self._problem, {}
+        problem, sent = self._problem, None
         with suppress(AIPError, *UNANSWERED):  # It is being restarted, or reads many files.
-            answer = await asyncio.wait_for(self._root.peers.request(REPLICATOR, "progress"), LOOK_EVERY_S)
-            sent = msgspec.msgpack.decode(answer)
-        error = msgspec.convert(sent.pop("error", None), ErrorRecord | None)
-        if error is not None:
-            problem = _text(error)
-        return {**self.summary(), **sent, "holds": self.holds and error is None, "problem": problem}
+            sent = await asyncio.wait_for(ReplicatorClient(self._root.peers).progress.once(), LOOK_EVERY_S)
+        if sent is None:
+            return {**self.summary(), "problem": problem}
+        return {
+            **self.summary(),
+            "batches": sent.batches,
+            "sent_bytes": sent.sent_bytes,
+            "holds": self.holds and sent.error is None,
+            "problem": problem if sent.error is None else _text(sent.error),
+        }
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self) -> ConsensusSummary:
         """The state at the last look."""
         voters = max(repair.VOTERS_MIN, len(self._newest.members.voters) if self._newest else 0)
         return {
@@ -286,7 +289,7 @@ class ConsensusGroup:
             "next": self._next_step(),
         }
 
-    def _row(self, id: int, node: str) -> dict[str, Any]:
+    def _row(self, id: int, node: str) -> MemberRow:
         report, leader = self._reports.get(id), repair.leader_of(self._reports)
         is_learner = self._newest is not None and id in self._newest.members.learners
         return {
@@ -324,7 +327,6 @@ class ConsensusGroup:
         return leader, member_id(member)
 
     async def replace(self, member: str) -> None:
-        """Have a new member take the place of this one, which stays until the new one has caught up."""
         _, id = await self._leader_and_voter(member or "?")
         if id not in self._to_replace and not self._spare_nodes([id]):
             raise UsageError(f"no node is free to take the place of {member}", hint="add a node first")
@@ -332,7 +334,6 @@ class ConsensusGroup:
         self._has_news.set()
 
     async def transfer(self, member: str = "") -> str:
-        """Have a member lead; without a name, the follower that is furthest. Returns its name."""
         leader, id = await self._leader_and_voter(member)
         followers = [one for one in leader.members.voters if one in self._reports and one != leader.id]
         id = id or max(followers, key=leader.matched.__getitem__, default=leader.id)

@@ -32,18 +32,16 @@ from aip.runtime.disk import DiskStorage
 from aip.runtime.ports import CellLost, NotSent
 
 from ..base.process import Process, log_as_json
+from ..clients.consensus import MemberClient
 from ..ipc.link import Endpoint
 from ..ipc.paths import NodePaths
 from ..ipc.peers import NAMESPACE, Peers
 from ..nodes.admission import JoiningNode, signed_data
 from .folders import MemberFolders
 
-ANSWER, ERROR = (
-    b"\0",
-    b"\1",
-)  # The first byte of an answer. Ray passes bytes as they are, and pickles all else.
+# The first byte of an answer. Ray passes bytes as they are, and pickles all else.
+ANSWER, ERROR = b"\0", b"\1"
 MAC_BYTES = 32
-EXCHANGE = "exchange"
 
 
 def group_key(platform_key: bytes, group: str) -> bytes:
@@ -87,17 +85,12 @@ class MemberProcess(Process):
             if member_name(store.id) != self.name:
                 raise PlatformUnavailable(f"{self._folder} is the folder of {member_name(store.id)}")
             # Two threads: an fsync of the log does not wait for those of a snapshot.
-            self._member = Member(
-                store,
-                MemberTransport(self._key),
-                self.rng,
-                ThreadPoolExecutor(2),
-                stopwatch=time.perf_counter,
-            )
+            threads, transport = ThreadPoolExecutor(2), MemberTransport(self._key)
+            self._member = Member(store, transport, self.rng, threads, stopwatch=time.perf_counter)
             self.task(self._run())
             self._opened = True
             if self.site.is_control:
-                self.endpoint = Endpoint({EXCHANGE: self.exchange})
+                self.endpoint = Endpoint(MemberClient.exchange.by(self.exchange))
                 await self.endpoint.open(Peers(Path(self.site.sockets)).socket(self.name))
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
 
@@ -138,7 +131,7 @@ class MemberTransport:
         request = _mac(self._key, name, payload) + payload
         if (peers := self._peers) is not None and (peers.is_connected(name) or peers.socket(name).exists()):
             try:
-                return _opened(await peers.request(name, EXCHANGE, request))
+                return _opened(await MemberClient(peers, name).exchange.once(request))
             except (NotSent, CellLost):
                 pass  # It has ended or moved, or its table is too large for a packet.
         if name in self._handles:

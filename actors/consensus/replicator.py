@@ -1,14 +1,9 @@
-"""The process of the replicator (`aip/consensus/replicator.py`). It reads files on its event loop, so it is no part of another.
-
-flush      answered when a majority has all that was written to the home before
-progress   the bytes that were sent, and the error that keeps it from its work
-"""
+"""The replicator's process (`aip/consensus/replicator.py`). It reads files on its event loop, so it is no part of another."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
 
 from aip.consensus.client import GroupClient
 from aip.consensus.file_table import Superseded
@@ -18,8 +13,10 @@ from aip.consensus.watcher import HomeWatcher
 from aip.errors import ErrorRecord, PlatformUnavailable, to_record
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process, rpc
+from ..base.process import Process
+from ..clients.consensus import Progress, ReplicatorClient
 from ..ipc.platform_keys import platform_key
+from ..ipc.request import handles
 from .member import MemberTransport, group_key, running_members
 
 AGAIN_S = 2.0
@@ -39,7 +36,6 @@ class ReplicatorProcess(Process):
         )
         self._replicator = Replicator(HomeWatcher(home.root), HomeTokens(home, record), group)
         self._error: ErrorRecord | None = None
-        self.methods.update(flush=self._flush, progress=rpc(self._progress))
         self.task(self._replicate())
 
     async def _replicate(self) -> None:
@@ -59,13 +55,13 @@ class ReplicatorProcess(Process):
         await self._replicator.flush()
         self._error = None
 
-    async def _flush(self, _: bytes) -> bytes:
+    @handles(ReplicatorClient.flush)
+    async def _flush(self) -> None:
         await self._replicator.flush()
-        return b""
 
-    async def _progress(self) -> dict[str, Any]:
-        sent = self._replicator
-        return {"batches": sent.batches, "sent_bytes": sent.sent_bytes, "error": self._error}
+    @handles(ReplicatorClient.progress)
+    async def _progress(self) -> Progress:
+        return Progress(self._replicator.batches, self._replicator.sent_bytes, self._error)
 
     def measures(self) -> Iterable[Measure]:
         return (Measure("aip_consensus_failing", float(self._error is not None)),)

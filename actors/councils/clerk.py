@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
@@ -20,15 +19,19 @@ from aip.council.store import CouncilStore
 from aip.errors import AIPError, Denied, NotFound
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import DEFAULT
+from aip.results.platform import CouncilView, DecisionView, ProcessTree, QuestionRow, ReplicaRow
 from aip.runtime.peer_identity import VISITOR
 from aip.runtime.supervision import ChildSpec
 from aip.stored_runs import last_view
 
-from ..base.process import Process, rpc
+from ..base.process import Process
 from ..base.supervisor import Branch, Child
-from ..clients.run import ask_run
+from ..clients.councils import replica_name
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import RunClient, run_process
+from ..ipc.request import handlers_of, handles
 from .client import CouncilClient
-from .replica import NO_ANSWER, CouncilReplica, check_sender, replica_name
+from .replica import NO_ANSWER, CouncilReplica, check_sender
 
 LOOK_EVERY_S = 5.0  # For gates that wait no more. A decision is delivered at once.
 RESTARTS_MAX = 10  # Of one replica in a minute.
@@ -43,12 +46,7 @@ class Clerk:
         self._settling: set[tuple[str, int]] = set()
         self._children: dict[str, Child] = {}
         self.supervisors: dict[str, Branch] = {}  # By the name of their replica.
-        root.methods.update(
-            council_ask=rpc(self._ask),
-            council_show=rpc(self._show),
-            council_vote=rpc(self._vote),
-            council_decision=rpc(self._decision),
-        )
+        root.methods |= handlers_of(self)
         for name in filter(self._store.was_used, self._store.names()):
             try:
                 self._client(name, "")
@@ -62,10 +60,10 @@ class Clerk:
         supervisor.add(self._children[replica])
         supervisor.begin()
 
-    def tree(self) -> list[dict[str, Any]]:
+    def tree(self) -> list[ProcessTree]:
         """The branch of all replicas in the platform's status, if there are any."""
         children = [child for supervisor in self.supervisors.values() for child in supervisor.tree()]
-        branch = {"name": "councils", "state": "running", "pid": None, "restarts": 0, "children": children}
+        branch = ProcessTree(name="councils", state="running", pid=None, restarts=0, children=children)
         return [branch] if children else []
 
     def _client(self, name: str, tenant: str) -> CouncilClient:
@@ -81,10 +79,10 @@ class Clerk:
 
     # Runs
 
-    async def _ask(self, council: str, question: dict[str, Any]) -> None:
-        asked = msgspec.convert(question, Question)
-        check_sender(f"run-{asked.run}")
-        await self._client(council, "" if asked.project == DEFAULT else asked.project).ask(asked)
+    @handles(OrchestratorClient.council_ask)
+    async def _ask(self, council: str, question: Question) -> None:
+        check_sender(run_process(question.run))
+        await self._client(council, "" if question.project == DEFAULT else question.project).ask(question)
 
     async def _keep(self, client: CouncilClient) -> None:
         while True:
@@ -105,7 +103,8 @@ class Clerk:
                 if not item.decision:
                     return
                 decision = await client.decision(item.number)
-                await ask_run(self._root.peers, item.question.run, "council_decided", encode(decision))
+                run = RunClient(self._root.peers, item.question.run, brings_back=True)
+                await run.council_decided(encode(decision))
             await client.close(item.number)
         except NO_ANSWER:
             return  # The run is restarting, queued or under a kill order. The next look tries again.
@@ -122,12 +121,13 @@ class Clerk:
         except NotFound:
             return False
         if view is None:
-            view = msgspec.msgpack.decode(await self._root.peers.request(f"run-{question.run}", "short"))
+            view = await RunClient(self._root.peers, question.run).short.once()
         return view["state"] not in ENDED and any(one["task"] == question.task for one in view["gates"])
 
     # People, at the command line or the gateway
 
-    async def _show(self, council: str, tenant: str = "") -> dict[str, Any]:
+    @handles(OrchestratorClient.council_show)
+    async def _show(self, council: str, tenant: str = "") -> CouncilView:
         check_sender(VISITOR.name)
         client = self._client(council, tenant)
         await client.read()
@@ -139,9 +139,10 @@ class Clerk:
             "questions": [_question_row(item) for item in client.agenda.items.values()],
         }
 
+    @handles(OrchestratorClient.council_vote)
     async def _vote(
-        self, council: str, number: int, member: str, vote: dict[str, Any], tenant: str = ""
-    ) -> dict[str, Any]:
+        self, council: str, number: int, member: str, vote: Vote, tenant: str = ""
+    ) -> QuestionRow:
         check_sender(VISITOR.name)
         client = self._client(council, tenant)
         if member not in client.council.projects:
@@ -150,17 +151,19 @@ class Clerk:
         await client.read()
         if (item := client.item(number)).state == "open":
             await self._settle(client, item)  # Its gate may have ended since the last look.
-        await client.vote(number, member, msgspec.convert(vote, Vote))
+        await client.vote(number, member, vote)
         if (item := client.item(number)).decision and not item.is_closed:
             self._root.task(self._settle(client, item))
         return _question_row(item)
 
-    async def _decision(self, council: str, number: int, tenant: str = "") -> Any:
+    @handles(OrchestratorClient.council_decision)
+    async def _decision(self, council: str, number: int, tenant: str = "") -> DecisionView:
         check_sender(VISITOR.name)
-        return msgspec.to_builtins(await self._client(council, tenant).decision(number))
+        shown: DecisionView = msgspec.to_builtins(await self._client(council, tenant).decision(number))
+        return shown
 
 
-def _replica_row(client: CouncilClient, member: str) -> dict[str, Any]:
+def _replica_row(client: CouncilClient, member: str) -> ReplicaRow:
     at = client.positions.get(member)
     if at is None:
         return {"member": member, "role": "silent", "view": None, "executed": None}
@@ -168,10 +171,14 @@ def _replica_row(client: CouncilClient, member: str) -> dict[str, Any]:
     return {"member": member, "role": role, "view": at.view, "executed": at.executed}
 
 
-def _question_row(item: Item) -> dict[str, Any]:
+def _question_row(item: Item) -> QuestionRow:
     return {
         "number": item.number,
         "state": item.state,
-        **msgspec.structs.asdict(item.question),
+        "project": item.question.project,
+        "run": item.question.run,
+        "task": item.question.task,
+        "generation": item.question.generation,
+        "text": item.question.text,
         "votes": item.votes,
     }

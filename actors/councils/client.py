@@ -6,17 +6,20 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
 
 from aip.council.agenda import OPEN_MAX, Agenda, Item, Question, Vote
-from aip.council.messages import Kind, Signer, decode, digest_of, encode
+from aip.council.messages import Kind, NotProven, Signer, decode, digest_of, encode
 from aip.council.proofs import Decision, Outcome
 from aip.errors import Denied, NotFound, PlatformUnavailable, UsageError
 from aip.runtime.backoff import Backoff
 
+from ..clients.councils import Position, ReplicaClient, replica_name
 from ..ipc.peers import Peers
-from .replica import NO_ANSWER, Position, replica_name
+from .replica import NO_ANSWER, Frame
 
 ANSWER_S = 1.0  # A replica that takes longer is left out of this round.
 AGREED_WITHIN_S = 25.0  # The start of the replicas, and two view changes.
@@ -78,7 +81,7 @@ class CouncilClient:
                 return
             item.check_open()
             try:
-                await self._request(member, "vote", type(None), number=number, vote=vote)
+                await self._request(member, lambda replica: replica.vote.once(number, vote))
             except UsageError:
                 raise
             except NO_ANSWER:
@@ -93,7 +96,8 @@ class CouncilClient:
                 hint = f"see `aip council show {self.council.name} {number}`"
                 raise UsageError(f"question {number} has no decision: it is {item.state}", hint=hint)
             outcome = Outcome.of(item)
-            for member, signature in (await self._request_all("sign", bytes, number=number)).items():
+            signed = await self._request_all(lambda replica: replica.sign.once(number))
+            for member, signature in signed.items():
                 if outcome.is_signed(self.council, member, signature):
                     signatures[member] = signature
             if len(signatures) > self.council.faulty_max:
@@ -116,7 +120,7 @@ class CouncilClient:
         )
 
     async def _refresh(self) -> bool:
-        positions = self.positions = await self._request_all("position", Position)
+        positions = self.positions = await self._request_all(lambda replica: replica.position.once())
         counts = Counter((one.executed, one.digest) for one in positions.values())
         confirmed = [one for one, count in counts.items() if count > self.council.faulty_max]
         if not confirmed:
@@ -125,28 +129,29 @@ class CouncilClient:
         for member, position in positions.items():
             if executed > self._executed and position.digest == digest:
                 with contextlib.suppress(*NO_ANSWER):  # The next replica has it too.
-                    state = await self._request(member, "agenda", bytes)
+                    state = await self._request(member, lambda replica: replica.agenda.once())
                     if digest_of(state) == digest and executed > self._executed:
                         self.agenda, self._executed = decode(state, Agenda), executed
         return executed <= self._executed
 
     async def _submit(self, kind: Kind, number: int, body: bytes = b"") -> None:
-        await self._request_all("step", type(None), messages=[self._clerk.message(kind, 0, number, body)])
+        frame = encode(Frame([self._clerk.message(kind, 0, number, body)]))
+        await self._request_all(lambda replica: replica.step.once(frame))
 
-    async def _request(self, member: str, method: str, answer: type[T], **arguments: Any) -> T:
-        async with asyncio.timeout(ANSWER_S):
-            data = await self._peers.request(
-                replica_name(self.council.name, member), method, encode(arguments)
-            )
-        return decode(data, answer)
+    async def _request(self, member: str, send: Callable[[ReplicaClient], Awaitable[T]]) -> T:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                return await send(ReplicaClient(self._peers, replica_name(self.council.name, member)))
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            raise NotProven(f"malformed answer: {str(error)[:200]}") from None
 
-    async def _request_all(self, method: str, answer: type[T], **arguments: Any) -> dict[str, T]:
+    async def _request_all(self, send: Callable[[ReplicaClient], Awaitable[T]]) -> dict[str, T]:
         """The answers of the replicas that give one."""
         answers: dict[str, T] = {}
 
         async def request(member: str) -> None:
             with contextlib.suppress(*NO_ANSWER):
-                answers[member] = await self._request(member, method, answer, **arguments)
+                answers[member] = await self._request(member, send)
 
         await asyncio.gather(*map(request, self.council.projects))
         return answers

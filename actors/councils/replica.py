@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
 from aip.council.agenda import Vote
 from aip.council.log import FORM, Log
-from aip.council.messages import Kind, Message, NotProven, Number, decode, digest_of, encode
+from aip.council.messages import Kind, Message, NotProven, decode, digest_of, encode
 from aip.council.pbft import Replica
 from aip.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
@@ -25,10 +25,12 @@ from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 
-from ..base.process import Process, rpc
+from ..base.process import Process
+from ..clients.councils import Position, ReplicaClient, replica_name
+from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import NodePaths
+from ..ipc.request import handles
 
-ROOT = "orchestrator"
 TICK_S = 0.5
 QUEUED_MAX = 128  # Messages that wait for one replica. It asks for dropped ones by its status.
 SNAPSHOT_RECORDS = 1_000
@@ -37,16 +39,6 @@ NO_ANSWER = (AIPError, NotSent, CellLost, TimeoutError)
 
 class Frame(msgspec.Struct, frozen=True):
     messages: Annotated[list[Message], msgspec.Meta(max_length=QUEUED_MAX)]
-
-
-class Position(msgspec.Struct, frozen=True):
-    view: Number
-    executed: Number
-    digest: str  # Of the agenda.
-
-
-def replica_name(council: str, member: str) -> str:
-    return f"council-{council}.{member}"
 
 
 def check_sender(*allowed: str) -> None:
@@ -67,14 +59,10 @@ class CouncilReplica(Process):
         store = CouncilStore(self.site.home)
         council = store.council(self._council_name)
         signer, log = store.signer(council, self._member), Log(council)
+        folder = store.journal_folder(council.name, self._member)
+        storage = DiskStorage(folder, holder=f"{self.name}#{self.generation}")
         self._journal = StateJournal(
-            DiskStorage(
-                store.journal_folder(council.name, self._member), holder=f"{self.name}#{self.generation}"
-            ),
-            log,
-            form=FORM,
-            snapshot_records=SNAPSHOT_RECORDS,
-            start_task=self.task,
+            storage, log, form=FORM, snapshot_records=SNAPSHOT_RECORDS, start_task=self.task
         )
         self.replica = Replica(signer, log, self._journal.append)
         self._subject = f"council:{council.name}"
@@ -84,13 +72,6 @@ class CouncilReplica(Process):
         self._queued = {one: deque[Message](maxlen=QUEUED_MAX) for one in self._others}
         self._sending: set[str] = set()
         self._noted_view = log.view if log.is_active else -1
-        self.methods.update(
-            step=self._step,
-            vote=rpc(self._vote),
-            position=rpc(self._position),
-            agenda=rpc(self._agenda),
-            sign=rpc(self._sign),
-        )
 
     def begin(self) -> None:
         self._upkeep = [self.task(self._tick()), self.task(self._report())]
@@ -111,15 +92,11 @@ class CouncilReplica(Process):
         """Enter new views and equivocations in the audit log. A proof stays in the journal until the log has it."""
         log = self.replica.log
         while True:
-            if (
-                log.new_view is not None
-                and log.new_view.sender == self._member
-                and log.view > self._noted_view
-            ):
+            is_primary = log.new_view is not None and log.new_view.sender == self._member
+            if is_primary and log.view > self._noted_view:
                 self._noted_view = log.view
-                self.feed.note(
-                    "council.view_changed", self._subject, {"view": log.view, "primary": self._member}
-                )
+                detail = {"view": log.view, "primary": self._member}
+                self.feed.note("council.view_changed", self._subject, detail)
             for proof in self.replica.unreported():
                 with contextlib.suppress(PlatformUnavailable, DiskFull):
                     await self.feed.record("council.equivocation", self._subject, msgspec.to_builtins(proof))
@@ -145,43 +122,48 @@ class CouncilReplica(Process):
                 queued.clear()
                 await self._journal.durable()
                 with contextlib.suppress(*NO_ANSWER):  # The protocol repeats lost messages.
-                    await self.peers.request(self._others[member], "step", encode(frame))
+                    await ReplicaClient(self.peers, self._others[member]).step.once(encode(frame))
         finally:
             self._sending.discard(member)
 
-    async def _step(self, payload: bytes) -> bytes:
-        check_sender(ROOT, *self._others.values())
+    @handles(ReplicaClient.step)
+    async def _step(self, frame: bytes, /) -> None:
+        check_sender(OrchestratorClient.process, *self._others.values())
         try:
-            for message in decode(payload, Frame).messages:
+            for message in decode(frame, Frame).messages:
                 self.replica.step(message)
         except NotProven as refusal:
             self._refuse(NotProven(f"{PEER.get()} sent {refusal.message}"))
             raise
         finally:
             self._flush()
-        return encode(None)
 
     # Requests of the clerk
 
-    async def _vote(self, number: int, vote: dict[str, Any]) -> None:
-        check_sender(ROOT)
-        if self.replica.vote(number, msgspec.convert(vote, Vote)):
-            self.feed.note("council.voted", self._subject, {"number": number, "member": self._member, **vote})
+    @handles(ReplicaClient.vote)
+    async def _vote(self, number: int, vote: Vote) -> None:
+        check_sender(OrchestratorClient.process)
+        if self.replica.vote(number, vote):
+            detail = {"number": number, "member": self._member, **msgspec.structs.asdict(vote)}
+            self.feed.note("council.voted", self._subject, detail)
         self._flush()
         await self._journal.durable()
 
+    @handles(ReplicaClient.position)
     async def _position(self) -> Position:
         log = self.replica.log
         return Position(log.view, log.executed, digest_of(await self._agenda()))
 
+    @handles(ReplicaClient.agenda)
     async def _agenda(self) -> bytes:
-        check_sender(ROOT)
+        check_sender(OrchestratorClient.process)
         state = self.replica.log.agenda.snapshot()
         await self._journal.durable()
         return state
 
+    @handles(ReplicaClient.sign)
     async def _sign(self, number: int) -> bytes:
-        check_sender(ROOT)
+        check_sender(OrchestratorClient.process)
         signature = self.replica.sign_decision(number)
         await self._journal.durable()
         return signature

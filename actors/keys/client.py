@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
 
-import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from aip.errors import PlatformUnavailable
@@ -18,32 +15,34 @@ from aip.threshold import frost
 from aip.threshold.groups import ED25519
 from aip.threshold.records import KeyRecord
 
-from ..ipc.peers import Peers
-from ..records.running import find, sockets_of
+from ..clients.keys import KeeperClient, KeyRow
+from ..clients.replicas import blocking
+from ..records.running import find
 
-ANSWER_WITHIN_S = 60.0
-CHANGE_WITHIN_S = 600.0  # Each holder that falls silent costs a minute.
+T = TypeVar("T")
 
 
-def ask_keeper(home: Home, action: str, **arguments: Any) -> Any:
+def with_keeper(home: Home, send: Callable[[KeeperClient], Awaitable[T]]) -> T:
     """It blocks, and may be called on an event loop. Raises `PlatformUnavailable`, or the keeper's error."""
-    platform, is_change = find(home), action not in ("sign", "nodes")
-    if platform is None:
+    if (platform := find(home)) is None:
         raise PlatformUnavailable(
             "this needs the nodes of a running platform, and no platform is running", hint="aip up"
         )
+    return blocking(platform, lambda peers: send(KeeperClient(peers)))
 
-    async def ask() -> bytes:
-        with closing(Peers(sockets_of(platform))) as peers:
-            send = peers.request_at_most_once if is_change else peers.request_with_retry
-            async with asyncio.timeout(CHANGE_WITHIN_S if is_change else ANSWER_WITHIN_S):
-                return await send("audit", "keys", msgspec.msgpack.encode({"action": action, **arguments}))
 
-    try:
-        with ThreadPoolExecutor(1) as thread:
-            return msgspec.msgpack.decode(thread.submit(asyncio.run, ask()).result())
-    except TimeoutError:
-        raise PlatformUnavailable("the holders have not answered in time", hint="see `aip keys`") from None
+def deal(home: Home, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
+    """Spread, refresh or replace."""
+
+    def send(keeper: KeeperClient) -> Awaitable[list[KeyRow]]:
+        changes = {"spread": keeper.spread, "refresh": keeper.refresh, "replace": keeper.replace}
+        return changes[action](holders, without, by)
+
+    return with_keeper(home, send)
+
+
+def ask_keeper(home: Home, action: str, **arguments: Any) -> Any:
+    return deal(home, action, **arguments) if arguments else with_keeper(home, lambda keeper: keeper.nodes())
 
 
 class SpreadKey:
@@ -55,7 +54,7 @@ class SpreadKey:
         return Ed25519PublicKey.from_public_bytes(self._public)
 
     def sign_document(self, document: Signable) -> bytes:
-        return bytes(ask_keeper(self._home, "sign", public=self._public, document=document))
+        return with_keeper(self._home, lambda keeper: keeper.sign(self._public, document))
 
 
 class RecoveredKey:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
@@ -19,6 +19,7 @@ from aip.settings import RECOVERY_RECORD, SHARED_KEYS, Home
 from aip.system.private_file import sync_folder, write_private
 from aip.threshold.records import KeyRecord, Recovery, name_of, read_json
 
+from ..clients.keys import KeyRow
 from ..ipc.platform_keys import IDENTITY_FILE, KEY_FILE
 from .issuing import whole_issuer_files
 
@@ -41,8 +42,6 @@ _FILES = {
     "council": "keys/councils/*.key",
 }
 _DAMAGED = "restore that file from a backup of this data directory"
-
-Json = dict[str, Any]
 
 
 class RecoveryRecord(msgspec.Struct, frozen=True):
@@ -98,7 +97,7 @@ def require_recovery(home: Home) -> Recovery:
     return record.recovery
 
 
-def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[Json]:
+def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[KeyRow]:
     """The keys that exist. `nodes` has, by key and holder, the nodes that answer. No private key is read."""
     records, sealing, kept = records_of(home), at_rest.sealing_of(home), recovery_record(home)
     for name, record in records.items():
@@ -114,10 +113,11 @@ def rows(home: Home, nodes: Mapping[str, Mapping[str, str]]) -> Iterator[Json]:
         yield _row("recovery", str(kept.recovery), kept.recovery.made_at_s, kept.recovery)
 
 
-def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> Json:
+def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> KeyRow:
     committee = record.committee
     held_by = f"{committee.need} of {len(committee.holders)} nodes"
-    return _row(name, held_by, record.key.made_at_s, committee.recovery) | {
+    return {
+        **_row(name, held_by, record.key.made_at_s, committee.recovery),
         "public": record.key.public.hex(),
         "epoch": committee.epoch,
         "dealt_at_s": committee.since_s,
@@ -127,7 +127,7 @@ def shared_row(name: str, record: KeyRecord, nodes: Mapping[str, str]) -> Json:
     }
 
 
-def _row(name: str, held_by: str, made_at_s: float, recovery: Recovery | None = None) -> Json:
+def _row(name: str, held_by: str, made_at_s: float, recovery: Recovery | None = None) -> KeyRow:
     return {
         "key": name,
         "use": USES[name],

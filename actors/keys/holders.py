@@ -30,7 +30,7 @@ class NodeHolder:
         self._thread = ThreadPoolExecutor(1, "aip-holder")  # One request at a time, also if one is cancelled.
 
     async def answer(self, payload: bytes) -> bytes:
-        """The payload is `consensus.folder` and a request."""
+        """Answer `HolderClient.holder`."""
         return await asyncio.wrap_future(self._thread.submit(self._answer, payload))
 
     def _answer(self, payload: bytes) -> bytes:
@@ -39,10 +39,8 @@ class NodeHolder:
         try:
             # A holder whose folder is lost must not go on under an identity that no restart would find.
             if self._holder is None or self._holder[0] != folder or not (path / "holder.key").exists():
-                self._holder = (
-                    folder,
-                    Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals),
-                )
+                holder = Holder(HolderFolder(path), self._clock, os.urandom, unseals=self._unseals)
+                self._holder = folder, holder
             return self._holder[1].answer(bytes(request))
         except OSError as error:
             raise Unavailable(f"{path} cannot be used: {error.strerror}") from None

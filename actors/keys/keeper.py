@@ -18,6 +18,7 @@ import json
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -40,19 +41,21 @@ from aip.threshold.records import HOLDERS_MAX, HOLDERS_MIN, Committee, KeyRecord
 from aip.threshold.requests import Entry, LogProof, Request
 
 from ..base.process import Process
+from ..clients.keys import HolderClient, KeeperClient, KeyRow
+from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import CONTROL
+from ..ipc.request import handlers_of, handles
 from . import files
 from .client import SpreadKey, secret_of
-from .files import ISSUING, Json
+from .files import ISSUING
 from .holders import STEP_WITHIN_S, too_few_nodes
 from .issuing import issuing_key, whole_issuer_files, whole_issuing_key
 
 LOOK_EVERY_S, LOOK_AGAIN_S = 3.0, 0.2  # The second while node agents start.
 AGENTS_WITHIN_S = 30.0  # For node agents to start.
 ANSWER_WITHIN_S = 5.0
-SIGNATURES_MAX = (
-    1_000  # Remembered, so that a public card is signed and logged once, however often it is read.
-)
+# Remembered, so that a public card is signed and logged once, however often it is read.
+SIGNATURES_MAX = 1_000
 
 
 class ProvingLog:
@@ -95,18 +98,26 @@ class Keeper:
         self._signatures: dict[bytes, bytes] = {}
         self._reported: set[tuple[bytes, str]] = set()
         self._trouble = ""
+        self._actions = handlers_of(self)
+        for change in (KeeperClient.spread, KeeperClient.refresh, KeeperClient.replace):
+            self._actions |= change.by(partial(self._finish_change, change.name))
 
-    async def answer(self, action: str, **arguments: Any) -> Any:
-        if action == "sign":
-            return await self._sign(arguments["public"], msgspec.convert(arguments["document"], Signable))
-        if action == "nodes":
-            await self._await_holders(lambda committee: len(committee.holders), patience_s=0.0)
-            return {name: self._nodes_of(record) for name, record in self._records.items()}
-        # A change is finished even if its caller goes away.
-        return await asyncio.shield(self._change(action, **arguments))
+    async def serve(self, action: bytes) -> bytes:
+        """Answer `KeeperClient.keys`."""
+        arguments = msgspec.msgpack.decode(action)
+        return await self._actions[arguments.pop("action")](encode(arguments))
+
+    async def answer(self, **request: Any) -> Any:
+        return msgspec.msgpack.decode(await self.serve(encode(request)))
+
+    @handles(KeeperClient.nodes)
+    async def _nodes(self) -> dict[str, dict[str, str]]:
+        await self._await_holders(lambda committee: len(committee.holders), patience_s=0.0)
+        return {name: self._nodes_of(record) for name, record in self._records.items()}
 
     # Signing
 
+    @handles(KeeperClient.sign)
     async def _sign(self, public: bytes, document: Signable) -> bytes:
         known = hashlib.sha256(public + document.message).digest()
         if known in self._signatures:
@@ -183,9 +194,8 @@ class Keeper:
         if (is_news := records != self._records) and self._process.replicas is not None:
             await self._process.peers.flush_replicas()
         holding = [node for record in self._records.values() for node in self._nodes_of(record).values()]
-        wanted = encode({"nodes": holding, "everywhere": everywhere or is_news})
-        answer = await self._process.peers.request_with_retry("orchestrator", "keep_node_agents", wanted)
-        nodes, self._leaving = msgspec.msgpack.decode(answer)
+        orchestrator = OrchestratorClient(self._process.peers)
+        nodes, self._leaving = await orchestrator.keep_node_agents(holding, everywhere or is_news)
         await self._coordinator.find(nodes, records.values())
         self._records = records
         for name, record in records.items():
@@ -233,7 +243,8 @@ class Keeper:
         is_quick = isinstance(request, requests.Hello | requests.Offer | requests.Commit | requests.Sign)
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S if is_quick else STEP_WITHIN_S):
-                return await self._process.peers.request(node, "holder", encode((self._settings[0], request)))
+                holder = HolderClient(self._process.peers, node).holder
+                return await holder.once(encode((self._settings[0], request)))
         except (NotSent, CellLost, TimeoutError):
             raise PlatformUnavailable(f"{node} does not answer") from None
 
@@ -248,7 +259,12 @@ class Keeper:
 
     # Changes
 
-    async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[Json]:
+    async def _finish_change(
+        self, action: str, holders: int, without: Sequence[str], by: str
+    ) -> list[KeyRow]:
+        return await asyncio.shield(self._change(action, holders, without, by))
+
+    async def _change(self, action: str, holders: int, without: Sequence[str], by: str) -> list[KeyRow]:
         """Spread, refresh or replace. Returns the rows of the keys that were dealt."""
         async with self._changing:
             records = files.records_of(self._home)

@@ -13,7 +13,6 @@ from ..records.running import sockets_of
 DRAIN_S = 20.0  # For work in progress. With the other steps and Ray's own end that fits into the minute that a pod has.
 OTHER_STEPS_S = 25.0
 TELL_AFTER_S = 1.0  # A person who waits longer learns why.
-ROOT = "orchestrator"
 ASKED = "drain-asked"  # A file beside the sockets.
 
 
@@ -29,24 +28,25 @@ def mark_as_asked(platform: PlatformRecord) -> None:
 
 def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str], None]) -> None:
     """Return when the agents have stopped, or their time is up. Ctrl-C ends the wait."""
-    if not (sockets_of(platform) / f"{ROOT}.s").exists():
+    # Imported late: every command imports this module.
+    from ..clients.orchestrator import OrchestratorClient
+
+    if not (sockets_of(platform) / f"{OrchestratorClient.process}.s").exists():
         return  # The actors never started.
     mark_as_asked(platform)
-    # Imported late: every command imports this module.
     import asyncio
     import threading
     from concurrent.futures import Future, wait
 
-    import msgspec
-
+    from aip.runtime.drain import Drained
     from aip.runtime.ports import CellLost, NotSent
 
     from ..ipc.peers import Peers
 
-    async def ask() -> bytes:
+    async def ask() -> Drained:
         with closing(Peers(sockets_of(platform))) as peers:
             async with asyncio.timeout(drain_s + OTHER_STEPS_S):
-                return await peers.request(ROOT, "drain", msgspec.msgpack.encode({"finish_s": drain_s}))
+                return await OrchestratorClient(peers).drain.once(drain_s)
 
     def run() -> None:
         try:
@@ -55,18 +55,18 @@ def drain(platform: PlatformRecord, drain_s: float, on_progress: Callable[[str],
             answer.set_exception(error)
 
     # In a thread, since the caller may have a loop of its own; not in an executor, which Ctrl-C would have to wait for.
-    answer: Future[bytes] = Future()
+    answer: Future[Drained] = Future()
     threading.Thread(target=run, name="aip-drain", daemon=True).start()
     try:
         if not wait([answer], TELL_AFTER_S).done:
             on_progress(f"agents finish their work, for {drain_s:g} s at most; Ctrl-C ends them now")
-        drained = msgspec.msgpack.decode(answer.result())
+        drained = answer.result()
     except KeyboardInterrupt:
         on_progress("interrupted: agents end without on_stop")
     except (AIPError, NotSent, CellLost, TimeoutError):
         on_progress("the orchestrator does not answer: agents end without on_stop")
     else:
-        if drained["cut_off"]:
-            on_progress(f"cut off after {drain_s:g} s: {', '.join(drained['cut_off'])}")
-        if drained["not_stopped"]:
-            on_progress(f"ended before on_stop was done: {', '.join(drained['not_stopped'])}")
+        if drained.cut_off:
+            on_progress(f"cut off after {drain_s:g} s: {', '.join(drained.cut_off)}")
+        if drained.not_stopped:
+            on_progress(f"ended before on_stop was done: {', '.join(drained.not_stopped)}")

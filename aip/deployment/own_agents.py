@@ -19,16 +19,14 @@ from ..ids import OWN_CODE, base_type, is_well_known, project_of_pool, type_of
 if TYPE_CHECKING:
     from .upgrade import Platform
 
-SHARD, ROOT = "checkpoint-0", "orchestrator"
-
 
 def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
     """Let the keyed agents of a run that is about to be submitted continue those of earlier versions of AIP."""
     keyed = list(_keyed(spec))
     if not keyed:
         return
-    standing = platform.ask(SHARD, "standing")
-    pools = msgspec.convert(platform.ask(ROOT, "declared"), list[PoolSpec])
+    standing = platform.get(platform.shard.standing())
+    pools = platform.get(platform.orchestrator.declared())
     for kind, pool in keyed:
         older = [
             other
@@ -39,11 +37,10 @@ def continue_own_agents(platform: Platform, spec: RunSpec) -> None:
         ]
         if not any(other in standing for other in older):
             continue
-        in_charge, _ = platform.ask(SHARD, "versions", successor=kind, older=older, share=100)
+        in_charge, _ = platform.get(platform.shard.versions(successor=kind, older=older, share=100))
         if set(in_charge.values()) != {kind}:
-            declared = msgspec.to_builtins(pool)
-            platform.ask(ROOT, "declare_pool", spec=declared, manifests={}, predecessors={kind: older})
-            platform.ask(SHARD, "succeed", successor=kind, predecessors=older, by=spec.submitted_by)
+            platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: older}))
+            platform.get(platform.shard.succeed(successor=kind, predecessors=older, by=spec.submitted_by))
 
 
 def _keyed(spec: RunSpec) -> Iterator[tuple[str, PoolSpec]]:

@@ -11,8 +11,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from aip.actors.published_plan import templates
 from aip.actors.records.deployed_types import TypeRecord
 from aip.actors.records.run_spec import folder, write_spec
@@ -21,16 +19,16 @@ from ..errors import NotFound, UsageError
 from ..ids import OWN_CODE, capability_name, plain_type, project_of
 from ..orchestration.parse import parse
 from ..orchestration.plan import Plan
+from ..results.deployment import PublishedRow
 from ..settings import DEFAULT_LIMITS
 from .build import PUBLISHED_PLAN, prepare, read_plan, single_own
 from .upgrade import Platform
 
-ROOT, REGISTRY = "orchestrator", "registry"
 NAME_CHARS_MAX = 54  # An agent's type has 63, of which 9 tell versions apart.
 Json = dict[str, Any]
 
 
-def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Json:
+def publish(platform: Platform, plan_path: Path, by: str, density: int) -> PublishedRow:
     """Check a plan, pack its code and publish it. Raises `PlanInvalid`, and `UsageError` where its name is taken."""
     home, source = platform.home, read_plan(plan_path)
     plan = parse(source, str(plan_path), DEFAULT_LIMITS)
@@ -53,7 +51,7 @@ def publish(platform: Platform, plan_path: Path, by: str, density: int) -> Json:
     config = {"template": template.run, "folder": str(Path.cwd()), "manifest": manifest}
     pool = single_own(plan.name, PUBLISHED_PLAN, config)
     manifests = dict.fromkeys(pool.types, manifest)
-    platform.ask(ROOT, "declare_pool", spec=msgspec.to_builtins(pool), manifests=manifests)
+    platform.get(platform.orchestrator.declare_pool(spec=pool, manifests=manifests))
     for one in taken:
         _retract(platform, one)
     return _shown(manifest)
@@ -67,12 +65,12 @@ def _check_name(name: str) -> None:
         )
 
 
-def published(platform: Platform) -> list[Json]:
+def published(platform: Platform) -> list[PublishedRow]:
     """The published plans, by name."""
     return [_shown(one.manifest) for one in sorted(_published(platform), key=lambda one: one.name)]
 
 
-def unpublish(platform: Platform, name: str) -> Json:
+def unpublish(platform: Platform, name: str) -> PublishedRow:
     """Withdraw a plan. Runs that have begun go on. Raises `NotFound`."""
     found = [one for one in _published(platform) if one.manifest["published"]["plan"] == name]
     if not found:
@@ -83,14 +81,14 @@ def unpublish(platform: Platform, name: str) -> Json:
 
 
 def _retract(platform: Platform, one: TypeRecord) -> None:
-    platform.ask(REGISTRY, "retract", name=one.name)
+    platform.get(platform.registry.retract(name=one.name))
     template = one.manifest["published"]["template"]
     shutil.rmtree(folder(templates(platform.home), template), ignore_errors=True)
 
 
 def _types(platform: Platform) -> list[TypeRecord]:
     """The types of the home's own project."""
-    types = msgspec.convert(platform.ask(REGISTRY, "manifests"), list[TypeRecord])
+    types = platform.get(platform.registry.manifests())
     return [one for one in types if not project_of(one.name)]
 
 
@@ -136,7 +134,7 @@ def manifest_of(plan: Plan) -> Json:
     }
 
 
-def _shown(manifest: Mapping[str, Any]) -> Json:
+def _shown(manifest: Mapping[str, Any]) -> PublishedRow:
     [(capability, said)] = manifest["capabilities"].items()
     record = manifest["published"]
     return {

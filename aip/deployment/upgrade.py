@@ -26,12 +26,15 @@ their effects. It refuses, before anything changes, if
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Coroutine, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.registry import RegistryClient
+from aip.actors.clients.shard import ShardClient
 from aip.actors.records.pool import PoolSpec, is_sandboxed
 from aip.actors.records.run_spec import RunSpec, read_spec, renamed
 from aip.actors.runs.service_update import updated
@@ -45,11 +48,12 @@ from ..orchestration.parse.document import read
 from ..orchestration.plan import Isolation, Plan
 from ..orchestration.run_lifecycle import RunState, TaskState
 from ..projects import ProjectStore
-from ..runtime.succession import ALL, Upgrade
+from ..results.deployment import UpgradeRow
+from ..results.runs import RunView, TaskView
+from ..runtime.succession import ALL
 from ..settings import DEFAULT_LIMITS, Home
 from .build import invalid, prepare, read_plan, single
 
-SHARD, ROOT, REGISTRY = "checkpoint-0", "orchestrator", "registry"
 # On a cluster a cell may have to wait for a machine; the old version serves meanwhile.
 START_WITHIN_S = 120.0
 POLL_EVERY_S = 0.2
@@ -61,6 +65,7 @@ ENDING = frozenset({RunState.COMPENSATING, RunState.CLOSING})
 ANNOTATIONS = ("title", "description", "default", "examples")
 
 Json = dict[str, Any]
+T = TypeVar("T")
 
 
 class Platform(Protocol):
@@ -68,7 +73,13 @@ class Platform(Protocol):
 
     home: Home
 
-    def ask(self, name: str, method: str, timeout_s: float = ..., /, **arguments: Any) -> Any: ...
+    @property
+    def orchestrator(self) -> OrchestratorClient: ...
+    @property
+    def registry(self) -> RegistryClient: ...
+    @property
+    def shard(self) -> ShardClient: ...
+    def get(self, request: Coroutine[Any, Any, T]) -> T: ...
 
 
 # Agents outside of runs -----------------------------------------------------------------------------------------------
@@ -103,7 +114,7 @@ def upgrade(
     watch: WatchFor | None = None,
     project: str = "",
     by: str = "",
-) -> list[Json]:
+) -> list[UpgradeRow]:
     """Upgrade the agents of one class (`module:Class`), or of every class of the folder; a row for each class.
 
     They are those of the home's own project, or of another one. `share` is the percentage of the agents that the new version gets
@@ -121,9 +132,9 @@ def upgrade(
     pools = _pools_of(platform, project)
     entries = [entry] if entry else _deployed_entries(platform, folder, pools)
     # All versions are prepared before the first upgrade, so that an error in one changes nothing.
-    standing = platform.ask(SHARD, "standing")
+    standing = platform.get(platform.shard.standing())
     versions = [_version(platform.home, folder, one, pools, project, standing) for one in entries]
-    charges = [_in_charge(platform, version, share) for version in versions]
+    charges = [platform.get(platform.shard.versions(one.kind, one.older, share)) for one in versions]
     rows = [
         _upgrade(platform, version, charge, pools, share, watch, by)
         for version, charge in zip(versions, charges, strict=True)
@@ -141,14 +152,14 @@ def take_back(
     drain: bool,
     project: str = "",
     by: str = "",
-) -> list[Json]:
+) -> list[UpgradeRow]:
     """Take back the last upgrade of one class, or of every class of the folder that had one; a row for each.
 
     The agents keep the state that they have now, or get the one from `before` the upgrade. Raises `NotFound` if there is nothing
     to go back to.
     """
     pools = _pools_of(platform, project)
-    upgrades = msgspec.convert(platform.ask(SHARD, "upgrades"), dict[str, Upgrade])
+    upgrades = platform.get(platform.shard.upgrades())
     found = {
         kind: upgrades[kind].before
         for pool in pools
@@ -169,22 +180,22 @@ def _pools_of(platform: Platform, project: str) -> list[PoolSpec]:
     """The pools of a project. Raises `NotFound` if there is no such project."""
     if project:
         ProjectStore(platform.home).page().project(project)
-    pools = msgspec.convert(platform.ask(ROOT, "declared"), list[PoolSpec])
+    pools = platform.get(platform.orchestrator.declared())
     return [pool for pool in pools if project_of_pool(pool.pool) == project]
 
 
-def _await_idle(platform: Platform, rows: list[Json], drain: bool) -> None:
+def _await_idle(platform: Platform, rows: list[UpgradeRow], drain: bool) -> None:
     """Wait until idle agents have moved, or, with `drain`, all."""
     until = time.monotonic() + IDLE_GONE_S
     while any(row["at_work"] for row in rows) and (drain or time.monotonic() < until):
         time.sleep(POLL_EVERY_S)
         for row in rows:
-            row["at_work"] = _count_busy(platform, row["from"])
+            row["at_work"] = platform.get(platform.shard.staying(row["from"]))
 
 
 def _deployed_entries(platform: Platform, folder: Path, pools: list[PoolSpec]) -> list[str]:
     """The classes of this folder that have agents outside of runs."""
-    standing = platform.ask(SHARD, "standing")
+    standing = platform.get(platform.shard.standing())
     found = {entry for pool in pools for kind, entry in _entries(pool).items() if kind in standing}
     here = sorted(entry for entry in found if _is_in(folder, entry))
     if not here:
@@ -247,77 +258,51 @@ def _version(
     return Version(spec, new_manifests, [kind for kind in reversed(known) if kind != new])
 
 
-class Charge(NamedTuple):
-    """What the shard says at the beginning of an upgrade."""
-
-    seen: dict[str, str]  # The version that continues the agents of each older one.
-    beside: str  # The version that keeps the agents outside of the share; "" for a whole upgrade.
-
-
-def _in_charge(platform: Platform, version: Version, share: int) -> Charge:
-    """Raises `UsageError` if the upgrade would be refused."""
-    asked = {"successor": version.kind, "older": version.older, "share": share}
-    return Charge(*platform.ask(SHARD, "versions", **asked))
-
-
 def _upgrade(
     platform: Platform,
     version: Version,
-    charge: Charge,
+    charge: tuple[dict[str, str], str],
     pools: list[PoolSpec],
     share: int,
     watch: WatchFor | None,
     by: str,
-) -> Json:
-    new, older = version.kind, version.older
-    row = _row(new, older, share if charge.beside else ALL)
+) -> UpgradeRow:
+    new, older, spec, (seen, beside) = version.kind, version.older, version.spec, charge
+    row = _row(new, older, share if beside else ALL)
     if not older:
         return row
-    declared = msgspec.to_builtins(version.spec)
-    platform.ask(ROOT, "declare_pool", spec=declared, manifests={}, predecessors={new: older})
-    _start_cell(platform, new, version.spec.pool)
+    get, registry = platform.get, platform.registry
+    get(platform.orchestrator.declare_pool(spec, {}, {new: older}))
+    _start_cell(platform, new, spec.pool)
     # Types of projects come from plans, and are offered to nobody else.
-    named = {
-        "name": new,
-        "pool": version.spec.pool,
-        "manifest": version.manifests[new],
-        "in_plans_only": bool(project_of(new)),
-    }
-    if charge.beside:
-        _let_precede(platform, pools, charge.beside, [new])
-        platform.ask(REGISTRY, "declare", **named, behind=charge.beside)
-    row["moved"], row["kept"] = platform.ask(
-        SHARD,
-        "succeed",
-        successor=new,
-        predecessors=older,
-        share=share,
-        seen=charge.seen,
-        watch=watch,
-        by=by,
-    )
-    if not charge.beside:
-        # A version that was registered before would not become the newest.
-        platform.ask(REGISTRY, "retract", name=new)
-        if named["in_plans_only"]:
-            platform.ask(REGISTRY, "declare", **named)
+    in_plans_only, manifest = bool(project_of(new)), version.manifests[new]
+    if beside:
+        _let_precede(platform, pools, beside, [new])
+        get(registry.declare(new, spec.pool, manifest, in_plans_only, behind=beside))
+    row["moved"], row["kept"] = get(platform.shard.succeed(new, older, share, seen, watch=watch, by=by))
+    if not beside:
+        get(registry.retract(new))  # A version that was registered before would not become the newest.
+        if in_plans_only:
+            get(registry.declare(new, spec.pool, manifest, in_plans_only))
         else:
-            platform.ask(ROOT, "declare_pool", spec=declared, manifests=version.manifests)
-    row["at_work"] = _count_busy(platform, older)
+            get(platform.orchestrator.declare_pool(spec, version.manifests))
+    row["at_work"] = platform.get(platform.shard.staying(older))
     return row
 
 
-def _take_back(platform: Platform, pools: list[PoolSpec], new: str, old: str, before: bool, by: str) -> Json:
+def _take_back(
+    platform: Platform, pools: list[PoolSpec], new: str, old: str, before: bool, by: str
+) -> UpgradeRow:
     row = _row(old, [new], ALL)
     _start_cell(platform, old, _let_precede(platform, pools, old, [new]))
     # Before the switch: until then the shard redirects messages to the new version.
-    platform.ask(REGISTRY, "make_newest", name=old)
-    row["moved"], row["kept"] = platform.ask(SHARD, "take_back", successor=new, before=before, by=by)
-    row["at_work"] = _count_busy(platform, [new])
+    platform.get(platform.registry.make_newest(name=old))
+    row["moved"], row["kept"] = platform.get(platform.shard.take_back(successor=new, before=before, by=by))
+    row["at_work"] = platform.get(platform.shard.staying([new]))
     return row
 
 
-def _row(to: str, older: list[str], share: int) -> Json:
+def _row(to: str, older: list[str], share: int) -> UpgradeRow:
     return {
         "agent": base_type(to),
         "from": older,
@@ -332,22 +317,14 @@ def _row(to: str, older: list[str], share: int) -> Json:
 def _let_precede(platform: Platform, pools: list[PoolSpec], kind: str, others: list[str]) -> str:
     """Let a deployed version take over the mail of others. Returns its pool."""
     pool = next(pool for pool in pools if kind in pool.types)
-    platform.ask(
-        ROOT, "declare_pool", spec=msgspec.to_builtins(pool), manifests={}, predecessors={kind: others}
-    )
+    platform.get(platform.orchestrator.declare_pool(pool, {}, {kind: others}))
     return pool.pool
 
 
-def _count_busy(platform: Platform, older: list[str]) -> int:
-    """How many agents that are to move are still in a turn."""
-    count: int = platform.ask(SHARD, "staying", types=older)
-    return count
-
-
 def _start_cell(platform: Platform, kind: str, pool: str) -> None:
-    platform.ask(ROOT, "wake", address=f"{kind}/any")
+    platform.get(platform.orchestrator.wake(address=f"{kind}/any"))
     until = time.monotonic() + START_WITHIN_S
-    while not platform.ask(ROOT, "membership")["pools"].get(pool):
+    while not platform.get(platform.orchestrator.membership()).pools.get(pool):
         if time.monotonic() > until:
             raise PlatformUnavailable(
                 f"no cell of {kind} started within {START_WITHIN_S:g} s; the old version stays in charge",
@@ -360,7 +337,7 @@ def _start_cell(platform: Platform, kind: str, pool: str) -> None:
 
 
 def with_current_code(
-    home: Home, view: Json, retried: str = "", density: int = DEFAULT_LIMITS.density
+    home: Home, view: RunView, retried: str = "", density: int = DEFAULT_LIMITS.density
 ) -> RunSpec | None:
     """The run's spec with the code that is in its plan's folder now; None if that is the code it has. `retried`: the task to
     run again.
@@ -401,7 +378,7 @@ def with_current_code(
     )
 
 
-def _remaining_tasks(tasks: Mapping[str, Json], plan: Plan, retried: str) -> dict[str, Json]:
+def _remaining_tasks(tasks: Mapping[str, TaskView], plan: Plan, retried: str) -> dict[str, TaskView]:
     """The tasks that have yet to run, or will run again."""
     again = {retried}
     for name in order(edges(plan)):
@@ -414,11 +391,11 @@ def _remaining_tasks(tasks: Mapping[str, Json], plan: Plan, retried: str) -> dic
     }
 
 
-def _has_ended(task: Json | None) -> bool:
+def _has_ended(task: TaskView | None) -> bool:
     return task is not None and TaskState(task["state"]).terminal
 
 
-def _refuse_edits(remaining: Mapping[str, Json], plan: Plan, submitted: bytes, file: Path) -> None:
+def _refuse_edits(remaining: Mapping[str, TaskView], plan: Plan, submitted: bytes, file: Path) -> None:
     """Raise `UsageError` if the plan's file has edits, which the run would ignore."""
     if not file.is_file():
         raise UsageError(f"the plan {file} is gone", hint="restore it, or submit another plan")
@@ -437,11 +414,8 @@ def _refuse_edits(remaining: Mapping[str, Json], plan: Plan, submitted: bytes, f
     edits = [key for key in _edited_keys(old, new) if key != "metadata.description"]
     if edits:
         more = f" and {len(edits) - EDITS_NAMED_MAX} more" if len(edits) > EDITS_NAMED_MAX else ""
-        budget = (
-            "; `aip resume --budget` changes its budget"
-            if any(key.startswith("limits") for key in edits)
-            else ""
-        )
+        has_limits = any(key.startswith("limits") for key in edits)
+        budget = "; `aip resume --budget` changes its budget" if has_limits else ""
         raise UsageError(
             f"{file.name} was edited since the run was submitted: {', '.join(edits[:EDITS_NAMED_MAX])}{more}",
             hint=f"take the plan too: aip submit {file} --update"
@@ -460,7 +434,7 @@ def _edited_keys(old: Json, new: Json, prefix: str = "") -> Iterator[str]:
 
 
 def _changed_arguments(
-    remaining: Mapping[str, Json], old: Mapping[str, Json], new: Mapping[str, Json]
+    remaining: Mapping[str, TaskView], old: Mapping[str, Json], new: Mapping[str, Json]
 ) -> Iterator[Problem]:
     """Calls that the new code declares with other arguments. Values are checked later, when they exist."""
     for name, task in remaining.items():

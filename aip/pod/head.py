@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from aip.actors.clients.audit import AuditClient
 from aip.actors.ipc.platform_keys import identity_key
 from aip.actors.keys.issuing import issuing_key
 from aip.actors.launch import launcher
@@ -96,7 +97,7 @@ def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
 
     def record(changes: Sequence[ProjectChange]) -> None:
         batch = batch_by(f"user:{getpass.getuser()}", changes, time.time())
-        platform.ask("audit", "enter", ANSWER_WITHIN_S, batch=msgspec.to_builtins(batch))
+        platform.get(AuditClient(platform.peers).enter.within(ANSWER_WITHIN_S)(batch))
 
     listening: Future[None] = Future()
     ending = threading.Event()
@@ -111,7 +112,9 @@ def _serve(start: Start, platform: Platform, mounted: MountedFiles) -> None:
                     say(f"{start.mounted} is not copied yet: {text_of(error)}")
                 with suppress(TimeoutError, AIPError):  # The supervisor acts on a long silence.
                     listening.result(REPORT_EVERY_S)
-                    report = report_of(platform.ask("orchestrator", "consensus", ANSWER_WITHIN_S))
+                    report = report_of(
+                        platform.get(platform.orchestrator.consensus.within(ANSWER_WITHIN_S)())
+                    )
                     print(msgspec.json.encode(report).decode(), flush=True)
                 if listening.done():
                     time.sleep(REPORT_EVERY_S)

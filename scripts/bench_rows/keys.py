@@ -15,7 +15,7 @@ from collections.abc import Callable
 from aip import client
 from aip.actors.ipc.paths import SHARES, lasting_folders
 from aip.actors.keys import files
-from aip.actors.keys.client import ask_keeper
+from aip.actors.keys.client import deal
 from aip.actors.keys.issuing import issuing_key
 from aip.actors.keys.recovery import deal_shares
 from aip.actors.launch import step
@@ -41,11 +41,11 @@ def rows() -> list[Row]:
         deal_shares(home, ["ada", "bob"], 2, home.root.parent, int(time.time()), lambda _: None)
         (home.root / "aip.yaml").write_text("at_rest: {key: nodes}")
         with client.connect(home, start=True) as platform:
-            ask_keeper(home, "spread", holders=0, without=(), by="bench")
+            deal(home, "spread", holders=0, without=(), by="bench")
             key, numbers = issuing_key(home), itertools.count()
             signing = _times_ms(lambda: proof.sign_jws({"id": next(numbers)}, key, "bench"), SIGNATURES)
             bare = bare_ray.rounds(platform.record, ask.RAY_COUNT, ask.RAY_ROUNDS)
-            refreshing = _times_ms(lambda: ask_keeper(home, "refresh", holders=0, without=(), by="bench"), 1)
+            refreshing = _times_ms(lambda: deal(home, "refresh", holders=0, without=(), by="bench"), 1)
             starting = _times_ms(
                 lambda: step.run(home, platform.record, "aip.actors.launch.unsealing", [""], lambda _: None),
                 1,

@@ -45,7 +45,7 @@ class Client:
             for task in list(last._tasks):
                 task.cancel()
             await last.endpoint.close()
-            last.journal.journal.close()
+            last.books.journal.journal.close()
         self.banks.append(Bank(self.made.site, NAME, len(self.banks) + 1))
         await self.banks[-1].open()
         return self.banks[-1]
@@ -87,7 +87,7 @@ async def test_payments_outlive_the_bank_and_are_made_once(client: Client) -> No
 
 async def test_payments_that_wait_together_share_a_request_and_an_fsync(client: Client) -> None:
     await client.pay(OWNER, ACME, 1_000)
-    journal = client.banks[-1].journal
+    journal = client.banks[-1].books.journal
     before = journal.syncs
     client.made.costs.clear()
     await asyncio.gather(*(client.pay(ACME, DEFAULT, 1) for _ in range(200)))
@@ -98,7 +98,7 @@ async def test_payments_that_wait_together_share_a_request_and_an_fsync(client: 
 
 async def test_payments_of_one_request_share_a_write(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await client.pay(OWNER, ACME, 1_000)
-    journal = client.banks[-1].journal.journal
+    journal = client.banks[-1].books.journal.journal
     monkeypatch.setattr(journal, "append_many", writes := Mock(wraps=journal.append_many))
     await asyncio.gather(*(client.pay(ACME, DEFAULT, 1) for _ in range(200)))
     assert 0 < writes.call_count < 5
@@ -194,9 +194,9 @@ async def test_what_fails_or_is_given_up_costs_nothing(client: Client, shop: Cal
 
 async def test_money_that_a_dead_bank_held_is_free_again(client: Client, shop: Callable[..., Any]) -> None:
     await client.pay(OWNER, "project:beta", 10)
-    books = client.banks[-1]
+    books = client.banks[-1].books
     books.write(
-        books.books.hold(
+        books.hold(
             Entry(f"{_name('beta', 'default/echo', '1')}.1", 1.0, "project:beta", DEFAULT, 4, "", 9e12)
         )
     )

@@ -13,10 +13,11 @@ import msgspec
 import pytest
 
 from aip.actors.base.process import Process
+from aip.actors.clients.councils import ReplicaClient, replica_name
 from aip.actors.councils import client as client_module
 from aip.actors.councils import replica
 from aip.actors.councils.client import CouncilClient
-from aip.actors.councils.replica import CouncilReplica, Frame, replica_name
+from aip.actors.councils.replica import CouncilReplica, Frame
 from aip.actors.ipc.paths import NodePaths
 from aip.council.agenda import Item, Vote
 from aip.council.members import CLERK
@@ -79,7 +80,7 @@ async def test_a_lying_primary_is_replaced_and_named_in_the_audit_log(
         for other, body in zip(honest, (vote, vote, b""), strict=True):
             await liar.peers.request(other.name, "step", encode(Frame([sign(Kind.PRE_PREPARE, 0, 1, body)])))
         with pytest.raises(SenderNotAllowed):
-            await liar.peers.request(honest[0].name, "vote", encode({"number": 1, "vote": {}}))
+            await ReplicaClient(liar.peers, honest[0].name).vote(1, Vote(True, "", ""))
 
         await client.ask(question(1))
         for member in ("globex", "initech"):

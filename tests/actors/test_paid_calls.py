@@ -50,7 +50,7 @@ class Shop:
             for task in list(last._tasks):
                 task.cancel()
             await last.endpoint.close()
-            last.journal.journal.close()
+            last.books.journal.journal.close()
             for cell in (self.cell, self.gateway._cell):
                 cell._peers.forget("bank")
         self.banks.append(Bank(self.made.site, "bank", len(self.banks) + 1))

@@ -19,7 +19,7 @@ from ray_kit import CommandLine, kill9, pids, send_away, until
 from aip import secret
 from aip.actors.ipc.paths import node_name
 from aip.actors.keys import files
-from aip.actors.keys.client import ask_keeper
+from aip.actors.keys.client import deal
 from aip.actors.launch import launcher, local_nodes
 from aip.actors.launch.ray_head import LaunchOptions, free_port
 from aip.actors.records import processes
@@ -207,7 +207,7 @@ def test_kill_9_during_dealings_loses_no_key(aip: CommandLine) -> None:
         while time.monotonic() < deadline:
             with suppress(AIPError):
                 action = "refresh" if aip.home.shared_keys else "spread"
-                ask_keeper(aip.home, action, holders=0, without=(), by="a test")
+                deal(aip.home, action, holders=0, without=(), by="a test")
 
     with connect(aip.home) as platform, ThreadPoolExecutor(1) as thread:
         for turn in range(12):
