@@ -205,12 +205,12 @@ def end_all_actors() -> list[str]:
     """End the actors of this driver's namespace, and first the orchestrator, which restarts them. Returns their names."""
     import ray
 
-    from ..root.orchestrator import NAME
+    from ..clients.orchestrator import OrchestratorClient
 
     ended: list[str] = []
     deadline_s = time.monotonic() + END_TIMEOUT_S / 2
-    while names := sorted(ray.util.list_named_actors(), key=lambda name: (name != NAME, name)):
-        for name in names:
+    while names := sorted(ray.util.list_named_actors()):
+        for name in sorted(names, key=lambda name: name != OrchestratorClient.process):
             try:
                 ray.kill(ray.get_actor(name))
             except ValueError:

@@ -77,7 +77,6 @@ class ArchiveWriter:
         self._gzip = zlib.compressobj(COMPRESSION_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._digest = hashlib.sha256()
         self.sizes: dict[str, int] = {}  # Of the files, by path.
-        self.written_bytes = 0
         self._add_own(HEAD, _json(head))
 
     def add_file(self, path: str, size_bytes: int, changed_s: float, chunks: Iterable[bytes]) -> None:
@@ -91,7 +90,7 @@ class ArchiveWriter:
         self._add_own(CONTENTS, _json(contents))
         self._add_own(CHECKSUM, self._digest.hexdigest().encode())
         self._write(bytes(2 * _BLOCK))
-        self._put(self._gzip.flush())
+        self._file.write(self._gzip.flush())
 
     def _add_own(self, name: str, data: bytes) -> None:
         self._add(name, len(data), 0, [data])
@@ -109,11 +108,7 @@ class ArchiveWriter:
 
     def _write(self, data: bytes) -> None:
         self._digest.update(data)
-        self._put(self._gzip.compress(data))
-
-    def _put(self, packed: bytes) -> None:
-        self._file.write(packed)
-        self.written_bytes += len(packed)
+        self._file.write(self._gzip.compress(data))
 
 
 class ArchiveReader:

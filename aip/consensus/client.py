@@ -78,10 +78,8 @@ class GroupClient:
         """The leader's answer to an idempotent request. Waits for as long as there is no majority."""
         rounds = 0
         untried = [self._leader] if self._leader else []
-        now, silent = (
-            asyncio.get_running_loop().time,
-            dict[int, float](),
-        )  # By member, until when it is left out.
+        now = asyncio.get_running_loop().time
+        silent: dict[int, float] = {}  # By member, until when it is left out.
         while True:
             while untried:
                 member = untried.pop(0)

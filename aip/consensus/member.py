@@ -219,9 +219,8 @@ class Member:
         first_term = term = self.raft.term
         for turn, candidate in enumerate(others * TURNS):
             with self._core() as raft:
-                if (
-                    raft.leader == ended and raft.term == first_term
-                ):  # Also again: its last message may come late.
+                # Also again: its last message may come late.
+                if raft.leader == ended and raft.term == first_term:
                     raft.forget_leader()
                 if raft.leader == NOBODY and candidate == self.id and raft.term == term:
                     raft.campaign()

@@ -30,9 +30,8 @@ class Progress:
         self.pending_snapshot = 0
         self.is_active = False  # It was heard of since the last check.
         self.is_waiting = False  # For an answer, or the next heartbeat.
-        self._sent: deque[tuple[int, int]] = (
-            deque()
-        )  # The last index and the bytes of each append on its way.
+        # The last index and the bytes of each append on its way.
+        self._sent: deque[tuple[int, int]] = deque()
         self._sent_bytes = 0
         self._sent_max = sent_max
         self._sent_bytes_max = sent_bytes_max

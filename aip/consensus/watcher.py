@@ -44,14 +44,12 @@ class HomeWatcher:
         self._inotify = _inotify()
         self._folders: dict[int, str] = {}  # By watch.
         self._watches: dict[str, int] = {}
-        self._contents: defaultdict[str, set[str]] = defaultdict(
-            set
-        )  # By folder, the paths that were seen in it.
+        # By folder, the paths that were seen in it.
+        self._contents: defaultdict[str, set[str]] = defaultdict(set)
         self._changes: dict[str, Changed] = {}
         self._are_appends = True  # All of `_changes` are appends to logs.
-        self._active: dict[
-            str, float
-        ] = {}  # Watched folders that may rest, with the time of their last change.
+        # Watched folders that may rest, with the time of their last change.
+        self._active: dict[str, float] = {}
         self._resting: OrderedDict[str, None] = OrderedDict()
         self._tidied_at = clock()
 

@@ -62,9 +62,8 @@ class Replica:
         self._sign = signer.message
         self._append = append
         self._outbox: list[tuple[str, Message]] = []
-        self._heard: dict[
-            tuple[Kind, str, int, int], Message
-        ] = {}  # The first message of each slot, also its own.
+        # The first message of each slot, also its own.
+        self._heard: dict[tuple[Kind, str, int, int], Message] = {}
         self._changes: dict[str, Message] = {}  # The latest valid view-change of each member.
         self._answered: set[str] = set()  # Members whose status was answered in this tick.
         self._ticks = self._waited_ticks = self._doublings = 0

@@ -68,10 +68,8 @@ class Equivocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
 
     @classmethod
     def of(cls, council: Council, first: Message, second: Message) -> Equivocation:
-        if first.kind in (
-            Kind.VIEW_CHANGE,
-            Kind.NEW_VIEW,
-        ):  # Their bodies may be too large for the audit log.
+        # Their bodies may be too large for the audit log.
+        if first.kind in (Kind.VIEW_CHANGE, Kind.NEW_VIEW):
             first, second = (msgspec.structs.replace(one, body=b"") for one in (first, second))
         return cls(council.name, first.sender, (first, second))
 

@@ -242,19 +242,17 @@ def _spec(
     for task in (*plan.tasks.values(), *plan.closing.values()):
         if task.plan is None:
             continue
-        at = task.position
         path = (outer[-1].parent / task.plan).resolve()
         problem = _sub_plan_problem(plan, task, path, folder, outer)
         if problem:
-            message, hint = problem
-            problems.append(Problem("plan.subplan", at.file, at.line, at.column, message, hint))
+            problems.append(_problem("plan.subplan", task.position, *problem))
         elif task.plan not in plans:
             text, name = read_plan(path), str(path.relative_to(folder.resolve()))
             inner = parse(text, name, DEFAULT_LIMITS)
             if inner.serves:
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
-                problems.append(Problem("plan.subplan", at.file, at.line, at.column, message, hint))
+                problems.append(_problem("plan.subplan", task.position, message, hint))
             before = earlier.plans.get(task.plan) if earlier else None
             plans[task.plan] = _spec(
                 home, run, inner, text, name, folder, bundle, (*outer, path), owner, before
@@ -317,8 +315,7 @@ def _unknown_councils(home: Home, plan: Plan, tenant: str) -> list[Problem]:
             try:
                 CouncilStore(home).council(name, tenant)
             except NotFound as error:
-                at = task.position
-                problems.append(Problem("plan.value", at.file, at.line, at.column, error.message, error.hint))
+                problems.append(_problem("plan.value", task.position, error.message, error.hint))
     return problems
 
 
@@ -335,9 +332,9 @@ def _unknown_connectors(home: Home, plan: Plan) -> list[Problem]:
 def _misplaced(plan: Plan) -> list[Problem]:
     """Agents that request a kind of node, but run on the control node only."""
     return [
-        Problem(
+        _problem(
             "plan.value",
-            *(agent.position.file, agent.position.line, agent.position.column),
+            agent.position,
             f"agents.{agent.name}.node: {agent.use} runs on the control node only",
             "leave node out",
         )
@@ -362,7 +359,7 @@ def _slots_over_budget(plan: Plan, demand: Demand) -> list[Problem]:
         f"and limits.budget has {dollars(budget)} for everything"
     )
     hint = "lower limits.slot_price, limits.deadline or the agents' `density`, or raise limits.budget.usd"
-    return [Problem("plan.value", at.file, at.line, at.column, message, hint)]
+    return [_problem("plan.value", at, message, hint)]
 
 
 def _not_well_known(plan: Plan) -> list[Problem]:
@@ -371,18 +368,13 @@ def _not_well_known(plan: Plan) -> list[Problem]:
     for agent in plan.agents.values():
         if agent.use not in WELL_KNOWN.values():
             continue
-        place = agent.position
-        plain = AgentSpec(
-            agent.name, agent.use, 1, 1, Isolation.CELL, None, None, None, {}, Restart(), place, key=agent.key
-        )
+        plain = replace(_plain(agent.name, agent.use), position=agent.position, key=agent.key)
         if agent.key is None:
             message, hint = f"agents.{agent.name} lacks its key", 'such as key: "${{ inputs.user }}"'
-            found.append(Problem("plan.missing", place.file, place.line, place.column, message, hint))
+            found.append(_problem("plan.missing", agent.position, message, hint))
         elif agent != plain:
             message = f"agents.{agent.name}: all plans share {agent.use}, which takes nothing but use and key"
-            found.append(
-                Problem("plan.value", place.file, place.line, place.column, message, "remove the rest")
-            )
+            found.append(_problem("plan.value", agent.position, message, "remove the rest"))
     return found
 
 
@@ -432,6 +424,15 @@ def is_contained(agent: AgentSpec) -> bool:
     return agent.isolation is Isolation.CONTAINER
 
 
+def _problem(code: str, at: Position, message: str, hint: str) -> Problem:
+    return Problem(code, at.file, at.line, at.column, message, hint)
+
+
+def _plain(name: str, use: str, isolation: Isolation = Isolation.CELL) -> AgentSpec:
+    """An agent without settings."""
+    return AgentSpec(name, use, 1, 1, isolation, None, None, None, {}, Restart(), Position("", 1, 1))
+
+
 def invalid(file: str, problems: list[Problem]) -> PlanInvalid:
     plain = [msgspec.to_builtins(problem) for problem in problems]
     return PlanInvalid(f"{file} has {len(problems)} problem(s)", problems=plain)
@@ -461,7 +462,7 @@ def single(
     `like` is the pool of an older version, whose resources and place it gets.
     """
     code = Code(*pack(folder, home.code))
-    agent = AgentSpec("", entry, 1, 1, isolation, None, None, None, {}, Restart(), Position("", 1, 1))
+    agent = _plain("", entry, isolation)
     if like is not None:
         agent = replace(
             agent,
@@ -488,8 +489,7 @@ def single(
 
 def single_own(name: str, use: str, config: Mapping[str, Any]) -> PoolSpec:
     """The pool of an agent of AIP's own class `use` that is deployed without a plan, as the type `name`."""
-    position = Position("", 1, 1)
-    agent = AgentSpec(name, use, 1, 1, Isolation.CELL, None, None, None, {}, Restart(), position, config)
+    agent = replace(_plain(name, use), config=config)
     spec = _pool_of(agent, own_code(), "")
     kind = _kind(agent, name, spec.pool, own_code())
     return msgspec.structs.replace(spec, types={kind: use}, configs={kind: dict(config)})

@@ -37,17 +37,15 @@ ACCOUNT = re.compile(
     re.ASCII,
 )
 OUTSIDE, STAKE = "outside:", "stake:"
-USD_MICRO_MAX = (
-    2**53 - 1
-)  # The largest whole number that every JSON reader takes exactly: nine billion dollars.
+# The largest whole number that every JSON reader takes exactly: nine billion dollars.
+USD_MICRO_MAX = 2**53 - 1
 TEXT_CHARS_MAX = 200  # Of an id, and of what an operation is for.
 ACCOUNTS_MAX = 100_000
 HOLDS_MAX = 100_000  # Open ones. Each call that is being paid has one.
 SETTLEMENTS_MAX = 1_000  # If so many are in doubt, no more should follow.
 REMEMBERED_MAX = 250_000  # Ended operations whose repetition is recognised: some 95 MB.
-LINES_MAX = (
-    100_000  # Of the statements of one day. What is beyond them has a common line for each pair of accounts.
-)
+# Of the statements of one day. What is beyond them has a common line for each pair of accounts.
+LINES_MAX = 100_000
 DAYS_KEPT = 400  # Of statements: a year, and time to read it.
 DAY_S = 86_400
 COLLECT_S = DAY_S  # Until then a payer can fetch an answer that came late.

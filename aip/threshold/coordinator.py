@@ -35,9 +35,8 @@ _AFTER_DISPUTE = (
 )
 
 T = TypeVar("T")
-Transport = Callable[
-    [str, Request], Awaitable[bytes]
-]  # To a node. Raises an `AIPError`, also after a timeout.
+# To a node. Raises an `AIPError`, also after a timeout.
+Transport = Callable[[str, Request], Awaitable[bytes]]
 
 
 class TooFewHolders(PlatformUnavailable):

@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx2
@@ -20,7 +21,7 @@ from aip.actors.bank import paid_calls
 from aip.actors.bank.process import Bank
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
-from aip.gateway import settings
+from aip.gateway import auth, settings
 from aip.gateway.service import Service
 from aip.governance.kill import Fence
 from aip.projects import ProjectStore
@@ -211,7 +212,11 @@ async def test_what_is_not_for_anyone_needs_a_key(shop: Shop) -> None:
     assert wrong.status_code == 401
 
 
-async def test_unpaid_requests_count_as_those_of_strangers(shop: Shop) -> None:
+async def test_unpaid_requests_count_as_those_of_strangers(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(auth, "time", SimpleNamespace(monotonic=lambda: now))  # No allowance comes back.
     terms = await shop.terms()
     for _ in range(3):
         assert (await shop.call(ADA.pay(terms))).status_code == 200
