@@ -1,12 +1,5 @@
 """The process of the audit log: takes batches of entries, makes them durable, signs checkpoints, and has witnesses cosign them.
-
-    append       a producer's batch, written at once; with `durable`, answered after an fsync that many callers share
-    enter        the same for clients
-    checkpoint   a signed checkpoint over all entries so far, with the key to verify it
-    erase        destroys a person's key; the entry about it is durable first
-    retain       drops the bodies of old segments; the entry about it is durable first
-    archive      moves old segments into the archive; the entry about it is durable first
-    keys         requests to the keeper of the keys that nodes hold (`keys/keeper.py`)
+The keeper of the keys that nodes hold lives in it (`keys/keeper.py`).
 
 An entry is signed within a second, or after a thousand entries. One checkpoint is signed at a time, so that under load each
 covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`nodes/witnesses.py`): a
@@ -25,7 +18,7 @@ import sqlite3
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -52,7 +45,10 @@ from aip.runtime.disk_space import Reserve
 from aip.runtime.journal import DiskFull
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process, rpc
+from ..base.process import Process
+from ..clients.audit import AuditClient, Checkpoint, Dropped, Erased
+from ..clients.keys import KeeperClient
+from ..ipc.request import handles
 from ..nodes.witnesses import Cosigner, witnesses_of
 from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
@@ -60,7 +56,6 @@ from ..records.live_settings import LiveSettings
 if TYPE_CHECKING:
     from ..keys.keeper import Keeper
 
-__all__ = ["AuditLog", "LogUnwritable"]
 
 CHECKPOINT_EVERY_S = 1.0  # An entry is protected by the hash chain alone until a signature covers it.
 CHECKPOINT_ENTRIES = 1_000
@@ -84,7 +79,6 @@ class AuditLog(Process):
         )
         self._message_records.trim()  # The setting may have become smaller.
         self._messages_error = ""  # Why messages cannot be kept now, which is reported once.
-        self._batches = msgspec.msgpack.Decoder(Batch)
         self._syncing, self._signing, self._sealing = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self._moving = asyncio.Lock()  # Held to compress, archive or drop segments.
         self._many_unsigned = asyncio.Event()
@@ -92,16 +86,7 @@ class AuditLog(Process):
         self._cosigning = Cosigner(
             self.peers, self._signer.verifier, self._writer.tree, self.feed.note, there
         )
-        self.methods["append"] = self._append
-        self.methods["writable"] = rpc(self._writable)
-        self.methods["enter"] = rpc(self._enter)
-        self.methods["checkpoint"] = rpc(self._checkpoint)
-        self.methods["erase"] = rpc(self._erase)
-        self.methods["retain"] = rpc(self._retain)
-        self.methods["archive"] = rpc(self._archive)
-        self.methods["keys"] = rpc(self._keys)
         self._keeper: Keeper | None = None
-        self.feed._send = self._append_batch  # The log appends its own entries directly.
 
     def begin(self) -> None:
         self.task(self.feed.run())
@@ -121,8 +106,9 @@ class AuditLog(Process):
         self.task(self._keeper.keep())
         return self._keeper
 
-    async def _keys(self, **request: Any) -> Any:
-        return await (self._keeper or self._start_keeper()).answer(**request)
+    @handles(KeeperClient.keys)
+    async def _keys(self, action: bytes, /) -> bytes:
+        return await (self._keeper or self._start_keeper()).serve(action)
 
     async def _follow_settings(self) -> None:
         while True:
@@ -134,18 +120,16 @@ class AuditLog(Process):
         yield Measure("aip_audit_entries", self._writer.size)
         yield Measure("aip_audit_unsigned", self._writer.size - self._writer.signed)
 
-    async def _append(self, payload: bytes) -> bytes:
-        await self._append_batch(self._batches.decode(payload))
-        return b""
-
+    @handles(AuditClient.writable)
     async def _writable(self) -> None:
         self._writer.check()
 
-    async def _enter(self, batch: Any) -> None:
-        """Take a batch from a client, in plain values."""
-        await self._append_batch(msgspec.convert(batch, Batch))
+    async def _send_audit(self, batch: Batch) -> None:
+        await self._append(batch)  # The log appends its own entries directly.
 
-    async def _append_batch(self, batch: Batch) -> None:
+    @handles(AuditClient.append)
+    @handles(AuditClient.enter)
+    async def _append(self, batch: Batch) -> None:
         if not batch.durable and self._reserve.is_low():
             raise DiskFull("the disk has no room for the audit log")
         if any(PERSONAL in note.detail for note in batch.notes):
@@ -185,7 +169,8 @@ class AuditLog(Process):
 
     # Checkpoints
 
-    async def _checkpoint(self) -> dict[str, Any]:
+    @handles(AuditClient.checkpoint)
+    async def _checkpoint(self) -> Checkpoint:
         note = await self._sign()
         return {"note": note, "key": str(self._signer.verifier)}
 
@@ -227,7 +212,8 @@ class AuditLog(Process):
 
     # Rare requests
 
-    async def _erase(self, person: str, by: str, reason: str) -> dict[str, Any]:
+    @handles(AuditClient.erase)
+    async def _erase(self, person: str, by: str, reason: str) -> Erased:
         async with self._sealing:
             key_id = self._vault.key_id(person)
             if key_id is not None:
@@ -237,8 +223,8 @@ class AuditLog(Process):
                 await asyncio.to_thread(self._vault.erase, person)
         return {"key": key_id}
 
-    async def _retain(self, keep_days: float, short: bool = False, by: str = "") -> dict[str, Any]:
-        """Drop old segments, a few at a time: a caller repeats this until none is dropped."""
+    @handles(AuditClient.retain)
+    async def _retain(self, keep_days: float, short: bool = False, by: str = "") -> Dropped:
         await self._sign()
         path = log_path(self.site.home.audit)
         async with self._moving:
@@ -250,8 +236,8 @@ class AuditLog(Process):
             self._message_records.drop(going[-1].end)
         return {"dropped": sum(segment.end - segment.first for segment in going)}
 
+    @handles(AuditClient.archive)
     async def _archive(self, keep_days: float, by: str = "", dry_run: bool = False) -> dict[str, int]:
-        """Archive old segments, a few at a time: a caller repeats this until there are none. A `dry_run` counts all."""
         path = log_path(self.site.home.audit)
         async with self._moving:
             going = await asyncio.to_thread(archive.due, path, keep_days, time.time(), self._writer.signed)
@@ -299,7 +285,7 @@ class AuditLog(Process):
 
     async def closing(self) -> None:
         await self._sign()
-        # The feed flushes after this, through `_append_batch`, and needs the open file.
+        # The feed flushes after this, through `_append`, and needs the open file.
 
 
 def _catch_up(folder: Path) -> None:

@@ -42,6 +42,9 @@ from aip.telemetry.metrics import (
     noted,
 )
 
+from ..clients.node import NodeClient, NodeTotals
+from ..ipc.request import handles
+
 if TYPE_CHECKING:
     from .process import Process
 
@@ -50,9 +53,6 @@ TELL_TIMEOUT_S = 1.0  # A frozen node agent delays neither the process nor its e
 EXPORT_EVERY_S = 5.0  # Ray exports every 10 s.
 SCRAPE_EVERY_S = 300.0  # A scrape takes Ray's agent a tenth of a second or more.
 SCRAPE_TIMEOUT_S = 30.0
-
-_encode = msgspec.msgpack.Encoder().encode
-_report = msgspec.msgpack.Decoder(MetricsReport)
 
 
 class MetricsReporter:
@@ -75,7 +75,6 @@ class MetricsReporter:
 
     async def tell(self) -> None:
         process = self._process
-        node = process.site.node
         async with self._telling:
             measures = (*self._own(), *process.measures())
             costs = time.time(), resident_bytes(), time.process_time()
@@ -84,7 +83,7 @@ class MetricsReporter:
             )
             try:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
-                    await process.peers.request(node, "measured", _encode(report))
+                    await NodeClient(process.peers, process.site.node).measured.once(report)
             except (AIPError, NotSent, CellLost):
                 return  # The agent is away or restarted: the next report includes this one.
             except TimeoutError:
@@ -155,24 +154,24 @@ def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
 class MetricsCollector:
     """Adds up the metrics of a node, in its agent."""
 
-    def __init__(self, process: Process) -> None:
-        self._node = process.name
+    def __init__(self, node: str) -> None:
+        self._node = node
         self._totals = NodeMetrics()
         self._gauges: dict[str, Gauge] = {}
         self._exporter = ""
-        process.methods.update(measured=self._measured, metrics=self._metrics)
 
-    async def _measured(self, payload: bytes) -> bytes:
-        self._totals.add(_report.decode(payload), time.monotonic())
-        return b""
+    @handles(NodeClient.measured)
+    async def _measured(self, report: MetricsReport, /) -> None:
+        self._totals.add(report, time.monotonic())
 
-    async def _metrics(self, payload: bytes) -> bytes:
-        """The sums, the processes of this node, and the address that Prometheus scrapes."""
+    @handles(NodeClient.metrics)
+    async def _metrics(self) -> NodeTotals:
         self._exporter = self._exporter or await asyncio.to_thread(exporter)
         now = time.monotonic()
-        tellers = [msgspec.to_builtins(report.process) for report in self._totals.latest(now)]
-        series = list(self._totals.measures(now))
-        return _encode({"series": series, "processes": tellers, "exporter": self._exporter})
+        processes = [
+            msgspec.to_builtins(one.process) | {"node": self._node} for one in self._totals.latest(now)
+        ]
+        return {"series": [*self._totals.measures(now)], "processes": processes, "exporter": self._exporter}
 
     async def export(self) -> None:
         while True:

@@ -31,7 +31,7 @@ from aip.errors import AIPError, NotFound, PlatformUnavailable, Refused
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
-from aip.governance.session_labels import SessionLabels
+from aip.governance.session_labels import Fact, SessionLabels
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import (
     PEER,
@@ -47,11 +47,12 @@ from aip.runtime.replicated_journal import Replicas, use_replicas, within_patien
 from aip.runtime.turn import CURRENT
 from aip.telemetry.metrics import Measure
 
-from ..ipc.label_sync import METHOD as LABELS
-from ..ipc.label_sync import LabelSync, Position
+from ..clients.audit import APPEND_WITHIN_S, AuditClient
+from ..clients.node import NodeClient
+from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
-from ..ipc.peers import NAMESPACE, NotOpen, Peers
+from ..ipc.peers import NAMESPACE, NotOpen, Peers, Position
 from ..ipc.platform_keys import is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
 from ..records.health import HealthPage
@@ -62,7 +63,7 @@ ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of 
 BEAT_S = 0.1
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
-AUDIT_LOG = "audit"
+AUDIT_LOG = AuditClient.process
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 
@@ -147,7 +148,7 @@ class Process:
             self.begin()
             self.task(self._beat())
             self.task(self.meter.run())
-            if self.name != AUDIT_LOG:
+            if self.name != AuditClient.process:
                 self.task(self.feed.run())
             self._opened = True
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
@@ -164,8 +165,8 @@ class Process:
                 raise PlatformUnavailable(f"{self.site.node} has no agent that would admit {self.name}")
             await asyncio.sleep(0.05)
 
-    async def _ask_labels(self, node: str, payload: bytes) -> bytes:
-        return await self.peers.request_with_retry(node, LABELS, payload, timeout_s=10.0)
+    async def _ask_labels(self, node: str, known: int) -> list[Fact]:
+        return await NodeClient(self.peers, node, timeout_s=10.0).sightings(known)
 
     async def opened(self) -> None:
         """Restore state. The endpoint opens after this."""
@@ -193,9 +194,8 @@ class Process:
     ) -> tuple[bytes, Position]:
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
-        if (
-            self._has_gone_away
-        ):  # As GOAWAY on a socket (`ipc/link.py`): the request can go to the next process.
+        # As GOAWAY on a socket (`ipc/link.py`): the request can go to the next process.
+        if self._has_gone_away:
             raise NotOpen(f"{self.name} is leaving")
         try:
             PEER.set(self.verifier.open(seal, method, payload, self.clock()))
@@ -205,7 +205,7 @@ class Process:
         handler = self.methods.get(method)
         if handler is None:
             raise NotFound(f"{self.name} has no method {method!r}")
-        if position is not None and method != LABELS:
+        if position is not None and method != NodeClient.sightings.name:
             try:
                 await self.label_sync.catch_up(position)
             except (AIPError, NotSent, CellLost) as error:
@@ -278,7 +278,7 @@ class Process:
             await asyncio.sleep(BEAT_S)
 
     async def _send_audit(self, batch: Batch) -> None:
-        await self.peers.request_with_retry(AUDIT_LOG, "append", msgspec.msgpack.encode(batch), timeout_s=5.0)
+        await AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append(batch)
 
 
 def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:

@@ -32,7 +32,7 @@ AT_ONCE = 200
 
 
 class EffectsClient(Client):
-    """The gateway is started by its first use, and again after it has stayed away. An effect's deadline is not extended for that."""
+    """The gateway is started by its first use, and again after it has stayed away. That extends no deadline."""
 
     process = "effects"
     late_types = {"KeptEffect": "aip.governance.effects.keeping"}

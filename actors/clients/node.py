@@ -47,7 +47,7 @@ class NodeClient(Client):
 
     @idempotent
     async def code(self, digest: str) -> str:
-        """Fetch a code bundle from the control node, once. Returns its folder."""
+        """Fetch a code bundle from the control node, once, and never half. Returns its folder."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -12,7 +13,8 @@ from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.transcript import State, Work
 
-from ..ipc.peers import Peers
+from ..ipc.request import idempotent
+from .shard import ShardClient
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -44,30 +46,32 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     error: ErrorRecord | None = None
 
 
-_answers = msgspec.msgpack.Decoder(list[Answer])
+Request = Open | Append | Read
 
 
-class ShardSteps:
+class ShardSteps(ShardClient):
     """`Steps` over the process of the checkpoint shard. The requests of a cell travel together, in their order."""
 
-    def __init__(self, peers: Peers, shard: str) -> None:
-        self._peers = peers
-        self._shard = shard
-        self._requests: Batcher[bytes, Answer] = Batcher(self._send)
+    @idempotent
+    async def steps(self, requests: list[Request], /) -> list[Answer]:
+        """Answer requests in their order, each on its own, as far as the answers fit."""
 
     async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
-        first = await self._requests.submit(_encode(Open(work)))
+        first = await self._submit(Open(work))
         entries = list(first.entries)
         while len(entries) < first.count:
-            entries += (
-                await self._requests.submit(_encode(Read(work.id, first.attempt, len(entries))))
-            ).entries
+            entries += (await self._submit(Read(work.id, first.attempt, len(entries)))).entries
         return first.attempt, entries
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
-        return self._requests.submit(_encode(Append(id, attempt, number, entry, state)))
+        return self._submit(Append(id, attempt, number, entry, state))
 
-    async def _send(self, requests: list[bytes]) -> list[Answer | AIPError]:
-        payload = _encode([msgspec.Raw(request) for request in requests])
-        answers = _answers.decode(await self._peers.request_with_retry(self._shard, "steps", payload))
-        return [from_record(answer.error) if answer.error else answer for answer in answers]
+    def _submit(self, request: Request) -> asyncio.Future[Answer]:
+        return self._requests.submit(msgspec.Raw(_encode(request)))  # Encoded now, for its size.
+
+    @cached_property
+    def _requests(self) -> Batcher[Any, Answer]:
+        async def send(requests: list[Any]) -> list[Answer | AIPError]:
+            return [from_record(one.error) if one.error else one for one in await self.steps(requests)]
+
+        return Batcher(send)

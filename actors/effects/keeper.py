@@ -9,7 +9,6 @@ from aip.governance.effects.keeping import KeptEffect
 from aip.runtime.batcher import Batcher
 
 from ..clients.broker import BrokerClient, Offer
-from ..ipc.peers import Peers
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -17,8 +16,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class BrokerKeeper:
     """`Keeper` of the effect gateway. Effects that come at the same time share a request, a write and an fsync."""
 
-    def __init__(self, peers: Peers) -> None:
-        self._broker = BrokerClient(peers)
+    def __init__(self, broker: BrokerClient) -> None:
+        self._broker = broker
         self._offers: Batcher[Offer, bool] = Batcher(self._send, lambda offer: len(offer.effect))
 
     async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:

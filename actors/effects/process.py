@@ -45,23 +45,22 @@ from aip.runtime.ports import EffectGrant
 from aip.settings import Home
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process, rpc
+from ..base.process import Process
 from ..clients.broker import BrokerClient
 from ..clients.checkpoints import ShardCheckpoints
+from ..clients.effects import EffectsClient
+from ..clients.run import RunClient
 from ..guard.central_opa import CentralOpa
 from ..guard.local_policy import LocalPolicy
 from ..ipc.peers import Peers
 from ..ipc.platform_keys import identity_key, platform_key
+from ..ipc.request import handles
 from ..records.run_spec import read_spec, spec_version
 from .keeper import BrokerKeeper
 
-NAME = "effects"
 RUNS_KEPT_MAX = 256  # Runs whose grants are cached.
 LEAVE_S = 10.0  # Running effects may finish; the ledger marks longer ones as in doubt.
 
-_stamped = msgspec.msgpack.Decoder(tuple[Stamp, bytes])
-_kept = msgspec.msgpack.Decoder(tuple[KeptEffect, str])
-_persons = msgspec.msgpack.Decoder(list[str])
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -143,6 +142,7 @@ class EffectGateway(Process):
     async def opened(self) -> None:
         home = self.site.home
         self.vault = Vault(lambda reference: secret.resolve(reference, home), time.time)
+        self._broker = BrokerClient(self.peers)
         self._file = home.root / FILE_NAME
         self._unreadable: AIPError | None = None
         self._config = await self._first_configuration()
@@ -165,15 +165,8 @@ class EffectGateway(Process):
             vault=self.vault,
             clock=time.time,
             step=CommitPage(self.site.fence, self.name).step,
-            keeper=BrokerKeeper(self.peers),
+            keeper=BrokerKeeper(self._broker),
             ledger_of_kept=ShardLedger(self.peers, soon=True),
-        )
-        self.methods.update(
-            effect=self._effect,
-            send_kept=self._send_kept,
-            describe=rpc(self._describe),
-            connectors=rpc(self._connectors),
-            reload=rpc(self._reload),
         )
 
     def _connected(self) -> dict[str, Connector]:
@@ -188,15 +181,9 @@ class EffectGateway(Process):
 
         `attempt` is that of a task, or the id of a message.
         """
-        if not attempt.startswith(f"{run}/"):
-            asked = _encode({"id": attempt, "digest": digest})
-            return (
-                _persons.decode(await self.peers.request_with_retry(BrokerClient.process, "approved", asked))
-                if attempt
-                else ()
-            )
-        asked = _encode({"attempt": attempt, "digest": digest})
-        return _persons.decode(await self.peers.request_with_retry(f"run-{run}", "approved", asked))
+        if attempt.startswith(f"{run}/"):
+            return await RunClient(self.peers, run).approved(attempt, digest)
+        return await self._broker.approved(attempt, digest) if attempt else ()
 
     def counts(self) -> tuple[int, int, int, int]:
         return 0, self.gateway.under_way, 0, 0
@@ -218,33 +205,33 @@ class EffectGateway(Process):
             )
             return EffectsConfig()
 
-    async def _effect(self, payload: bytes) -> bytes:
+    @handles(EffectsClient.effect)
+    async def _effect(self, stamped: tuple[Stamp, bytes], /) -> bytes:
         if self._unreadable is not None:
             raise self._unreadable
-        stamp, request = _stamped.decode(payload)
-        return _encode(await self.gateway.perform(stamp, request))
+        return _encode(await self.gateway.perform(*stamped))
 
-    async def _send_kept(self, payload: bytes) -> bytes:
-        """Send an effect that the broker has kept. An unreadable effects.yaml loses none."""
+    @handles(EffectsClient.send_kept)
+    async def _send_kept(self, kept: tuple[KeptEffect, str], /) -> None:
         peer = PEER.get()
         if peer is not None and peer.name != BrokerClient.process:
             raise SenderNotAllowed(f"{peer.name} has no queued effects")
         if self._unreadable is not None:
             raise NotTaken(self._unreadable.message, away=True)
-        await self.gateway.send_kept(*_kept.decode(payload))
-        return b""
+        await self.gateway.send_kept(*kept)
 
+    @handles(EffectsClient.describe)
     async def _describe(self, connector: str, request: Any) -> str:
         if self._unreadable is not None:
             raise self._unreadable
         return await self.gateway.describe(connector, request)
 
-    async def _connectors(self) -> dict[str, Any]:
-        """The configured connectors as in the file, with secrets by name."""
+    @handles(EffectsClient.connectors)
+    async def _connectors(self) -> dict[str, dict[str, Any]]:
         return self._config.model_dump(mode="json")["connectors"]  # type: ignore[no-any-return]
 
+    @handles(EffectsClient.reload)
     async def _reload(self) -> list[str]:
-        """Apply effects.yaml as a whole, or not at all. Secrets are read again within a minute."""
         self._config = await asyncio.to_thread(_configuration, self._file)
         self._unreadable = None
         self.gateway.replace(self._connected())

@@ -92,9 +92,8 @@ Elsewhere = Callable[[Input], Awaitable[Decision]]  # The organisation's own pol
 Note = Callable[[str, str, Mapping[str, Any]], None]
 Budget = Callable[[str], Mapping[str, int]]  # Account -> unit -> what is left.
 Approvals = Callable[[str, str, str], Awaitable[Sequence[str]]]  # Run, attempt, digest -> who has approved.
-Knows = Callable[
-    [str], AgentFacts
-]  # Address -> what the input of a policy says of an agent besides its type.
+# Address -> what the input of a policy says of an agent besides its type.
+Knows = Callable[[str], AgentFacts]
 Covered = Callable[[Envelope], str]  # The level of the strictest order on a message, or `none`.
 
 

@@ -13,47 +13,37 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from aip.governance.session_labels import Fact, SessionLabels
 from aip.system.private_file import write_private
 
-METHOD = "sightings"
-
-_facts = msgspec.msgpack.Decoder(list[Fact])
-_encode = msgspec.msgpack.Encoder().encode
-
-Position = tuple[str, int]
-
 
 class LabelSync:
-    """`ask` sends a request to a node's agent. `folder` is shared by this node's processes, and ends with the platform."""
+    """`ask` gets a node's facts after so many. `folder` is shared by this node's processes, and ends with the platform."""
 
     def __init__(
         self,
         labels: SessionLabels,
         node: str,
-        ask: Callable[[str, bytes], Awaitable[bytes]],
+        ask: Callable[[str, int], Awaitable[list[Fact]]],
         folder: Path | None = None,
     ) -> None:
         self._folder = folder
-        self._labels = labels
+        self.labels = labels
         self._node = node
         self._ask = ask
         self._known: dict[str, int] = {}  # Node -> how many of its facts are known here.
 
-    def position(self) -> Position:
-        return self._node, self._labels.count()
+    def position(self) -> tuple[str, int]:
+        return self._node, self.labels.count()
 
-    async def catch_up(self, position: Position) -> None:
+    async def catch_up(self, position: tuple[str, int]) -> None:
         """Return when all facts of the other side are known here. Raises what the request raises."""
         node, count = position
         if count <= self._known.get(node, 0) or node == self._node:
             return
         known = self._known[node] = max(self._known.get(node, 0), self._reached(node))
         if count > known:
-            facts = _facts.decode(await self._ask(node, _encode(known)))
-            self._labels.merge(facts)
+            self.labels.merge(await self._ask(node, known))
             self._known[node] = max(count, self._known[node])
             if self._folder is not None:
                 with suppress(OSError):  # Without it the next process only asks for more.
@@ -65,10 +55,6 @@ class LabelSync:
             return int(_file(self._folder, node).read_bytes()) if self._folder is not None else 0
         except (OSError, ValueError):
             return 0
-
-    async def answer(self, payload: bytes) -> bytes:
-        """Answer such a request, in a node's agent."""
-        return _encode(self._labels.since(msgspec.msgpack.decode(payload, type=int)))
 
 
 def _file(folder: Path, node: str) -> Path:

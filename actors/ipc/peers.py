@@ -24,7 +24,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -33,11 +33,13 @@ from aip.runtime.backoff import Backoff
 from aip.runtime.peer_identity import PeerNotAuthenticated, PeerProver
 from aip.runtime.ports import CellLost, Clock, NotSent
 
-from .label_sync import METHOD as SIGHTINGS
-from .label_sync import LabelSync, Position
 from .link import Connection, client_prover
 from .paths import CONTROL
 
+if TYPE_CHECKING:
+    from .label_sync import LabelSync
+
+RELAY, SIGHTINGS = "relay", "sightings"  # Of node agents.
 NAMESPACE = "aip"
 CLIENT = "client-"
 REPLICATOR = "replicator"
@@ -48,6 +50,7 @@ RAY_ALIVE = 2  # `ActorTableData.ActorState` of Ray's gcs.proto.
 _NAME = re.compile(r"[a-z][\w.-]{0,127}\Z", re.ASCII)  # It becomes the name of a socket.
 _EXITED = re.compile(r"INTENDED_USER_EXIT.*(exit the actor|exit_actor)")  # Ray's words after `exit_actor`.
 
+Position = tuple[str, int]  # A node, and how many facts it knows (`label_sync.py`).
 NodeOf = Callable[[str], str | None]
 
 
@@ -200,7 +203,7 @@ class Peers:
                 await self.label_sync.catch_up(position)
             return answer
         relayed = _encode(Relayed(name, method, payload, seal))
-        carried = _carried.decode(await self.request(CONTROL, "relay", relayed))
+        carried = _carried.decode(await self.request(CONTROL, RELAY, relayed))
         if carried.answer is not None:
             return carried.answer
         raise CellLost(name) if carried.sent else NotSent(name)

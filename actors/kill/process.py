@@ -20,22 +20,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
 from aip import secret
-from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.governance.audit.feed import RECORD_TIMEOUT_S
 from aip.governance.effects.proxy import NAME as PROXY
 from aip.governance.effects.proxy import Proxy, ProxySettings
-from aip.governance.kill import PLATFORM, KillOrder, Level, reset, settings, triggers
+from aip.governance.kill import PLATFORM, settings, triggers
 from aip.governance.kill import lease as leases
-from aip.governance.kill import reset as register
-from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.nodes import NodeReports
-from aip.governance.kill.orders import check_may_stop, new_order
 from aip.governance.kill.settings import KillSettings
 from aip.governance.notify import settings as notify_settings
 from aip.governance.notify.events import encode, event_of
@@ -57,20 +54,20 @@ from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 from aip.telemetry.metrics import Measure
 
-from ..base.process import AUDIT_LOG, Process, rpc
+from ..base.process import Process
+from ..clients.audit import AuditClient
+from ..clients.cell import CellClient
+from ..clients.kill import KillClient
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
 from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
-from ..records.membership import decode
 from .headquarters import Headquarters
 
-ROOT = "orchestrator"
 # Reads one word of shared memory; a first notification is at most this much later than its order.
 LOOK_EVERY_S = 0.1
 WATCH_EVERY_S = 5.0
-NOTICES_MAX = 1_000  # Per answer; the caller repeats the request for more.
-WAIT_MAX_S = 60.0
 _AUDITED, _PARCEL, _NOTICED = 1, 2, 3
-_renewals = msgspec.msgpack.Decoder(leases.Renewal)
 
 
 class _Snapshot(msgspec.Struct, array_like=True):
@@ -118,9 +115,7 @@ class KillSwitch(Process):
             self._progress.noticed = self._progress.audited
         self._identity = self.fence.identity()
         home = self.site.home
-        # If the file was never valid, one person alone cannot lower an order.
-        strict = KillSettings(reset_signers=settings.SIGNERS_ON_CLUSTER)
-        self._settings = LiveSettings(home, kill_settings.NAME, strict, self.feed.note)
+        self._settings = LiveSettings(home, settings.NAME, KillSettings(), self.feed.note)
         self._receivers = LiveSettings(home, notify_settings.NAME, NotifySettings(), self.feed.note)
         # Followed here for all processes that use it, since this one always runs.
         self._proxy = LiveSettings(home, PROXY, ProxySettings(), self.feed.note)
@@ -131,15 +126,6 @@ class KillSwitch(Process):
         self._orders_changed = asyncio.Condition()
         self._lease_issuer, self._lease_lock = leases.LeaseIssuer(self.fence), asyncio.Lock()
         self._nodes = NodeReports(self.site.fence)
-        self.methods.update(
-            kill=rpc(self._kill),
-            lower=rpc(self._lower),
-            orders=rpc(self._orders),
-            observe=rpc(self._observe),
-            notices=rpc(self._notices),
-            lease=self._lease,
-            good_bye=rpc(self._forget_node),
-        )
 
     def begin(self) -> None:
         self._delivery = self._new_delivery()
@@ -183,63 +169,19 @@ class KillSwitch(Process):
 
     # Requests
 
-    async def _kill(
-        self, target: str, by: str, reason: str, level: str = "terminate", rate: float = 0.0
-    ) -> dict[str, Any]:
-        order = new_order(target, by, reason, time.time(), Level(level), rate)
-        if not by.startswith("user:"):
-            check_may_stop(by, order.target, await asyncio.to_thread(self.fence.children))
-        await asyncio.to_thread(self.fence.write, order)
-        answer: dict[str, Any] = msgspec.to_builtins(order)
-        return answer
+    @handles(KillClient.observe)
+    async def _observe(
+        self,
+        kind: Literal["spent", "quorum"],
+        run: str = "",
+        unit: str = "",
+        amount: int = 0,
+        held: bool = True,
+    ) -> None:
+        await self._feed(triggers.QuorumSeen(held) if kind == "quorum" else triggers.Spent(run, unit, amount))
 
-    async def _lower(self, document: bytes, by: str) -> dict[str, Any]:
-        """Perform a signed reset (`aip.governance.kill.reset`)."""
-        signed = reset.decode_reset(document)
-        needed = settings.signers_needed(self.site.home, self._settings.value)
-
-        def decide(orders: Any) -> KillOrder:
-            keys, now = register.operator_keys(self.site.home), time.time()
-            return reset.lift_order(
-                signed, orders, fence=self._identity, operators=keys, signers=needed, now=now, by=by
-            )
-
-        order = await asyncio.to_thread(self.fence.lower, decide)
-        answer: dict[str, Any] = msgspec.to_builtins(order)
-        return answer
-
-    async def _orders(self) -> list[dict[str, Any]]:
-        return [msgspec.to_builtins(order) for order in self.fence.orders().standing.values()]
-
-    async def _observe(self, kind: str, **fields: Any) -> None:
-        """Pass an event to the detectors: `spent`, `quorum` or `circuit`."""
-        kinds: Mapping[str, type[Any]] = {
-            "spent": triggers.Spent,
-            "quorum": triggers.QuorumSeen,
-            "circuit": triggers.CircuitOpened,
-        }
-        if kind not in kinds:
-            raise UsageError(f"the detectors know nothing of {kind!r}", hint=", ".join(kinds))
-        await self._feed(kinds[kind](**fields))
-
-    async def _notices(self, after: int = 0, wait_s: float = 0.0) -> list[dict[str, Any]]:
-        """The events after an epoch, as CloudEvents. Waits for the next one. Event streams are made of these."""
-        try:
-            async with asyncio.timeout(min(wait_s, WAIT_MAX_S)), self._orders_changed:
-                await self._orders_changed.wait_for(lambda: self._progress.noticed > after)
-        except TimeoutError:
-            return []
-        history = await asyncio.to_thread(lambda: list(self.fence.history()))
-        return [event_of(order, self._identity) for order in history[after : after + NOTICES_MAX]]
-
-    # Other nodes
-
-    async def _lease(self, payload: bytes) -> bytes:
-        """Renew a node's lease: at once if there is news, else after `wait_s`.
-
-        Orders that were raised on the node are durable when this returns.
-        """
-        renewal = _renewals.decode(payload)
+    @handles(KillClient.lease)
+    async def _lease(self, renewal: leases.Renewal, /) -> leases.Grant:
         known = self.fence.revision()
         grant = await self._issue_lease(renewal)
         if not grant.orders and not renewal.raised and renewal.wait_s > 0:
@@ -250,10 +192,10 @@ class KillSwitch(Process):
             waited_s = time.monotonic() - began_s
             grant = msgspec.structs.replace(await self._issue_lease(renewal), waited_s=waited_s)
         self._nodes.store(renewal.node, renewal.census)
-        return msgspec.msgpack.encode(grant)
+        return grant
 
+    @handles(KillClient.good_bye)
     async def _forget_node(self, node: str) -> None:
-        """Forget a node whose agent leaves because its last cell has ended."""
         self._nodes.forget(node)
 
     async def _issue_lease(self, renewal: leases.Renewal) -> leases.Grant:
@@ -340,7 +282,7 @@ class KillSwitch(Process):
         while True:
             await asyncio.sleep(WATCH_EVERY_S)
             try:
-                await self.peers.request(AUDIT_LOG, "ping")
+                await AuditClient(self.peers).ping.once(b"")
             except (AIPError, NotSent, CellLost):
                 await self._feed(triggers.AuditAnswered(confirmed=False))
             else:
@@ -352,7 +294,7 @@ class KillSwitch(Process):
     async def _observe_circuits(self) -> None:
         """Pass newly opened circuit breakers of all cells to the detectors."""
         try:
-            members = decode(await self.peers.request(ROOT, "membership"))
+            members = await OrchestratorClient(self.peers).membership.once()
         except (AIPError, NotSent, CellLost):
             return  # The orchestrator is being restarted.
         nodes = {cell.cell_id: cell.node for cell in members.cells()}
@@ -367,10 +309,10 @@ class KillSwitch(Process):
     async def _circuits_of(self, cell: str) -> set[str]:
         try:
             async with asyncio.timeout(WATCH_EVERY_S):
-                answer = await self.peers.request(cell, "breakers")
+                breakers = await CellClient(self.peers, cell).breakers.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
             return set()  # A cell that has ended has no open circuits.
-        return {f"{cell}:{one['name']}" for one in msgspec.msgpack.decode(answer) if one["state"] == "open"}
+        return {f"{cell}:{one['name']}" for one in breakers if one["state"] == "open"}
 
     async def _feed(self, event: triggers.Event) -> None:
         if isinstance(event, triggers.AuditAnswered) and not event.confirmed and self._reserve.is_low():

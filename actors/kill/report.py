@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import math
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +22,12 @@ from aip.governance.audit.entry_fields import effects_in_doubt
 from aip.governance.audit.lookup import open_effects
 from aip.governance.audit.segments import entries, log_path, unarchived_segments
 from aip.governance.kill import DRILL, PLATFORM, operations, reset, settings
-from aip.governance.kill.nodes import NodeReports, node_states
+from aip.governance.kill.nodes import Node, NodeReports, node_states
 from aip.governance.kill.orders import capability_targets, names_of
 from aip.ids import plain_type, type_of
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import ProjectStore
+from aip.results.kill import KillStatus, Reach
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE
 
@@ -35,13 +36,11 @@ from ..records.health import read_all
 from ..records.platform import read_record
 from ..records.run_spec import RunSpec, plan_name, read_spec
 
-Json = dict[str, Any]
 
-
-def standing(home: Home) -> Json:
+def standing(home: Home) -> KillStatus:
     """The data of `aip kill status`."""
     fence = operations.fence_of(home)
-    orders = fence.orders()
+    orders, nodes = fence.orders(), NodeReports(home.state / "kill").nodes()
     return {
         "epoch": orders.epoch,
         "revision": fence.revision(),
@@ -50,34 +49,28 @@ def standing(home: Home) -> Json:
         "operators": sorted(reset.operator_keys(home)),
         "follows": fence.follows(),
         "lease": "lapsed" if fence.lease.lapsed() else "holds" if fence.follows() else "not needed",
-        **_reach(home),
+        "nodes": node_states(nodes, [node.name for node in nodes]),
+        "unreachable": _unreachable(home, nodes),
         "in_doubt": open_effects(log_path(home.audit)),
     }
 
 
-def _reach(home: Home) -> Json:
-    """Nodes and processes by whether they can be reached. Processes of other nodes are reported by their node agents."""
+def _unreachable(home: Home, nodes: Sequence[Node]) -> list[str]:
+    """Nodes and processes that do not answer. Processes of other nodes are reported by their node agents."""
     pages = read_all(home.platform / "health") if read_record(home) is not None else []
-    nodes = NodeReports(home.state / "kill").nodes()
     away = [node.name for node in nodes if not node.reachable]
     afar = [name for node in nodes if node.reachable for name in node.census.silent]
     here = [page.name for page in pages if not page.ok]
-    return {
-        "nodes": node_states(nodes, [node.name for node in nodes]),
-        "unreachable": list(dict.fromkeys([*away, *here, *afar])),
-    }
+    return list(dict.fromkeys([*away, *here, *afar]))
 
 
-def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Json:
-    """The report on a new order: what cannot be reached, except for `ended` processes, and open effects of its target.
-
-    `near` is null if the target exists, else it has similar known names. Unreadable files are named in the report, since the
-    order is in force anyway.
-    """
+def behind(home: Home, target: str, ended: Collection[str], issued_at: float = math.inf) -> Reach:
+    """The report on a new order, without `ended` processes. An unreadable file is only named: the order is in force anyway."""
     # An emergency stop does not read years of log: running effects began in the last segments.
     segments = unarchived_segments(log_path(home.audit))
-    unreachable = [name for name in _reach(home)["unreachable"] if name not in ended]
-    found: Json = {"unreachable": unreachable, "in_doubt": [], "near": None}
+    nodes = NodeReports(home.state / "kill").nodes()
+    unreachable = [name for name in _unreachable(home, nodes) if name not in ended]
+    found: Reach = {"unreachable": unreachable, "in_doubt": [], "near": None}
     try:
         rows = effects_in_doubt(entries(home.audit, segments[-1].first if segments else 0))
         found["in_doubt"] = [row for row in rows if _touches(target, row)]
@@ -90,7 +83,7 @@ def behind(home: Home, target: str, ended: Collection[str], issued_at: float = m
     return found
 
 
-def _touches(target: str, row: Json) -> bool:
+def _touches(target: str, row: dict[str, Any]) -> bool:
     """Whether this effect may belong to the target. The entry has no tenant, capability, plan, pool or node."""
     return (
         target == PLATFORM

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from aip.governance.kill import Level, operations
+from aip.governance.kill import KillOrder, Level, operations
 from aip.governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from aip.settings import Home
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from aip.results.kill import KillReport, KillStatus, OrderView, ResetView
+
 REPLICATED_WITHIN_S = 5.0  # The order is in force meanwhile; only its report waits (semantics C6).
 
 
@@ -31,55 +32,53 @@ class KillService:
 
     def kill(
         self, target: str, reason: str, level: str = "terminate", rate: float = 0.0, *, local: bool = False
-    ) -> Json:
+    ) -> KillReport:
         """Raise an order, and report on it. With `local`, processes that may work for the target are killed."""
         home = self._home
         meant, now = operations.meant(home, target), self._clock()
-        report = _plain(operations.raise_order(home, meant, reason, self._by, now, Level(level), rate))
-        report["unsettled"] = operations.unsettled(home)
+        order = operations.raise_order(home, meant, reason, self._by, now, Level(level), rate)
+        unsettled = operations.unsettled(home)
         # Imported late: the order itself must not wait for these modules.
-        from . import enforcement as kill_enforcement
-        from . import report as kill_report
+        from .enforcement import kill_processes
+        from .report import behind
 
-        if local:
-            report |= asdict(kill_enforcement.kill_processes(home, meant))
-        report |= kill_report.behind(home, meant, report.get("killed", ()), now)
+        ended = kill_processes(home, meant) if local else None
+        reach = behind(home, meant, ended.killed if ended else (), now)
+        report: KillReport = {**_plain(order), "unsettled": unsettled, **reach}
+        if ended is not None:
+            report["killed"], report["left"] = ended.killed, ended.left
         if home.is_replicated:
             from ..clients.replicas import is_confirmed
 
             report["replicated"] = is_confirmed(home, REPLICATED_WITHIN_S)
         return report
 
-    def lift(self, target: str, reason: str, operator: str) -> Json:
+    def lift(self, target: str, reason: str, operator: str) -> OrderView:
         """Lift an order where one signature is enough: the operator's, whose key is made on first use."""
         meant = operations.meant(self._home, target)
         return _plain(operations.lift_alone(self._home, meant, reason, operator, self._clock(), by=self._by))
 
-    def orders(self) -> list[Json]:
+    def orders(self) -> list[OrderView]:
         return [_plain(order) for order in operations.fence_of(self._home).orders().standing.values()]
 
-    def kill_status(self) -> Json:
-        from . import report as kill_report
+    def kill_status(self) -> KillStatus:
+        from .report import standing
 
-        return kill_report.standing(self._home)
+        return standing(self._home)
 
     def reset_of(
-        self,
-        target: str,
-        reason: str,
-        life_s: int = LIFE_DEFAULT_S,
-        level: str | None = None,
-        rate: int = 0,
-    ) -> Json:
+        self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
+    ) -> ResetView:
         """A document that lowers an order, for operators to sign."""
         meant, remains = operations.meant(self._home, target), Level(level) if level else None
         made = operations.reset_of(self._home, meant, reason, self._clock(), life_s, remains, rate)
-        return _plain(made)
+        plain: ResetView = msgspec.to_builtins(made)
+        return plain
 
-    def submit_reset(self, signed: SignedReset) -> Json:
+    def submit_reset(self, signed: SignedReset) -> OrderView:
         return _plain(operations.submit(self._home, signed, self._by, self._clock()))
 
 
-def _plain(value: msgspec.Struct) -> Json:
-    plain: Json = msgspec.to_builtins(value)
+def _plain(order: KillOrder) -> OrderView:
+    plain: OrderView = msgspec.to_builtins(order)
     return plain

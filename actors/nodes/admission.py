@@ -21,7 +21,6 @@ import os
 from aip.crypto import sealed_box
 from aip.errors import Denied
 
-PUBLIC_BYTES = sealed_box.KEY_BYTES
 CHALLENGE_BYTES = 32
 
 

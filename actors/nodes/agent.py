@@ -47,6 +47,7 @@ from aip.governance.kill import PLATFORM, Treatment, lease
 from aip.governance.kill.lease import WAIT_S, Grant, LeaseHolder, NodeReport, Renewal, boot_ns
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.orders import names_of
+from aip.governance.session_labels import Fact
 from aip.ids import pool_of, type_of
 from aip.runtime import platform_time
 from aip.runtime.peer_identity import PEER
@@ -57,33 +58,33 @@ from aip.telemetry.metrics import Measure
 
 from ..base.clock import ClockSync
 from ..base.metrics import MetricsCollector, keep_scraping
-from ..base.process import AUDIT_LOG, Process, rpc
-from ..ipc.label_sync import METHOD as LABELS
+from ..base.process import Process
+from ..clients.audit import AuditClient
+from ..clients.cell import CellClient
+from ..clients.keys import HolderClient
+from ..clients.kill import KillClient
+from ..clients.node import ControlClient, NodeClient
+from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import CONTROL, NodePaths
-from ..ipc.peers import NotOpen, relay
+from ..ipc.peers import RELAY, NotOpen, relay
 from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
+from ..ipc.request import handlers_of, handles
 from ..records.health import Health, read_all
-from ..records.membership import decode
 from . import secrets
 from .admission import JoiningNode, signed_data
 from .ray_logs import keep_trimming
-from .sync import NodeSyncClient, NodeSyncServer, SyncRequest
-from .witnesses import serve_witness
+from .sync import NodeSyncClient, NodeSyncServer
+from .witnesses import NodeWitness
 
 if TYPE_CHECKING:
     from ..keys.holders import NodeHolder
 
-KILL_SWITCH, ROOT = "kill", "orchestrator"
 LOOK_EVERY_S = 1.0
 END_GRACE_S = 5.0  # Enough time for a turn to clean up after its cancellation.
 SIGKILL_GRACE_S = 5.0  # The kernel takes milliseconds, except in an uninterruptible wait.
 ASK_TIMEOUT_S = 1.0
 AGENTS_NAMED_MAX = 20  # In the audit entry.
 GRACE_S = 5.0  # The watchdog of the process acts first, since it can report more.
-
-
-_encode = msgspec.msgpack.Encoder().encode
-_sync_requests = msgspec.msgpack.Decoder(SyncRequest)
 
 
 class NodeAgent(Process):
@@ -127,13 +128,11 @@ class NodeAgent(Process):
 
     async def opened(self) -> None:
         self._links = link_key(self.site.home)
-        self.methods["health"] = rpc(self._health)
-        self.methods[LABELS] = self.label_sync.answer
-        serve_witness(self.methods, self.site.home, self.name)
-        self.methods["holder"] = self._ask_holder
+        metrics = MetricsCollector(self.name)
+        self.methods |= handlers_of(metrics, NodeWitness(self.site.home, self.name))
         self._overrun_since: dict[tuple[str, int], float] = {}  # cell and generation -> first seen
         self._obeys: set[tuple[str, int]] = set()  # Cells without covered turns under the current orders.
-        self.task(MetricsCollector(self).export())
+        self.task(metrics.export())
         self.task(keep_scraping())
         self.task(keep_trimming())
         self.task(self._watch_cells())
@@ -141,7 +140,9 @@ class NodeAgent(Process):
         self.fence.allocate_ahead()
         if self.name == CONTROL:
             self.fence.lease.waive()  # Its fence needs no lease.
-            self._serve_files()
+            self.methods |= handlers_of(NodeSyncServer(self.site.home))
+            self.methods |= ControlClient.secret.by(partial(secrets.answer, self.site.home))
+            self.methods[RELAY] = partial(relay, self.peers, self.label_sync)
             self.task(self._report_node())
         else:
             if self._clock_sync is not None:
@@ -152,11 +153,11 @@ class NodeAgent(Process):
             self._file_sync = NodeSyncClient(
                 self.name,
                 self.site.home,
-                self._ask_control,
+                ControlClient(self.peers),
                 on_spawns=self._spawned_elsewhere,
                 note=self.feed.note,
             )
-            self.methods["code"] = rpc(self._code)
+            self.methods |= handlers_of(self._file_sync)
             self.task(self._file_sync.run())
 
     async def closing(self) -> None:
@@ -168,10 +169,15 @@ class NodeAgent(Process):
             # If this is lost, the node counts as missing for a day.
             with contextlib.suppress(TimeoutError, AIPError, NotSent, CellLost):
                 async with asyncio.timeout(ASK_TIMEOUT_S):
-                    await self.peers.request(KILL_SWITCH, "good_bye", _encode({"node": self.name}))
+                    await KillClient(self.peers).good_bye.once(self.name)
 
-    async def _ask_holder(self, payload: bytes) -> bytes:
-        if (peer := PEER.get()) is None or peer.name != AUDIT_LOG:
+    @handles(NodeClient.sightings)
+    async def _sightings(self, known: int, /) -> list[Fact]:
+        return self.label_sync.labels.since(known)
+
+    @handles(HolderClient.holder)
+    async def _ask_holder(self, payload: bytes, /) -> bytes:
+        if (peer := PEER.get()) is None or peer.name != AuditClient.process:
             raise Denied(f"{peer} may not use shares of keys", hint="see `aip keys --help`")
         if self._holder is None:
             from ..keys.holders import NodeHolder
@@ -192,41 +198,17 @@ class NodeAgent(Process):
             await asyncio.to_thread(reports.store, self.name, self._count())
             await asyncio.sleep(WAIT_S)
 
-    def _serve_files(self) -> None:
-        server = NodeSyncServer(self.site.home)
-
-        async def sync(payload: bytes) -> bytes:
-            return _encode(await asyncio.to_thread(server.answer, _sync_requests.decode(payload)))
-
-        async def code(digest: str) -> bytes:
-            return await asyncio.to_thread(server.code, digest)
-
-        async def carry(payload: bytes) -> bytes:
-            return await relay(self.peers, self.label_sync, payload)
-
-        self.methods.update(visit=sync, code=rpc(code), relay=carry)
-        self.methods[secrets.METHOD] = partial(secrets.answer, self.site.home)
-
-    async def _ask_control(self, method: str, payload: bytes) -> bytes:
-        return await self.peers.request(CONTROL, method, payload)
-
-    async def _code(self, digest: str) -> str:
-        return str(await self._file_sync.code(digest))
-
     def _spawned_elsewhere(self) -> None:
         if self.kill_check.orders.inheritable:
             self.fence.invalidate()
 
-    async def _ask_switch(self, renewal: bytes) -> bytes:
+    async def _ask_switch(self, renewal: Renewal) -> Grant:
         try:
-            return await self.peers.request(KILL_SWITCH, "lease", renewal)
+            return await KillClient(self.peers).lease.once(renewal)
         except NotSent:
             if self._clock_sync is not None:  # The seal is outdated if the control node's clock was changed.
                 await self._clock_sync.sync()
             raise
-
-    async def _health(self) -> list[dict[str, Any]]:
-        return [msgspec.to_builtins(page) for page in read_all(self.site.health)]
 
     async def _watch_cells(self) -> None:
         fatal_s = self.site.limits.loop_fatal_s + GRACE_S
@@ -275,10 +257,9 @@ class NodeAgent(Process):
         """Agents that still work although an order stopped them, by the cell's answer; None without one."""
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                answer = await self.peers.request(page.name, "overrun")
+                return await CellClient(self.peers, page.name).overrun.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
             return None
-        return msgspec.msgpack.decode(answer, type=list[str])
 
     def _covered_by_page(self, page: Health) -> list[str]:
         """Targets of orders that a silent cell may disobey: the agent that blocks it, and orders on its whole pool."""
@@ -296,7 +277,7 @@ class NodeAgent(Process):
         pool = pool_of(page.name)
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
-                members = decode(await self.peers.request(ROOT, "membership"))
+                members = await OrchestratorClient(self.peers).membership.once()
         except (TimeoutError, AIPError, NotSent, CellLost):
             members = None  # It is not known what the cell hosts, so it may host any target.
         return [target for target in self.kill_check.standing if may_host(pool, target, members)]
@@ -316,9 +297,8 @@ class NodeAgent(Process):
         if not alive(page.pid):
             return
         self.feed.note("cell.outlived_sigkill", page.name, {"pid": page.pid, "generation": page.generation})
-        outlived = {"child": page.name, "generation": page.generation}
         with contextlib.suppress(AIPError):  # A restarted orchestrator checks by itself.
-            await self.peers.request_with_retry(ROOT, "outlived", msgspec.msgpack.encode(outlived))
+            await OrchestratorClient(self.peers).outlived(page.name, page.generation)
 
 
 def may_host(pool: str, target: str, members: Membership | None) -> bool:
@@ -344,13 +324,6 @@ def alive(pid: int) -> bool:
 
 RENEW_AGAIN_S = 0.1  # After a failed request: a lease lasts for several of them.
 
-_grants = msgspec.msgpack.Decoder(Grant)
-_renewals = msgspec.msgpack.Decoder(Renewal)
-
-
-def decode_renewal(payload: bytes) -> Renewal:
-    return _renewals.decode(payload)
-
 
 class LeaseRenewer:
     """Renews the lease of a node's kill fence, and merges the orders that come with it.
@@ -364,7 +337,7 @@ class LeaseRenewer:
         self,
         node: str,
         holder: LeaseHolder,
-        ask: Callable[[bytes], Awaitable[bytes]],
+        ask: Callable[[Renewal], Awaitable[Grant]],
         note: Callable[[str, str, Mapping[str, Any]], None],
         count: Callable[[], NodeReport],
     ) -> None:
@@ -392,7 +365,7 @@ class LeaseRenewer:
         renewal = await asyncio.to_thread(self._holder.renewal)
         renewal = msgspec.structs.replace(renewal, census=self._count())
         async with asyncio.timeout(lease.ASK_TIMEOUT_S):
-            grant = _grants.decode(await self._ask(_encode(renewal)))
+            grant = await self._ask(renewal)
         self._holder.way_s = (boot_ns() - asked_ns) / 1e9 - grant.waited_s
         await asyncio.to_thread(self._holder.accept, grant, renewal, asked_ns)
 

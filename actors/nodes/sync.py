@@ -24,7 +24,7 @@ import shutil
 import tarfile
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -42,40 +42,26 @@ from aip.stored_runs import OLD_LOG_FILE
 from aip.system.private_file import write_private
 
 from ..base.run_log import LOG_BYTES_MAX, log_path
+from ..clients.node import ControlClient, NodeClient, Piece, SyncRequest, SyncResponse
 from ..ipc.paths import CONTROL
+from ..ipc.request import handles
 
 PIECE_BYTES_MAX = 2**20  # Per file and exchange; the rest follows with the next.
 PIECES_MAX = 64
 TRUST = "trust/"
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Whole lines of a file, from the byte `start` on."""
-
-    name: str
-    start: int
-    data: bytes
-
-
-class SyncRequest(msgspec.Struct, frozen=True):
-    """The request of a node agent: new lines of its files, and the state that it has already."""
-
-    node: str
-    policy: str = ""  # The mark of its policy.
-    known: dict[str, int] = {}  # Spawns of other nodes: file -> its size there.
-    spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
-    logs: tuple[Piece, ...] = ()
-
-
-class SyncResponse(msgspec.Struct, frozen=True):
-    policy: str = ""
-    files: dict[str, bytes] | None = None  # All files of the policy, if its mark has changed.
-    spawns: tuple[Piece, ...] = msgspec.field(default=(), name="births")
-
-
 class NodeSyncServer:
     def __init__(self, home: Home) -> None:
         self._home = home
+
+    @handles(ControlClient.visit)
+    async def _visit(self, request: SyncRequest, /) -> SyncResponse:
+        return await asyncio.to_thread(self.answer, request)
+
+    @handles(ControlClient.code)
+    async def _code(self, digest: str) -> bytes:
+        return await asyncio.to_thread(self.code, digest)
 
     def answer(self, request: SyncRequest) -> SyncResponse:
         for piece in request.spawns:
@@ -90,7 +76,6 @@ class NodeSyncServer:
         )
 
     def code(self, digest: str) -> bytes:
-        """A code bundle as a tar file. Raises `NotFound`."""
         place = self._home.code / digest
         if not digest.isalnum() or not place.is_dir():
             raise NotFound(f"there is no code {digest[:80]!r} on the control node")
@@ -197,10 +182,6 @@ def put(path: Path, piece: Piece) -> None:
 
 SYNC_EVERY_S = 0.5
 LOG_IDLE_S = 60.0
-_responses = msgspec.msgpack.Decoder(SyncResponse)
-_encode = msgspec.msgpack.Encoder().encode
-
-Ask = Callable[[str, bytes], Awaitable[bytes]]
 
 
 class NodeSyncClient:
@@ -208,19 +189,19 @@ class NodeSyncClient:
         self,
         node: str,
         home: Home,
-        ask: Ask,
+        control: ControlClient,
         *,
         on_spawns: Callable[[], None],
         note: Callable[[str, str, Mapping[str, Any]], None],
     ) -> None:
         self._node = node
         self._home = home
-        self._ask = ask
+        self._control = control
         self._on_spawns = on_spawns  # Called with spawns of other nodes, which may extend orders.
         self._note = note
         self._policy = ""
         self._sent = _SentSizes(home.state / "carried")
-        self._fetching: dict[str, asyncio.Future[Path]] = {}
+        self._fetching: dict[str, asyncio.Future[None]] = {}
         self._lock = asyncio.Lock()
         self._is_connected = True
 
@@ -247,7 +228,7 @@ class NodeSyncClient:
         logs = appended(runs, {name: size for name, size in sent.items() if not self._remove_log(name, size)})
         known = {path.name: path.stat().st_size for path in lineage.glob("node-*.*")}
         request = SyncRequest(self._node, self._policy, known, tuple(spawns), tuple(logs))
-        response = _responses.decode(await self._ask("visit", _encode(request)))
+        response = await self._control.visit.once(request)
         self._sent.add("births", spawns)
         self._sent.add("logs", logs)
         if response.files is not None:
@@ -268,9 +249,8 @@ class NodeSyncClient:
                 with path.open("rb") as file:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     if path.stat().st_mtime_ns == found.st_mtime_ns:
-                        self._sent.forget(
-                            "logs", name
-                        )  # First: a new log of this name is sent from its beginning.
+                        # First: a new log of this name is sent from its beginning.
+                        self._sent.forget("logs", name)
                         path.with_name(OLD_LOG_FILE).unlink(missing_ok=True)
                         path.unlink()
                         with contextlib.suppress(OSError):  # A new log is there already.
@@ -300,21 +280,19 @@ class NodeSyncClient:
             if str(path.relative_to(folder)) not in files:
                 path.unlink(missing_ok=True)
 
-    async def code(self, digest: str) -> Path:
-        """The folder of this code on this node, fetched once, and never half."""
+    @handles(NodeClient.code)
+    async def code(self, digest: str) -> str:
         place = self._home.code / digest
-        if place.is_dir():
-            return place
-        fetching = self._fetching.get(digest)
-        if fetching is None:
-            fetching = self._fetching[digest] = asyncio.ensure_future(self._fetch(digest, place))
-            fetching.add_done_callback(lambda _: self._fetching.pop(digest, None))
-        return await asyncio.shield(fetching)
+        if not place.is_dir():
+            fetching = self._fetching.get(digest)
+            if fetching is None:
+                fetching = self._fetching[digest] = asyncio.ensure_future(self._fetch(digest, place))
+                fetching.add_done_callback(lambda _: self._fetching.pop(digest, None))
+            await asyncio.shield(fetching)
+        return str(place)
 
-    async def _fetch(self, digest: str, place: Path) -> Path:
-        packed = await self._ask("code", _encode({"digest": digest}))
-        await asyncio.to_thread(_unpack, msgspec.msgpack.decode(packed, type=bytes), place)
-        return place
+    async def _fetch(self, digest: str, place: Path) -> None:
+        await asyncio.to_thread(_unpack, await self._control.code.once(digest), place)
 
     def _report_connection(self, is_connected: bool, why: str) -> None:
         """Report each loss and each return of the connection once."""

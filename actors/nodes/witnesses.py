@@ -19,8 +19,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
-import msgspec
-
 from aip.errors import AIPError
 from aip.governance.audit.merkle_tree import Tree, consistency_proof
 from aip.governance.audit.signed_note import COSIGNATURE, Verifier, signer_of
@@ -29,35 +27,33 @@ from aip.governance.kill.nodes import NodeReports
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import Home
 
-from ..base.process import rpc
+from ..clients.node import Cosignature, NodeClient
 from ..ipc.paths import CONTROL
 from ..ipc.peers import Peers
+from ..ipc.request import handles
 
-METHOD = "witness"
 WITNESSES_MAX = 5  # A forger would need several nodes, and each witness costs a call a second.
 ANSWER_TIMEOUT_S = 2.0
 PAUSE_S = 1.0  # Witnesses cosign the latest checkpoint, not every one.
 
 
-def serve_witness(methods: dict[str, Any], home: Home, name: str) -> None:
-    """Add the method `witness` to a process."""
-    memory = WitnessFolder(home.state / f"witness-{name}")
-    key = home.root / "keys" / f"witness-{name}.key"
-    witness = Witness(signer_of(key, "aip/witness", os.urandom, COSIGNATURE), memory)
-    one_at_a_time = asyncio.Lock()
+class NodeWitness:
+    def __init__(self, home: Home, name: str) -> None:
+        self._memory = WitnessFolder(home.state / f"witness-{name}")
+        key = home.root / "keys" / f"witness-{name}.key"
+        self._witness = Witness(signer_of(key, "aip/witness", os.urandom, COSIGNATURE), self._memory)
+        self._one_at_a_time = asyncio.Lock()
 
-    def add(old_size: int, proof: list[bytes], note: str, key: str) -> dict[str, str]:
-        log = Verifier.parse(key)
-        if memory.trusted(log) != log:
-            raise NotTheLog(f"{log.name} came with another key before")
-        line = witness.add_checkpoint(old_size, proof, note, log, int(time.time()))
-        return {"line": line, "key": str(witness.verifier)}
+    @handles(NodeClient.witness)
+    async def _cosign(self, old_size: int, proof: list[bytes], note: str, key: str) -> Cosignature:
+        def add() -> str:
+            log = Verifier.parse(key)
+            if self._memory.trusted(log) != log:
+                raise NotTheLog(f"{log.name} came with another key before")
+            return self._witness.add_checkpoint(old_size, proof, note, log, int(time.time()))
 
-    async def answer(old_size: int, proof: list[bytes], note: str, key: str) -> dict[str, str]:
-        async with one_at_a_time:
-            return await asyncio.to_thread(add, old_size, proof, note, key)
-
-    methods[METHOD] = rpc(answer)
+        async with self._one_at_a_time:
+            return {"line": await asyncio.to_thread(add), "key": str(self._witness.verifier)}
 
 
 def witnesses_of(home: Home, clock: Callable[[], float]) -> Callable[[], list[str]]:
@@ -152,13 +148,10 @@ class Cosigner:
 
     async def _request_from(self, name: str, note: str, known: int, size: int) -> str:
         proof = consistency_proof(self._tree, known, size) if 0 < known < size else []
-        request = {"old_size": known, "proof": proof, "note": note, "key": str(self._key)}
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            answer = await self._peers.request(name, METHOD, msgspec.msgpack.encode(request))
-        cosigned = msgspec.msgpack.decode(answer)
+            cosigned = await NodeClient(self._peers, name).witness.once(known, proof, note, str(self._key))
         self._sizes[name], self.keys[name] = size, cosigned["key"]
-        line: str = cosigned["line"]
-        return line
+        return cosigned["line"]
 
     def _dispute(self, name: str, size: int, refusal: WitnessRefused) -> None:
         seen = (name, refusal.details.get("size", size))

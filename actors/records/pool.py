@@ -70,9 +70,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
     window_s: float = 60.0
     configs: dict[str, dict[str, Any]] = {}  # type@digest -> the agents' configuration
     at_control: bool = False  # Its agents need secrets or files of the control node.
-    names: dict[
-        str, tuple[str, ...]
-    ] = {}  # type@digest -> the names that plans give such agents, for policies
+    # type@digest -> the names that plans give such agents, for policies
+    names: dict[str, tuple[str, ...]] = {}
     outside: frozenset[str] = frozenset()  # Types whose agents pass requests on to outside systems.
     node: str = ""  # The kind of node that its cells need; "": an ordinary one.
     together: str = ""  # Pools with the same value run on one node.

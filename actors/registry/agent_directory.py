@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable, Container, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from aip.identity import outside_agents
 from aip.identity.outside_agents import FORM, HEARTBEAT_S, OutsideAgent, OutsideAgents
 from aip.ids import ANY, project_of
+from aip.results.registry import Announced, FoundAgent
 from aip.runtime.disk import DiskStorage
 from aip.runtime.state_journal import StateJournal
 from aip.settings import Home
@@ -90,8 +89,7 @@ class AgentDirectory:
 
     # Outside agents
 
-    def announce(self, project: str, card: bytes, by: str, proven: str = "") -> dict[str, Any]:
-        """Enter an agent, or its new card; the same card again is a heartbeat. Raises `ProofRefused`, `RegistryFull`."""
+    def announce(self, project: str, card: bytes, by: str, proven: str = "") -> Announced:
         journal, search = self._open(), self._search(project)
         is_full = len(self._outside.of(project)) >= outside_agents.AGENTS_MAX
         lost = search.lost_longest(self._monotonic()) if is_full else ""
@@ -107,7 +105,7 @@ class AgentDirectory:
             self._note("agent.announced", agent, {"tenant": project, "owner": known.card.owner, "by": by})
         return self.heartbeat(project, agent)
 
-    def heartbeat(self, project: str, agent: str) -> dict[str, Any]:
+    def heartbeat(self, project: str, agent: str) -> Announced:
         """Raises `NotFound`."""
         self._outside.get(project, agent)
         self._search(project).heard(agent, self._monotonic())
@@ -122,7 +120,7 @@ class AgentDirectory:
         self._note("agent.withdrawn", agent, {"tenant": project, "by": by})
 
     def card(self, project: str, agent: str) -> bytes:
-        """The card of an outside agent, as it was announced. Raises `NotFound`."""
+        """Raises `NotFound`."""
         return self._outside.get(project, agent).announced.card
 
     # Search
@@ -141,13 +139,11 @@ class AgentDirectory:
         limit: int,
         revision: int,
         reputation: Callable[[str], float],
-    ) -> list[dict[str, Any]]:
+    ) -> list[FoundAgent]:
         """`revision` grows with each change of the deployed types."""
         search = self._search(project)
         self._enter_types(search, project, revision)
-        found = search.find(words, capability, limit, self._monotonic(), reputation)
-        shown: list[dict[str, Any]] = msgspec.to_builtins(found)
-        return shown
+        return search.find(words, capability, limit, self._monotonic(), reputation)
 
     def _enter_types(self, search: AgentSearch, project: str, revision: int) -> None:
         """Bring the search to the present types, if they have changed."""

@@ -20,33 +20,39 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, NamedTuple
+from collections import Counter
+from typing import Any
 
 import msgspec
 
 from aip.errors import NotFound
-from aip.identity.reputation import Beta, Bounds, Evidence
+from aip.identity.reputation import Beta, Bounds, Evidence, summary
 from aip.ids import ANY, base_type, pool_of, project_of, record_name, type_of
+from aip.results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
+from aip.runtime.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 
-from ..base.process import Process, rpc
-from ..clients.registry import Updates
+from ..base.process import Process
+from ..clients.bank import BankClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.registry import RegistryClient, Updates
+from ..clients.run import run_process
 from ..ipc.platform_keys import credentials_of
+from ..ipc.request import handles
 from ..records.deployed_types import FORM, TYPE_DECLARED, TYPE_RETRACTED, DeployedTypes, TypeRecord
 from ..records.run_spec import ownership
 from ..runs.evidence import all_evidence
 from .agent_directory import AgentDirectory
-from .reputation_records import ReputationRecords, lower_bounds
+from .reputation_records import ReputationRecords
 from .resource_updates import ResourceUpdates
 from .seen_signatures import SeenSignatures
 
 LEASE_S = 5.0  # Five missed heartbeats.
 FOUND_MAX = 64  # Enough to spread calls; callers refresh the list every few seconds.
-ROOT = "orchestrator"
 
 
 class _Lease(msgspec.Struct):
@@ -55,81 +61,38 @@ class _Lease(msgspec.Struct):
     agents: set[str]
 
 
-class _Membership(msgspec.Struct, frozen=True):
-    """The part of the membership that has names of types."""
-
-    names: dict[str, tuple[str, ...]] = {}
-    contained: frozenset[str] = frozenset()
-
-
-class Candidate(NamedTuple):
-    """An agent with a capability, and the evidence on its weakest factor."""
-
-    address: str
-    reputation: Beta
-
-
-_membership = msgspec.msgpack.Decoder(_Membership)
-
-
 class Registry(Process):
     role = "registry"
 
     async def opened(self) -> None:
         self._leases: dict[str, _Lease] = {}
-        storage = DiskStorage(self.site.home.state / self.name, holder=f"{self.name}#{self.generation}")
+        holder = f"{self.name}#{self.generation}"
+        storage = DiskStorage(self.site.home.state / self.name, holder)
         deployed = DeployedTypes()
         self._journal = StateJournal(storage, deployed, form=FORM, start_task=self.task)
         self._types = deployed.by_name
-        self._membership: _Membership | None = None  # Read after the last declaration, if at all.
+        self._membership: Membership | None = None  # Read after the last declaration, if at all.
         self._declared = 0
         self._updates = ResourceUpdates()
-        holder = f"{self.name}#{self.generation}"
         self._records = ReputationRecords(self.site.home, holder, self.task, self._types.keys())
         self._directory = AgentDirectory(
             self.site.home, holder, self.task, self._types, self._records.known.subjects(), self.feed.note
         )
         self._signatures = SeenSignatures()
         self._owner = credentials_of(self.site.home).owner
-        self.methods.update(
-            declare=rpc(self._declare),
-            make_newest=rpc(self._make_newest),
-            retract=rpc(self._retract),
-            find=rpc(self._find),
-            beat=rpc(self._beat_of),
-            types=rpc(self._all_types),
-            revision=rpc(self._revision),
-            manifests=rpc(self._manifests),
-            resource_updated=rpc(self._resource_updated),
-            updates=rpc(self._updates_after),
-            report=rpc(self._report),
-            rebuild=rpc(self._rebuild),
-            lower_bounds=rpc(self._lower_bounds),
-            reputations=rpc(self._reputations),
-            reputation=rpc(self._reputation),
-            announce=rpc(self._announce),
-            heartbeat=rpc(self._heartbeat),
-            withdraw=rpc(self._withdraw),
-            outside_card=rpc(self._outside_card),
-            search=rpc(self._search),
-            once=rpc(self._once),
-        )
         self.task(self._expire())
 
+    @handles(RegistryClient.declare)
     async def _declare(
         self, name: str, pool: str, manifest: dict[str, Any], in_plans_only: bool = True, behind: str = ""
     ) -> None:
-        """Declare a type as the newest of its name, or, on trial, `behind` the version in charge."""
         self._membership = None
         self._declared += 1
         known = self._types.get(name)
         if known is not None:
             in_plans_only = in_plans_only and known.in_plans_only
-        if known is None or (known.pool, known.manifest, known.in_plans_only) != (
-            pool,
-            manifest,
-            in_plans_only,
-        ):
+        wanted = pool, manifest, in_plans_only
+        if known is None or (known.pool, known.manifest, known.in_plans_only) != wanted:
             known = TypeRecord(name, pool, manifest, time.time(), in_plans_only)
             self._journal.append((TYPE_DECLARED, msgspec.msgpack.encode(known)))
             self._types[name] = known
@@ -137,11 +100,8 @@ class Registry(Process):
         if behind:
             await self._make_newest(behind)
 
+    @handles(RegistryClient.make_newest)
     async def _make_newest(self, name: str) -> None:
-        """Make a type the newest of its name: addresses without a digest mean it from now on.
-
-        After an interrupted upgrade it may be unknown here. Then another version has the name, and passes messages on.
-        """
         if (known := self._types.get(name)) is None:
             return
         known = msgspec.structs.replace(known, at=time.time())
@@ -149,12 +109,14 @@ class Registry(Process):
         del self._types[name]
         self._types[name] = known
 
+    @handles(RegistryClient.retract)
     async def _retract(self, name: str) -> None:
         if name in self._types:
             self._journal.append((TYPE_RETRACTED, name.encode()))
             del self._types[name]
 
-    async def _find(self, capability: str, person: str = "") -> list[Candidate]:
+    @handles(RegistryClient.find)
+    async def _find(self, capability: str, person: str = "") -> list[tuple[str, Beta]]:
         project = await self._callers_project()
         kinds = {
             name
@@ -182,7 +144,7 @@ class Registry(Process):
         found = [*live, *resting[:FOUND_MAX]] or [last]
         person = self._person(person, project)
         records = {name: self._records.weakest(name, person) for name in {*map(record_name, found)}}
-        return [Candidate(address, records[record_name(address)]) for address in found]
+        return [(address, records[record_name(address)]) for address in found]
 
     def _person(self, person: str, project: str) -> str:
         """The person behind a request; without a name the platform's owner, in the home's own project."""
@@ -196,20 +158,16 @@ class Registry(Process):
             return (await asyncio.to_thread(ownership, self.site.home, name.removeprefix("run-"))).project
         return pool_of(name).rpartition(".")[0]
 
+    @handles(RegistryClient.beat)
     async def _beat_of(
         self,
         cell: str,
         generation: int,
-        types: list[str],
         started: list[str],
         stopped: list[str],
         whole: bool,
         reputation: int = 0,
     ) -> tuple[bool, Bounds | None]:
-        """Renew a cell's lease. False if the cell has to report all its agents, since this registry does not know them.
-
-        The answer has the reputations for its policy, unless the cell has this revision of them.
-        """
         bounds = self._records.bounds()
         is_known = self._renew(cell, generation, started, stopped, whole)
         return is_known, None if bounds.revision == reputation else bounds
@@ -232,27 +190,28 @@ class Registry(Process):
 
     # Reputation
 
-    async def _report(self, evidence: dict[str, Any]) -> None:
-        """Record what a run says of agents, or a sale. A run speaks for itself only."""
-        report = msgspec.convert(evidence, Evidence)
+    @handles(RegistryClient.report)
+    async def _report(self, evidence: Evidence) -> None:
         peer = PEER.get()
-        if peer is not None and peer.name not in (f"run-{report.run}", "bank"):
-            raise SenderNotAllowed(f"{peer} may not report for the run {report.run}")
-        self._records.report([report])
-        self._directory.rate(report.marks)
+        if peer is not None and peer.name not in (run_process(evidence.run), BankClient.process):
+            raise SenderNotAllowed(f"{peer} may not report for the run {evidence.run}")
+        self._records.report([evidence])
+        self._directory.rate(evidence.marks)
 
+    @handles(RegistryClient.rebuild)
     async def _rebuild(self) -> int:
-        """Record again what all ended runs say. Returns their number."""
         found = await asyncio.to_thread(lambda: list(all_evidence(self.site.home, self._owner)))
         self._records.report(found)
         self._directory.rate({agent for report in found for agent in report.marks})
         return len(found)
 
+    @handles(RegistryClient.lower_bounds)
     async def _lower_bounds(self, agents: dict[str, str], person: str) -> dict[str, int]:
-        return lower_bounds(self._records, agents, person)
+        weakest = self._records.weakest
+        return {name: max(1, round(1000 * weakest(agent, person).lower)) for name, agent in agents.items()}
 
-    async def _reputations(self, project: str = "", person: str = "") -> list[dict[str, Any]]:
-        """The reputation of each type of a project and of its standing agents, in the newest version, with its capabilities."""
+    @handles(RegistryClient.reputations)
+    async def _reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
         person = self._person(person, project)
         types = sorted((one for one in self._types.values() if project_of(one.name) == project), key=_age)
         newest = {base_type(one.name): one.name for one in types}
@@ -263,38 +222,44 @@ class Registry(Process):
         }
         return [self._described(name, person) for name in sorted({*newest.values()} | standing)]
 
-    async def _reputation(self, agent: str, person: str = "") -> dict[str, Any]:
-        """An agent's reputation, with the runs that count against it."""
+    @handles(RegistryClient.reputation)
+    async def _reputation(self, agent: str, person: str = "") -> ReputationView:
         person = self._person(person, project_of(agent))
-        return {**self._described(agent, person), "against": self._records.against(agent, person)}
+        against = self._records.known.against(agent, time.time(), person)
+        return {**self._described(agent, person), "against": against}
 
-    def _described(self, agent: str, person: str) -> dict[str, Any]:
+    def _described(self, agent: str, person: str) -> ReputationRow:
         known = self._types.get(type_of(agent))
         capabilities = sorted(known.manifest["capabilities"]) if known else []
-        return {**self._records.shown(agent, person), "capabilities": capabilities}
+        scores = summary(self._records.known.marks(agent, time.time(), person))
+        return {"agent": agent, **scores, "capabilities": capabilities}
 
     # Outside agents, and the search among all
 
-    async def _announce(
-        self, card: bytes, project: str = "", by: str = "", proven: str = ""
-    ) -> dict[str, Any]:
+    @handles(RegistryClient.announce)
+    async def _announce(self, card: bytes, project: str = "", by: str = "", proven: str = "") -> Announced:
         return self._directory.announce(project, card, by, proven)
 
-    async def _heartbeat(self, agent: str, project: str = "", by: str = "") -> dict[str, Any]:
+    @handles(RegistryClient.heartbeat)
+    async def _heartbeat(self, agent: str, project: str = "") -> Announced:
         return self._directory.heartbeat(project, agent)
 
+    @handles(RegistryClient.withdraw)
     async def _withdraw(self, agent: str, project: str = "", by: str = "") -> None:
         self._directory.withdraw(project, agent, by)
 
+    @handles(RegistryClient.outside_card)
     async def _outside_card(self, agent: str, project: str = "") -> bytes:
         return self._directory.card(project, agent)
 
+    @handles(RegistryClient.once)
     async def _once(self, name: str, created_s: float) -> None:
         self._signatures.add(name, created_s)
 
+    @handles(RegistryClient.search)
     async def _search(
         self, words: str = "", capability: str = "", limit: int = 10, project: str = "", person: str = ""
-    ) -> list[dict[str, Any]]:
+    ) -> list[FoundAgent]:
         person = self._person(person, project)
         return self._directory.find(
             project,
@@ -305,52 +270,50 @@ class Registry(Process):
             lambda record: self._records.weakest(record, person).mean,
         )
 
-    async def _names(self) -> _Membership:
+    async def _names(self) -> Membership:
         """The names of types; none while the orchestrator is away."""
         if self._membership is not None:
             return self._membership
         declared = self._declared
         try:
-            found = _membership.decode(await self.peers.request(ROOT, "membership"))
+            found = await OrchestratorClient(self.peers).membership.once()
         except (NotSent, CellLost):
-            return _Membership()
+            return Membership(0)
         if declared == self._declared:  # Types may have been declared in the meantime.
             self._membership = found
         return found
 
-    async def _all_types(self, schemas: bool = False) -> list[dict[str, Any]]:
-        """`schemas`: with the description of each capability, which is far longer than the rest."""
+    @handles(RegistryClient.types)
+    async def _all_types(self, schemas: bool = False) -> list[TypeRow]:
         membership = await self._names()
-        live: dict[str, int] = {}
-        for lease in self._leases.values():
-            for address in lease.agents:
-                kind = address.partition("/")[0]
-                live[kind] = live.get(kind, 0) + 1
-        return [
-            {
+        live = Counter(one.partition("/")[0] for lease in self._leases.values() for one in lease.agents)
+        rows: list[TypeRow] = []
+        for known in self._types.values():
+            row: TypeRow = {
                 "type": known.name,
                 "pool": known.pool,
-                "live": live.get(known.name, 0),
+                "live": live[known.name],
                 "doc": known.manifest.get("doc", ""),
                 "capabilities": sorted(known.manifest["capabilities"]),
-                "names": membership.names.get(known.name, ()),
+                "names": [*membership.names.get(known.name, ())],
                 "contained": known.pool in membership.contained,
-                **({"schemas": known.manifest["capabilities"]} if schemas else {}),
             }
-            for known in self._types.values()
-        ]
+            rows.append({**row, "schemas": known.manifest["capabilities"]} if schemas else row)
+        return rows
 
+    @handles(RegistryClient.revision)
     async def _revision(self) -> int:
-        """A number that grows at each change of the types, also over restarts."""
         return self._journal.journal.last_index
 
+    @handles(RegistryClient.manifests)
     async def _manifests(self) -> list[TypeRecord]:
-        """Every type with its whole manifest, oldest first."""
         return list(self._types.values())
 
+    @handles(RegistryClient.resource_updated)
     async def _resource_updated(self, uri: str) -> None:
         self._updates.add(await self._callers_project(), uri)
 
+    @handles(RegistryClient.updates)
     async def _updates_after(self, after: int) -> Updates:
         return self._updates.after(after, await self._revision())
 

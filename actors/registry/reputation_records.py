@@ -10,13 +10,13 @@ The platform's owner is a person like any other here, under their name.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import Any
 from zlib import crc32
 
 import msgspec
 
-from aip.identity.reputation import FORM, REPORTED, Beta, Bounds, Evidence, Reputations, summary, weakest
+from aip.identity.reputation import FORM, REPORTED, Beta, Bounds, Evidence, Reputations, weakest
 from aip.ids import project_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.state_journal import StateJournal
@@ -83,26 +83,9 @@ class ReputationRecords:
         """The evidence on an agent's weakest factor that counts for a person."""
         return weakest(self.known.marks(agent, self._clock(), person))
 
-    def shown(self, agent: str, person: str) -> dict[str, Any]:
-        """An agent's reputation with a person, as JSON values."""
-        shown: dict[str, Any] = msgspec.to_builtins(summary(self.known.marks(agent, self._clock(), person)))
-        return {"agent": agent, **shown}
-
-    def against(self, agent: str, person: str) -> list[dict[str, Any]]:
-        """The runs that count against an agent, newest first, as JSON values."""
-        found: list[dict[str, Any]] = msgspec.to_builtins(self.known.against(agent, self._clock(), person))
-        return found
-
     def agents(self, project: str) -> list[str]:
         """The agents of a project on which there is evidence."""
         return sorted(one for one in self.known.subjects() if project_of(one) == project)
 
     async def close(self) -> None:
         await self._journal.close()
-
-
-def lower_bounds(records: ReputationRecords, agents: Mapping[str, str], person: str) -> dict[str, int]:
-    """Weights of voters and bidders: thousandths of the lower bound, at least 1."""
-    return {
-        name: max(1, round(1000 * records.weakest(agent, person).lower)) for name, agent in agents.items()
-    }

@@ -16,11 +16,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
 
-import msgspec
-
-from aip.errors import AIPError, ErrorRecord, to_record
+from aip.errors import AIPError, to_record
 from aip.ids import project_of
 from aip.runtime.checkpoint import FORM, Record, ShardState, encode_record
 from aip.runtime.conversations import is_of, owner_name
@@ -29,19 +26,21 @@ from aip.runtime.disk_space import with_room
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership
-from aip.runtime.ports import Activated, CellLost, EffectGrant, NotSent
+from aip.runtime.ports import Activated, CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.succession import ALL, Upgrade
 
-from ..base.process import Process, rpc
-from ..ipc.link import Handler
-from ..records.membership import decode as decode_membership
+from ..base.process import Process
+from ..clients.cell import CellClient
+from ..clients.effects import EffectsClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import run_process
+from ..clients.shard import Activation, Forgotten, Granted, Intent, Outcome, ShardClient
+from ..ipc.request import handlers_of, handles
 from .step_store import StepStore
 from .trial_watch import TrialWatch
 
 RECORD_KIND = 1
-GATEWAY = "effects"
-ROOT = "orchestrator"
 ANSWER_BYTES_MAX = 12 * 2**20  # An answer ends after this; one more result (8 MiB) still fits a packet.
 RETIRE_EVERY_S = 0.2
 RETIRE_AGAIN_S = 1.0  # The orchestrator or a cell did not answer, and is restarted.
@@ -49,15 +48,6 @@ ERASED_STOP_S = 5.0  # Less than a client waits for an answer.
 RETIRED_MAX = 10_000  # Agents per request to a cell.
 FINAL_EVERY_S = 60.0  # Of a day.
 SNAPSHOT_RECORDS = 200_000  # Replaying as many takes about a second.
-
-ActivateRequest = list[tuple[str, str, int, bool]]
-_activate = msgspec.msgpack.Decoder(ActivateRequest)
-_save = msgspec.msgpack.Decoder(tuple[str, int, bytes])
-_release = msgspec.msgpack.Decoder(tuple[str, int])
-_batch = msgspec.msgpack.Decoder(list[bytes])
-_begin = msgspec.msgpack.Decoder(tuple[str, int, str, bool, str])
-_end = msgspec.msgpack.Decoder(tuple[str, str, bytes | None])
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class CheckpointShard(Process):
@@ -80,40 +70,18 @@ class CheckpointShard(Process):
             self.task,
             self.feed.note,
         )
-        self.methods.update(
-            # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
-            activate=self._activate if self.replicas is None else self._durably(self._activate),
-            writable=rpc(self._writable),
-            save=self._save if self.replicas is None else self._durably(self._save),
-            release=self._release,
-            steps=self._steps.serve,
-            forget_transcripts=rpc(self._steps.forget_runs),
-            begin=self._durably(self._begin_after_steps),
-            end=self._durably(self._end),
-            begin_soon=self._begin,
-            end_soon=self._end,
-            succeed=rpc(self._succeed),
-            take_back=rpc(self._take_back),
-            versions=rpc(self._versions),
-            upgrades=rpc(self._upgrades),
-            successor=rpc(self._successor),
-            staying=rpc(self._staying),
-            standing=rpc(self._standing),
-            forget=rpc(self._forget),
-            erase_conversations=rpc(self._erase_conversations),
-            erase_transcripts=rpc(self._erase_transcripts),
-        )
         self._outdated = asyncio.Event()
         self._outdated.set()
         self.task(self._retire())
         self.task(with_room(self._make_final))
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
-        self.methods.update(trial=rpc(self._trials.trial), counted=rpc(self._trials.counted))
+        self.methods |= handlers_of(self._steps, self._trials)
         self.task(self._trials.keep())
 
     def counts(self) -> tuple[int, int, int, int]:
         return len(self._table), 0, 0, 0
 
+    @handles(ShardClient.writable)
     async def _writable(self) -> None:
         self._journal.journal.check()
 
@@ -124,59 +92,62 @@ class CheckpointShard(Process):
             for record in kept:
                 self._table.apply(record)
 
-    async def _activate(self, payload: bytes) -> bytes:
+    @handles(ShardClient.activate)
+    async def _activate(self, activations: list[Activation], /) -> list[Activated]:
         answers: list[Activated] = []
-        for agent, cell, epoch, force in _activate.decode(payload):
+        for agent, cell, epoch, force in activations:
             _only(agent, cell)
             answer, record = self._table.decide_activate(agent, cell, epoch, force)
             # One by one: a batch may name an agent twice. A write takes some microseconds.
             self._keep(record)
             answers.append(answer)
-        return _encode(answers)
+        # Cells outlive a lost disk, unlike a power cut: an incarnation must not be given twice then.
+        if self.replicas is not None:
+            await self._journal.durable()
+        return answers
 
-    async def _save(self, payload: bytes) -> bytes:
-        agent, incarnation, state = _save.decode(payload)
+    @handles(ShardClient.save)
+    async def _save(self, saved: tuple[str, int, bytes], /) -> None:
+        agent, incarnation, state = saved
         record = self._table.decide_save(agent, incarnation, state)
         _only(agent, self._table.holder(agent))
         self._keep(record)
-        return b""
+        if self.replicas is not None:
+            await self._journal.durable()
 
-    async def _release(self, payload: bytes) -> bytes:
-        agent, incarnation = _release.decode(payload)
+    @handles(ShardClient.release)
+    async def _release(self, released: tuple[str, int], /) -> None:
+        agent, incarnation = released
         record = self._table.decide_release(agent, incarnation)
         if record is not None:
             _only(agent, self._table.holder(agent))
         self._keep(record)
-        return b""
 
-    def _durably(self, handler: Handler) -> Handler:
-        """Have a method answer when the disk has its records, and those on which its answer rests."""
-
-        async def serve(payload: bytes) -> bytes:
-            answer = await handler(payload)
-            await self._journal.durable()
-            return answer
-
-        return serve
-
-    async def _begin_after_steps(self, payload: bytes) -> bytes:
-        """A power cut must not take the answer of a model and leave the effect that it asked for (W5)."""
+    @handles(ShardClient.begin)
+    async def _begin_durably(self, intents: list[Intent], /) -> list[Granted]:
+        # A power cut must not take the answer of a model and leave the effect that it asked for (W5).
         await self._steps.durable()
-        return await self._begin(payload)
+        answers = await self._begin(intents)
+        await self._journal.durable()  # Also the records on which an answer rests.
+        return answers
 
-    async def _begin(self, payload: bytes) -> bytes:
-        """Record intents of effects. Each is granted or refused on its own."""
-        answers: list[tuple[EffectGrant | None, ErrorRecord | None]] = []
+    @handles(ShardClient.end)
+    async def _end_durably(self, outcomes: list[Outcome], /) -> None:
+        await self._end(outcomes)
+        await self._journal.durable()
+
+    @handles(ShardClient.begin_soon)
+    async def _begin(self, intents: list[Intent], /) -> list[Granted]:
+        answers: list[Granted] = []
         pending: dict[tuple[str, str], Record] = {}
         answer_bytes = 0
-        for request in _batch.decode(payload):
+        for agent, incarnation, key, idempotent, cell in intents:
             if answer_bytes > ANSWER_BYTES_MAX:
                 break  # Recorded results are long. The caller repeats the others.
-            agent, incarnation, key, idempotent, cell = _begin.decode(request)
             self._keep_before(agent, key, pending)
             try:
                 grant, record = self._table.decide_begin(agent, incarnation, key, idempotent, cell)
-                _only(agent, self._table.holder(agent), GATEWAY)
+                _only(agent, self._table.holder(agent), EffectsClient.process)
             except AIPError as error:
                 answers.append((None, to_record(error)))
                 continue
@@ -185,18 +156,16 @@ class CheckpointShard(Process):
             answers.append((grant, None))
             answer_bytes += len(grant.result or b"")
         self._keep(*pending.values())
-        return _encode(answers)
+        return answers
 
-    async def _end(self, payload: bytes) -> bytes:
-        """Record outcomes of effects."""
+    @handles(ShardClient.end_soon)
+    async def _end(self, outcomes: list[Outcome], /) -> None:
         pending: dict[tuple[str, str], Record] = {}
-        for request in _batch.decode(payload):
-            agent, key, result = _end.decode(request)
+        for agent, key, result in outcomes:
             self._keep_before(agent, key, pending)
             if (record := self._table.decide_end(agent, key, result)) is not None:
                 pending[agent, key] = record
         self._keep(*pending.values())
-        return b""
 
     def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:
         """Apply pending records first if one of them concerns this effect, since the next decision depends on it."""
@@ -204,12 +173,9 @@ class CheckpointShard(Process):
             self._keep(*pending.values())
             pending.clear()
 
-    async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> dict[str, Any]:
-        """Forget the agents of runs, and of conversations by the marks in their keys, durably.
-
-        Returns the number of `agents`, and the conversations that stay because one of their agents is `held` by a cell.
-        """
-        _only("forgotten agents", ROOT)
+    @handles(ShardClient.forget)
+    async def _forget(self, runs: Sequence[str] = (), conversations: Sequence[str] = ()) -> Forgotten:
+        _only("forgotten agents", OrchestratorClient.process)
         before = len(self._table)
         records, held = self._table.decide_forget(runs, conversations)
         for record in records:
@@ -218,13 +184,10 @@ class CheckpointShard(Process):
         await self._journal.durable()
         return {"agents": count, "held": held}
 
+    @handles(ShardClient.erase_conversations)
     async def _erase_conversations(
         self, person: str, tenant: str, by: str, mark: str = ""
     ) -> tuple[int, int]:
-        """Remove the states of a person's conversations from the disk: how many agents they have, and how many are still busy.
-
-        With a `mark`, the hash in a conversation's key, only those of that one.
-        """
         _only(person, VISITOR.name)
         erased = self._table.erase(
             lambda agent: mark in agent and is_of(agent, person) and project_of(agent) == tenant,
@@ -238,10 +201,10 @@ class CheckpointShard(Process):
             await asyncio.sleep(RETIRE_EVERY_S)
         return len(erased), busy
 
+    @handles(ShardClient.erase_transcripts)
     async def _erase_transcripts(
         self, person: str, tenant: str | None, by: str, messages: list[str] | None = None
     ) -> int:
-        """Remove a person's transcripts from the disk, in one project or in all. Returns their number."""
         _only("the transcripts of a person", VISITOR.name)
         count = await self._steps.erase(person, tenant, None if messages is None else set(messages))
         if count:
@@ -251,25 +214,18 @@ class CheckpointShard(Process):
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 
+    @handles(ShardClient.succeed)
     async def _succeed(
         self,
         successor: str,
-        predecessors: list[str],
+        predecessors: Sequence[str],
         share: int = ALL,
         seen: dict[str, str] | None = None,
         watch: tuple[float, bool] | None = None,
         by: str = "",
     ) -> tuple[int, int]:
-        """Let the agents of older types, or those of a run, continue as the successor, durably.
-
-        `watch`: for how many seconds its trial is watched, and whether the way back leads to the states from before. `by` is the
-        person who upgrades.
-
-        Returns how many agents continue as the successor, and how many it already had with a state of their own; zeros for a
-        repetition.
-        """
         run = successor.partition("/")[2].partition(".")[0]
-        _only(successor, *((f"run-{run}",) if run else (VISITOR.name, ROOT)))
+        _only(successor, *((run_process(run),) if run else (VISITOR.name, OrchestratorClient.process)))
         record = self._table.decide_succeed(successor, predecessors, share, seen)
         watching = None
         if watch is not None and self._table.version_beside(successor, predecessors, share):
@@ -279,8 +235,8 @@ class CheckpointShard(Process):
             self.feed.note("upgrade.done", successor, {"from": predecessors, "share": share, "by": by})
         return self._table.count_inherited(successor) if record is not None else (0, 0)
 
+    @handles(ShardClient.take_back)
     async def _take_back(self, successor: str, before: bool, by: str = "") -> tuple[int, int]:
-        """Let the agents of a version continue as the one before it, durably. The answer is as for `succeed`."""
         _only(successor, VISITOR.name)
         record = self._table.decide_return(successor, before)
         older = self._table.upgrades()[successor].before
@@ -300,23 +256,24 @@ class CheckpointShard(Process):
             self._keep(*list(self._table.decide_final(self.clock())))
             await asyncio.sleep(FINAL_EVERY_S)
 
-    async def _versions(self, successor: str, older: list[str], share: int) -> tuple[dict[str, str], str]:
-        """The version in charge of the agents of each older type, and the one that keeps the agents outside of the share.
-
-        Raises the `UsageError` with which `succeed` would refuse this upgrade.
-        """
+    @handles(ShardClient.versions)
+    async def _versions(self, successor: str, older: Sequence[str], share: int) -> tuple[dict[str, str], str]:
         self._table.decide_succeed(successor, older, share)
         return self._table.in_charge(older), self._table.version_beside(successor, older, share)
 
+    @handles(ShardClient.upgrades)
     async def _upgrades(self) -> dict[str, Upgrade]:
         return self._table.upgrades()
 
+    @handles(ShardClient.successor)
     async def _successor(self, agent: str) -> str:
         return self._table.successor(agent)
 
-    async def _staying(self, types: list[str]) -> int:
+    @handles(ShardClient.staying)
+    async def _staying(self, types: Sequence[str]) -> int:
         return self._table.count_staying(types)
 
+    @handles(ShardClient.standing)
     async def _standing(self) -> dict[str, list[int]]:
         return self._table.standing()
 
@@ -350,18 +307,17 @@ class CheckpointShard(Process):
             gone = asked
             if cell in members:
                 try:
-                    answer = await self.peers.request(cell, "retire", _encode({"agents": asked}))
+                    gone = await CellClient(self.peers, cell).retire.once(asked)
                 except (NotSent, CellLost) as error:
                     lost = error  # The other cells are still asked.
                     continue
-                gone = msgspec.msgpack.decode(answer, type=list[str])
             self._keep(*(self._table.decide_release(agent, agents[agent]) for agent in gone))
         if lost is not None:
             raise lost
 
     async def _members(self) -> Membership:
         """The membership of now. Requests to cells find their nodes by it."""
-        membership = decode_membership(await self.peers.request(ROOT, "membership"))
+        membership = await OrchestratorClient(self.peers).membership.once()
         self.peers.where = {cell.cell_id: cell.node for cell in membership.cells()}.get
         return membership
 

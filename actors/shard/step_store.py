@@ -56,7 +56,10 @@ from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import last_view, last_view_changed
 from aip.system import NO_ROOM
 
-from ..clients.steps import Answer, Append, Open, Read
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.shard import ShardClient
+from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
+from ..ipc.request import handles
 from .model_charges import charge_of
 
 FILE_EVERY_S = 0.5
@@ -72,10 +75,6 @@ SWEEP_AFTER_START_S = 60.0
 # Of entries in one answer; one more, the largest, still fits a packet.
 PAGE_BYTES_MAX = MESSAGE_BYTES_MAX // 3
 
-
-Request = Open | Append | Read
-_requests = msgspec.msgpack.Decoder(list[Request])
-_encode = msgspec.msgpack.Encoder().encode
 _DONE = Answer()
 
 
@@ -148,10 +147,10 @@ class StepStore:
 
     # Requests of cells ----------------------------------------------------------------------------------------------
 
-    async def serve(self, payload: bytes) -> bytes:
-        """Answer requests in their order, each on its own, as far as the answers fit."""
+    @handles(ShardSteps.steps)
+    async def serve(self, requests: list[Request], /) -> list[Answer]:
         answers, size_bytes = [], 0
-        for request in _requests.decode(payload):
+        for request in requests:
             try:
                 answers.append(await self._answer(request, PAGE_BYTES_MAX - size_bytes))
             except AIPError as error:
@@ -159,7 +158,7 @@ class StepStore:
             size_bytes += sum(map(len, answers[-1].entries))
             if size_bytes >= PAGE_BYTES_MAX:
                 break
-        return _encode(answers)
+        return answers
 
     async def _answer(self, request: Request, room_bytes: int) -> Answer:
         if isinstance(request, Append):
@@ -424,12 +423,9 @@ class StepStore:
                 await asyncio.to_thread(self.files.index.keep_only, person_key(person), kept)
         return len(erased)
 
+    @handles(ShardClient.forget_transcripts)
     async def forget_runs(self, runs: list[str], whatever_plans_say: bool) -> None:
-        """Remove the transcripts of runs that are being removed, for the orchestrator.
-
-        Those whose plan has a `transcripts` of its own are kept for that long, unless `whatever_plans_say`.
-        """
-        if (peer := PEER.get()) is not None and peer.name != "orchestrator":
+        if (peer := PEER.get()) is not None and peer.name != OrchestratorClient.process:
             raise SenderNotAllowed(f"{peer} may not remove the transcripts of runs")
         if self._journal is None:
             return
@@ -479,9 +475,8 @@ class StepStore:
                 continue
             if log is None:
                 gone.append(id)  # A crash may have left its draft.
-            elif (
-                log.is_erased and id in self.table.logs
-            ):  # A crash came between an erasure's file and its record.
+            elif log.is_erased and id in self.table.logs:
+                # A crash came between an erasure's file and its record.
                 changed.append(log)
             elif (new := after(log)) is not log:
                 if new is None or new.is_erased:

@@ -14,13 +14,14 @@ ends without a report, its process has crashed, which counts as a failed turn.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Literal
 
 import msgspec
 
 from aip.errors import AIPError
+from aip.results.registry import TrialView, Turns
 from aip.runtime.checkpoint import CheckpointTable, Record, WatchRecord
 from aip.runtime.placement import Membership
 from aip.runtime.ports import CellLost, NotSent
@@ -28,13 +29,13 @@ from aip.runtime.succession import ALL, Counts, Upgrade
 from aip.runtime.trial import CRASH, LOOKS, Tally, Verdict, judge, total
 
 from ..base.process import Process
+from ..clients.cell import CellClient
+from ..clients.registry import RegistryClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
 
 COUNT_EVERY_S = 1.0
-REGISTRY = "registry"
 ENDED = ""  # Instead of a cell: all that have ended.
-
-_encode = msgspec.msgpack.Encoder().encode
-_tally = msgspec.msgpack.Decoder(Tally | None)
 
 
 @dataclass(slots=True)
@@ -106,8 +107,7 @@ class TrialWatch:
         else:
             record, version = self._table.decide_whole(successor), successor
         # Addresses without a digest mean this version from now on. Until the switch the other one passes messages on.
-        named = _encode({"name": version})
-        await self._process.peers.request_with_retry(REGISTRY, "make_newest", named)
+        await RegistryClient(self._process.peers).make_newest(version)
         if await self._record(successor, upgrade, record):
             trial.verdict = verdict
             counted = {"new": _shown(new), "before": _shown(old)}
@@ -137,17 +137,16 @@ class TrialWatch:
         running = {f"{cell.cell_id}#{cell.generation}": cell.cell_id for cell in cells}
         for name in found.keys() - running.keys() - {ENDED}:
             found[ENDED] = total([found.get(ENDED, Tally()), found.pop(name), CRASH])
-        asked = _encode({"kind": version, "since_s": trial.since_s})
         for name, cell in running.items():
             try:
-                tally = _tally.decode(await self._process.peers.request(cell, "count", asked))
+                tally = await CellClient(self._process.peers, cell).count.once(version, trial.since_s)
             except (NotSent, CellLost):
                 continue  # The next membership says whether it has ended.
             if tally is not None and name not in self._left:
                 found[name] = tally
 
-    async def counted(self, cell: str, generation: int, tallies: dict[str, tuple[float, Any]]) -> None:
-        """Take the last report of a cell that ends: by type, when its trial began, and the turns."""
+    @handles(ShardClient.counted)
+    async def counted(self, cell: str, generation: int, tallies: Mapping[str, tuple[float, Tally]]) -> None:
         name = f"{cell}#{generation}"
         if name in self._left:
             return  # The report was repeated.
@@ -159,8 +158,7 @@ class TrialWatch:
             for version, found in trial.counts.items():
                 if version in tallies and tallies[version][0] == trial.since_s:
                     found.pop(name, None)
-                    last = msgspec.convert(tallies[version][1], Tally)
-                    found[ENDED] = total([found.get(ENDED, Tally()), last])
+                    found[ENDED] = total([found.get(ENDED, Tally()), tallies[version][1]])
             if any(name in found for found in upgrade.watch.counts.values()):
                 # The journal has the cell as running. The next platform would take it for one that has crashed.
                 counts = {kind: dict(found) for kind, found in trial.counts.items()}
@@ -169,9 +167,10 @@ class TrialWatch:
 
     # For people -----------------------------------------------------------------------------------------------------
 
-    async def trial(self, successor: str) -> dict[str, Any]:
-        """How the trial of a version stands, or has ended: `watched`, `all`, `back` or `stays`."""
+    @handles(ShardClient.trial)
+    async def trial(self, successor: str) -> TrialView:
         upgrade, trial = self._table.upgrades().get(successor), self._trials.get(successor)
+        state: Literal["watched", "all", "back", "stays"]
         if upgrade is None:
             state = "all" if self._table.in_charge([successor])[successor] == successor else "back"
         elif upgrade.share == ALL:
@@ -187,5 +186,5 @@ class TrialWatch:
         }
 
 
-def _shown(tally: Tally) -> dict[str, int]:
+def _shown(tally: Tally) -> Turns:
     return {"turns": tally.turns, "failures": tally.failures}

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from ..memory.words import Postings, Scores, Words, grown
+from ..results.registry import FoundAgent
 from .outside_agents import HEARTBEAT_S, LATE_S, LIVENESS
 from .reputation import NO_EVIDENCE
 
@@ -46,19 +46,6 @@ class Entry:
     def text(self) -> str:
         documented = (f"{name} {doc}" for name, doc in self.capabilities.items())
         return " ".join((self.name, self.description, *documented))
-
-
-class Hit(msgspec.Struct, frozen=True):
-    """An agent that was found. `score` is the product of `factors`."""
-
-    agent: str
-    name: str
-    description: str
-    capabilities: list[str]
-    endpoints: dict[str, str]
-    is_outside: bool
-    score: float
-    factors: dict[str, float]
 
 
 class AgentSearch:
@@ -129,7 +116,7 @@ class AgentSearch:
 
     def find(
         self, words: str, capability: str, limit: int, now_s: float, reputation: Callable[[str], float]
-    ) -> list[Hit]:
+    ) -> list[FoundAgent]:
         """The best hits first. `reputation` is asked for the records of rated agents."""
         count, limit = len(self._entries), max(0, min(limit, FOUND_MAX))
         told = self._words.scores(words)[:count] if words.strip() else self._all()
@@ -158,17 +145,17 @@ class AgentSearch:
         ]
 
 
-def _hit(entry: Entry, score: float, **factors: float) -> Hit:
-    return Hit(
-        entry.agent,
-        entry.name,
-        entry.description[:DESCRIPTION_CHARS],
-        sorted(entry.capabilities),
-        entry.endpoints,
-        entry.is_outside,
-        round(score, 4),
-        {name: round(factor, 4) for name, factor in factors.items()},
-    )
+def _hit(entry: Entry, score: float, **factors: float) -> FoundAgent:
+    return {
+        "agent": entry.agent,
+        "name": entry.name,
+        "description": entry.description[:DESCRIPTION_CHARS],
+        "capabilities": sorted(entry.capabilities),
+        "endpoints": entry.endpoints,
+        "is_outside": entry.is_outside,
+        "score": round(score, 4),
+        "factors": {name: round(factor, 4) for name, factor in factors.items()},
+    }
 
 
 def _liveness(age_s: Ages) -> Ages:

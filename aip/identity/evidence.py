@@ -52,9 +52,8 @@ NOT_ITS_FAULT = frozenset(
         "work",
     }
 )
-OF_SERVICES = frozenset(
-    {"model", "tool"}
-)  # Their failures count against `models.NAME` and `tools.NAME` alone.
+# Their failures count against `models.NAME` and `tools.NAME` alone.
+OF_SERVICES = frozenset({"model", "tool"})
 GOOD, BAD = Beta(1.0, 0.0), Beta(0.0, 1.0)
 
 Address = Callable[[str, int], str]  # An agent's name in the plan, and the number of its replica.

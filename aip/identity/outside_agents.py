@@ -33,9 +33,8 @@ from .proof import read_document, time_of
 
 CARD_BYTES_MAX = 64 * 2**10  # Fifty capabilities with their schemas; a card is a description, not a manual.
 AGENTS_MAX = 10_000  # Of one project: as many as a search ranks within a millisecond.
-PROJECT_BYTES_MAX = (
-    64 * 2**20
-)  # Of all cards of a project, which are kept in memory: 6 KiB each, where there are 10,000.
+# Of all cards of a project, which are kept in memory: 6 KiB each, where there are 10,000.
+PROJECT_BYTES_MAX = 64 * 2**20
 DID_CHARS_MAX = 300
 
 HEARTBEAT_S = 30.0

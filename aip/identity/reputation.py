@@ -28,12 +28,15 @@ import random
 from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
 from enum import StrEnum
 from math import ceil, sqrt
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from ..ids import base_type, project_of
 from ..runtime.journal_format import Form, Record
+
+if TYPE_CHECKING:
+    from ..results.registry import AgainstRow, Scores, ScoreView
 
 HALF_LIFE_S = 30 * 86_400.0
 INHERITED_MAX = 10.0  # Observations that a new version takes over: a few bad ones of its own outweigh them.
@@ -41,9 +44,8 @@ OF_ONE_PERSON_MAX = 3.0  # Observations of each factor. More accounts, not more 
 RUNS_OF_ONE_MAX = 200  # Of one person about one agent: older ones are forgotten, and nobody else's with them.
 FORGOTTEN_AFTER_S = 10 * HALF_LIFE_S  # A thousandth of the weight is left.
 VERSIONS_MAX = 10  # Of one agent. What an older one leaves to the tenth after it no longer counts.
-LIKELY = (
-    1.2816  # Standard deviations from the mean to the 10th and the 90th percentile of a normal distribution.
-)
+# Standard deviations from the mean to the 10th and the 90th percentile of a normal distribution.
+LIKELY = 1.2816
 STEP = 0.05  # Of reputations in policies: equal ones share a decision.
 
 FORM = Form()  # The format of the journal, by version.
@@ -56,22 +58,6 @@ class Factor(StrEnum):
     RESPONSIVENESS = "responsiveness"
     HONESTY = "honesty"
     COOPERATIVENESS = "cooperativeness"
-
-
-class Score(msgspec.Struct, frozen=True):
-    """The expected share of good work, from 0 to 1, and its likely range: the 10th and the 90th percentile."""
-
-    mean: float
-    lower: float
-    upper: float
-    observations: float  # Older ones count less.
-
-
-class Summary(msgspec.Struct, frozen=True):
-    """The reputation of one agent: `score` is that of its weakest factor. Factors without evidence are missing."""
-
-    score: Score | None = None  # None without evidence.
-    factors: dict[Factor, Score] = {}
 
 
 class Beta(NamedTuple):
@@ -116,8 +102,9 @@ class Beta(NamedTuple):
         """A share of good work that is as likely as the evidence says."""
         return rng.betavariate(1 + self.good, 1 + self.bad)
 
-    def score(self) -> Score:
-        return Score(*(round(one, 3) for one in (self.mean, self.lower, self.upper, self.observations)))
+    def score(self) -> ScoreView:
+        mean, lower, upper = (round(one, 3) for one in (self.mean, self.lower, self.upper))
+        return {"mean": mean, "lower": lower, "upper": upper, "observations": round(self.observations, 3)}
 
 
 Marks = dict[Factor, Beta]
@@ -139,9 +126,9 @@ def weakest(marks: Mapping[Factor, Beta]) -> Beta:
     return min(marks.values(), key=lambda known: (known.upper, -known.observations), default=NO_EVIDENCE)
 
 
-def summary(marks: Mapping[Factor, Beta]) -> Summary:
-    factors = {factor: marks[factor].score() for factor in Factor if factor in marks}
-    return Summary(weakest(marks).score() if marks else None, factors)
+def summary(marks: Mapping[Factor, Beta]) -> Scores:
+    factors = {factor.value: marks[factor].score() for factor in Factor if factor in marks}
+    return {"score": weakest(marks).score() if marks else None, "factors": factors}
 
 
 def in_steps(upper: float) -> float:
@@ -155,15 +142,6 @@ class _Run(msgspec.Struct, frozen=True):
     run: str
     at_s: float
     marks: Marks
-
-
-class Against(msgspec.Struct, frozen=True):
-    """A run that counts against an agent, with the observations against each factor."""
-
-    run: str
-    at_s: float
-    person: str
-    marks: dict[Factor, float]
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -180,9 +158,8 @@ class Reputations:
     """The records of all agents: the state of the registry's journal of evidence."""
 
     def __init__(self) -> None:
-        self._runs: dict[
-            str, dict[str, list[_Run]]
-        ] = {}  # By the agent's `record_name` and person, oldest first.
+        # By the agent's `record_name` and person, oldest first.
+        self._runs: dict[str, dict[str, list[_Run]]] = {}
         self._since: dict[str, float] = {}  # By subject: its first evidence, for the order of versions.
         self._brought: set[tuple[str, str]] = set()  # Names of types, each with a person who brought one.
         self._versions: dict[str, list[str]] = {}  # Subjects by `_name_of`, oldest first.
@@ -253,19 +230,18 @@ class Reputations:
                 total[factor] = total.get(factor, NO_EVIDENCE).plus(known)
         return total
 
-    def against(self, subject: str, now_s: float, person: str = "") -> list[Against]:
+    def against(self, subject: str, now_s: float, person: str = "") -> list[AgainstRow]:
         """The runs that count against an agent, newest first."""
-        found = [
-            Against(
-                one.run, one.at_s, by, {factor: known.bad for factor, known in one.marks.items() if known.bad}
-            )
+        found: list[AgainstRow] = [
+            {"run": one.run, "at_s": one.at_s, "person": by, "marks": marks}
             for version in self._until(subject)
             for by, runs in self._runs.get(version, {}).items()
             if by == person or not self._has_brought(by, version)
             for one in runs
-            if now_s - one.at_s < FORGOTTEN_AFTER_S and any(known.bad for known in one.marks.values())
+            if now_s - one.at_s < FORGOTTEN_AFTER_S
+            and (marks := {factor.value: known.bad for factor, known in one.marks.items() if known.bad})
         ]
-        return sorted(found, key=lambda one: (one.at_s, one.run), reverse=True)
+        return sorted(found, key=lambda one: (one["at_s"], one["run"]), reverse=True)
 
     def versions_of(self, subject: str) -> Sequence[str]:
         """The known versions of an agent, whose records may depend on each other."""

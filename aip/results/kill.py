@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
 
@@ -17,7 +18,7 @@ class OrderView(TypedDict):
     rate: float
     remains: str | None
     nonce: str
-    signers: list[str]
+    signers: Sequence[str]
     epoch: int
     origin: str
     origin_epoch: int
@@ -40,8 +41,8 @@ class KillReport(OrderView, Reach):
     """A new order. Gateways in `unsettled` may commit one more effect. `killed` and `left` are the processes of a local kill."""
 
     unsettled: list[str]
-    killed: NotRequired[list[str]]
-    left: NotRequired[list[str]]
+    killed: NotRequired[Sequence[str]]
+    left: NotRequired[Sequence[str]]
     replicated: NotRequired[bool]
 
 

@@ -27,12 +27,15 @@ class ScoreView(TypedDict):
     observations: float  # Older ones count less.
 
 
-class ReputationRow(TypedDict):
-    """The reputation of an agent: `score` is that of its weakest factor. Factors without evidence are missing."""
+class Scores(TypedDict):
+    """`score` is that of the weakest factor, and None without evidence. Factors without evidence are missing."""
 
-    agent: str
     score: ScoreView | None
     factors: dict[str, ScoreView]
+
+
+class ReputationRow(Scores):
+    agent: str
     capabilities: list[str]
 
 

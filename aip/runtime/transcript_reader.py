@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,7 +26,10 @@ from .step_log import FORM, Log, StepTable
 from .transcript import Work
 from .transcript_files import WORK, TranscriptFiles
 from .transcript_index import Key, Row, agent_name, person_key, row_of, tag
-from .transcript_view import Json, summary, view
+from .transcript_view import summary, view
+
+if TYPE_CHECKING:
+    from ..results.transcripts import TranscriptPage, TranscriptRow, TranscriptView
 
 LISTED = 50
 LISTED_MAX = 500
@@ -94,7 +98,7 @@ class TranscriptReader:
             log, entries=[self._files.entry(log.work.id, one) for one in log.entries]
         )
 
-    def transcript(self, id: str, *, whole: bool = False) -> Json:
+    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
         """The view of a transcript. Raises `NotFound`, also for one that the viewer may not read."""
         log = self._log(id) if WORK.match(id) else None
         if log is None or not lifetime.is_shown(log, self._now):
@@ -112,7 +116,7 @@ class TranscriptReader:
         message: str = "",
         limit: int = LISTED,
         before: str = "",
-    ) -> Json:
+    ) -> TranscriptPage:
         """Summaries, the latest first. `next` is the `before` of the following page, or None.
 
         A `message` gives the work for a message of the broker, such as a turn of a conversation; to a viewer only their own.
@@ -144,7 +148,8 @@ class TranscriptReader:
         ]
         sources: list[Iterator[tuple[Row, bool]]] = [((row, True) for row in sorted(at_hand, reverse=True))]
         sources += [self._filed(key, wanted, until[0]) for key, wanted in self._keys(run, agent, message)]
-        listed: dict[str, Json] = {}  # By id: a clock that was set back may give a work two rows alike.
+        # By id: a clock that was set back may give a work two rows alike.
+        listed: dict[str, TranscriptRow] = {}
         unreadable: list[str] = []
         rows, reads, last, more = 0, 0, None, None
         for row, is_wanted in heapq.merge(*sources, reverse=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -16,6 +16,9 @@ from . import transcript_lifetime as lifetime
 from .step_log import Log
 from .transcript import EMBED, Attempt, Step, StepBegun, StepEnded, Transcript, decode_entry
 from .transcript_index import agent_name
+
+if TYPE_CHECKING:
+    from ..results.transcripts import StepView, TranscriptSummary, TranscriptView
 
 Json = dict[str, Any]
 
@@ -32,12 +35,12 @@ class _Try:
     at_s: float
 
 
-def summary(log: Log) -> Json:
+def summary(log: Log) -> TranscriptSummary:
     """The row of a list. It has nothing of what was said. The log has all its entries, and no references."""
     return _summary(log, Transcript(map(decode_entry, log.entries)))
 
 
-def view(log: Log, *, whole: bool = False) -> Json:
+def view(log: Log, *, whole: bool = False) -> TranscriptView:
     """The summary with attempts and steps. A request to a model has what it adds to an earlier one, unless it is `whole`."""
     transcript, attempt = Transcript(), 0
     tries: defaultdict[int, list[_Try]] = defaultdict(list)
@@ -65,7 +68,7 @@ def view(log: Log, *, whole: bool = False) -> Json:
     }
 
 
-def _summary(log: Log, transcript: Transcript) -> Json:
+def _summary(log: Log, transcript: Transcript) -> TranscriptSummary:
     work, outcome = log.work, transcript.outcome
     targets = {step.begun.target for step in transcript.steps.values()}
     return {
@@ -108,7 +111,7 @@ def _attempt(transcript: Transcript, index: int) -> Json:
     }
 
 
-def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, whole: bool) -> Json:
+def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, whole: bool) -> StepView:
     begun, ended, continues = step.begun, step.ended, None
     if begun.kind == "model" and begun.capability != EMBED and not whole:
         added = transcript.addition(step)

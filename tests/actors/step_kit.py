@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from aip.actors.clients.steps import ShardSteps
+from aip.actors.ipc.request import handlers_of
 from aip.actors.shard.step_store import SWEEP_AFTER_START_S, StepStore
 from aip.runtime import codec
 from aip.runtime.transcript import Attempt, Outcome, State, Work, encode_entry, work_id
@@ -40,7 +41,7 @@ class Shard:
         self.home.make()
         self.notes: list[str] = []
         self.requests = 0
-        self.steps = ShardSteps(self, "checkpoint-0")  # type: ignore[arg-type]
+        self.steps = ShardSteps(self)  # type: ignore[arg-type]
         self.start()
 
     def start(self) -> None:
@@ -61,9 +62,9 @@ class Shard:
         self.kill()
         self.start()
 
-    async def request_with_retry(self, name: str, method: str, payload: bytes) -> bytes:
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         self.requests += 1
-        return await self.store.serve(payload)
+        return await handlers_of(self.store)[method](payload)
 
     async def attempt(self, one: Work, said: str = "hello", state: State = "succeeded") -> list[bytes]:
         """Make an attempt with this prompt, and return the entries that it found."""

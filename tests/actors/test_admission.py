@@ -12,11 +12,12 @@ from aip.actors.ipc.paths import NodePaths
 from aip.actors.ipc.platform_keys import platform_key
 from aip.actors.nodes import agent as node_agent
 from aip.actors.nodes import cluster
-from aip.actors.nodes.admission import PUBLIC_BYTES, JoiningNode, seal_for_node
+from aip.actors.nodes.admission import JoiningNode, seal_for_node
 from aip.actors.nodes.agent import NodeAgent
 from aip.actors.nodes.cluster import REFUSED_AGAIN_S, ClusterNodes
 from aip.compute.attestation.claims import NotAttested
 from aip.compute.attestation.evidence import Evidence, ask_kernel
+from aip.crypto.sealed_box import KEY_BYTES
 from aip.errors import AIPError, Denied, NotFound, Unavailable
 from aip.runtime.supervision import ChildState
 from aip.settings.file import SettingsInvalid
@@ -34,8 +35,8 @@ def test_the_key_arrives_where_it_was_sealed_for() -> None:
 def test_two_sealings_of_one_key_have_nothing_in_common() -> None:
     node = JoiningNode()
     one, other = (seal_for_node(node.public, SECRET) for _ in range(2))
-    assert one[:PUBLIC_BYTES] != other[:PUBLIC_BYTES]
-    assert one[PUBLIC_BYTES:] != other[PUBLIC_BYTES:]
+    assert one[:KEY_BYTES] != other[:KEY_BYTES]
+    assert one[KEY_BYTES:] != other[KEY_BYTES:]
     assert SECRET not in one
 
 
@@ -44,7 +45,7 @@ def test_another_node_cannot_open_it() -> None:
         JoiningNode().opened(seal_for_node(JoiningNode().public, SECRET))
 
 
-@pytest.mark.parametrize("place", [0, PUBLIC_BYTES, -1])
+@pytest.mark.parametrize("place", [0, KEY_BYTES, -1])
 def test_an_altered_box_is_refused(place: int) -> None:
     node = JoiningNode()
     box = bytearray(seal_for_node(node.public, SECRET))

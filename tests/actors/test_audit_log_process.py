@@ -18,8 +18,9 @@ import pytest
 
 from aip.actors.audit.process import AuditLog
 from aip.actors.ipc.paths import NodePaths
+from aip.actors.ipc.request import handlers_of
 from aip.actors.nodes.agent import NodeAgent
-from aip.actors.nodes.witnesses import WITNESSES_MAX, Cosigner, serve_witness, witnesses_of
+from aip.actors.nodes.witnesses import WITNESSES_MAX, Cosigner, NodeWitness, witnesses_of
 from aip.errors import Corrupt, PlatformUnavailable
 from aip.governance.audit import Batch, Note, feed, log_path, read, signed_note, verify
 from aip.governance.audit.entry import ERASED
@@ -193,9 +194,7 @@ class Wire:
     """Witnesses of several nodes, without the nodes."""
 
     def __init__(self, home, names):
-        self.nodes = {name: {} for name in names}
-        for name, methods in self.nodes.items():
-            serve_witness(methods, home, name)
+        self.nodes = {name: handlers_of(NodeWitness(home, name)) for name in names}
 
     async def request(self, name, method, payload):
         return await self.nodes[name][method](payload)

@@ -16,7 +16,8 @@ import uvicorn
 from processes_kit import activate_policy
 
 from aip.actors.base.process import Process
-from aip.actors.effects.process import NAME, EffectGateway
+from aip.actors.clients.effects import EffectsClient
+from aip.actors.effects.process import EffectGateway
 from aip.actors.guard.central_opa import ask_opa_once
 from aip.actors.ipc.paths import NodePaths
 from aip.actors.ipc.peers import Peers
@@ -95,7 +96,7 @@ class Platform:
         )
 
     async def send(self, stamp: Stamp, request: bytes) -> bytes:
-        return await self.gateway.peers.request(NAME, "effect", encode((stamp, request)))
+        return await self.gateway.peers.request(EffectsClient.process, "effect", encode((stamp, request)))
 
     async def kinds(self) -> list[str]:
         await self.gateway.feed.flush()
@@ -121,7 +122,7 @@ async def platform(folder: Path, sockets: str, connectors: str = YAML) -> AsyncI
     log = Log(site, "audit", 1)
     shard = CheckpointShard(site, "checkpoint-0", 1)
     processes: list[Process] = [log, shard]
-    gateway = EffectGateway(site, NAME, 1)
+    gateway = EffectGateway(site, EffectsClient.process, 1)
     try:
         for process in (*processes, gateway):
             await process.open()
@@ -172,14 +173,14 @@ async def test_an_effect_that_is_twice_in_a_message_is_granted_once_and_what_was
     one: Platform,
 ) -> None:
     call = one.gateway.peers.request
-    intent = encode((AGENT, 1, "k", False, ""))
+    intent = (AGENT, 1, "k", False, "")
 
-    async def begun(*intents: bytes) -> list[str]:
+    async def begun(*intents: object) -> list[str]:
         answer = await call("checkpoint-0", "begin", encode(intents))
         return [grant[0] for grant, _ in msgspec.msgpack.decode(answer)]
 
     assert await begun(intent, intent) == ["go", "doubt"]
-    outcomes = [encode((AGENT, "k", b"result")), encode((AGENT, "k", None))]
+    outcomes = [(AGENT, "k", b"result"), (AGENT, "k", None)]
     await call("checkpoint-0", "end", encode(outcomes))
     assert await begun(intent) == ["done"]
 
@@ -197,7 +198,7 @@ async def test_a_crash_between_the_intents_and_the_effects_leaves_each_in_doubt_
     monkeypatch.setattr(one.gateway.feed, "record", stand_still)
     cut_off = [asyncio.ensure_future(one.effect(f"{n}", key=f"cut-{n}")) for n in range(5)]
     await stands.wait()
-    first, one.gateway = one.gateway, EffectGateway(one.site, NAME, 2)
+    first, one.gateway = one.gateway, EffectGateway(one.site, EffectsClient.process, 2)
     await one.gateway.open()
     again = await asyncio.gather(
         *(one.effect(f"{n}", key=f"cut-{n}") for n in range(5)), return_exceptions=True
@@ -262,7 +263,7 @@ async def test_a_stamp_of_nobody_does_nothing(one: Platform) -> None:
 async def test_what_a_dead_gateway_left_open_is_in_doubt_at_the_next(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as sockets:
         async with platform(tmp_path, sockets) as made:
-            intent = encode((AGENT, 1, "reports:k", False, ""))
+            intent = (AGENT, 1, "reports:k", False, "")
             await made.gateway.peers.request("checkpoint-0", "begin", encode([intent]))
             with pytest.raises(EffectInDoubt):
                 await made.effect("a", key="k")
@@ -274,18 +275,19 @@ async def test_other_connectors_are_taken_whole_or_not_at_all(one: Platform) -> 
     path = Path(one.site.root) / "effects.yaml"
     path.write_text("connectors: {x: {connector: nonsense}}")
     with pytest.raises(Exception, match="x"):
-        await call(NAME, "reload", encode({}))
+        await call(EffectsClient.process, "reload", encode({}))
     await one.effect("still")
     path.write_text(f"connectors: {{others: {{connector: file, root: {one.root}}}}}")
-    assert msgspec.msgpack.decode(await call(NAME, "reload", encode({}))) == ["others"]
+    assert msgspec.msgpack.decode(await call(EffectsClient.process, "reload", encode({}))) == ["others"]
     await one.effect("new", connector="others")
     with pytest.raises(NotFound):
         await one.effect("gone")
-    shown = msgspec.msgpack.decode(await call(NAME, "connectors", encode({})))
+    shown = msgspec.msgpack.decode(await call(EffectsClient.process, "connectors", encode({})))
     assert shown["others"]["root"] == str(one.root)
     asked = encode({"connector": "others", "request": {"path": "a", "text": "x"}})
     assert (
-        msgspec.msgpack.decode(await call(NAME, "describe", asked)) == "replace file reports/a with 1 bytes"
+        msgspec.msgpack.decode(await call(EffectsClient.process, "describe", asked))
+        == "replace file reports/a with 1 bytes"
     )
 
 
@@ -330,7 +332,7 @@ async def test_a_file_that_cannot_be_taken_is_the_answer_to_every_effect_until_o
                 await made.effect("a")
             assert await made.kinds() == ["effect.connectors_refused"]
             (tmp_path / "effects.yaml").write_text(YAML.format(root=made.root))
-            await made.gateway.peers.request(NAME, "reload", encode({}))
+            await made.gateway.peers.request(EffectsClient.process, "reload", encode({}))
             assert await made.effect("a") == {"path": "a", "bytes": 1}
 
 

@@ -16,7 +16,8 @@ from messages_kit import Sender, sending
 from processes_kit import POOL
 from test_effect_gateway import ended, peers_as
 
-from aip.actors.effects.process import NAME, EffectGateway
+from aip.actors.clients.effects import EffectsClient
+from aip.actors.effects.process import EffectGateway
 from aip.actors.ipc.platform_keys import cell_stamp_key
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.run_spec import RunSpec, write_spec
@@ -86,7 +87,9 @@ class Shop:
             run="r-1",
         )
         made = signed(stamp, cell_stamp_key(self.site.home, CELL, 1), request)
-        answer = await peers_as(self.site, CELL).request(NAME, "effect", encode((made, request)))
+        answer = await peers_as(self.site, CELL).request(
+            EffectsClient.process, "effect", encode((made, request))
+        )
         return msgspec.msgpack.decode(answer)
 
 
@@ -97,7 +100,7 @@ async def shop_with(sender: Sender) -> AsyncIterator[Shop]:
         site.home, RunSpec("r-1", PLAN, "plan.yaml", b"", {"till": f"echo@{POOL}"}, [], "user:ada", 0.0)
     )
     (site.home.root / "effects.yaml").write_text(YAML.format(port=port))
-    gateway = EffectGateway(site, NAME, 1)
+    gateway = EffectGateway(site, EffectsClient.process, 1)
     await gateway.open()
     await peers_as(site, CELL).request("checkpoint-0", "activate", encode([(AGENT, CELL, 0, False)]))
     made = Shop(sender, port, gateway)
@@ -141,7 +144,7 @@ async def test_only_the_effect_gateway_has_effects_kept(shop: Shop) -> None:
     with pytest.raises(SenderNotAllowed):
         await peers_as(shop.site, CELL).request("broker", "keep", encode([]))
     with pytest.raises(SenderNotAllowed):
-        await peers_as(shop.site, CELL).request(NAME, "send_kept", b"")
+        await peers_as(shop.site, CELL).request(EffectsClient.process, "send_kept", b"")
 
 
 async def test_a_kept_effect_costs_no_task_in_the_gateway_and_one_request_to_the_broker(

@@ -87,11 +87,11 @@ async def test_receivers_and_signatures_are_those_that_the_file_names_now(
     reset = SignedReset(operations.reset_of(home, "greeter", "mended", time.time()))
     reset = reset.signed("ada", operators.operator_private_key(home, "ada"))
     with pytest.raises(ResetRefused, match="1 of 2 signatures"):
-        await switch._lower(reset.encode(), "user:ada")
+        operations.submit(home, reset, "user:ada", time.time())
 
     say(1, signers=1)
     await until(lambda: holds(1))
-    await switch._lower(reset.encode(), "user:ada")
+    operations.submit(home, reset, "user:ada", time.time())
     await until(lambda: heard[1] == ["greeter"])
     (home.root / "aip.yaml").write_text("notify: {receivers: [")
     await until(lambda: switch._receivers._is_refused)

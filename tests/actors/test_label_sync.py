@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from aip.actors.ipc.label_sync import LabelSync
-from aip.governance.session_labels import SessionLabels
+from aip.governance.session_labels import Fact, SessionLabels
 
 
 class Cluster:
@@ -20,9 +19,9 @@ class Cluster:
         self.labels = {name: SessionLabels(folder / name) for name in names}
         self.nodes = {name: LabelSync(labels, name, self._ask) for name, labels in self.labels.items()}
 
-    async def _ask(self, node: str, payload: bytes) -> bytes:
+    async def _ask(self, node: str, known: int) -> list[Fact]:
         self.asked += 1
-        return await self.nodes[node].answer(payload)
+        return self.labels[node].since(known)
 
     async def send(self, sender: str, receiver: str) -> None:
         """Catch up with the sender's labels, as a node does before it handles a message."""
@@ -87,9 +86,9 @@ def test_forgotten_sessions_leave_the_others_and_the_positions_of_nodes_as_they_
 async def test_a_new_process_gets_only_the_facts_that_its_node_lacks(tmp_path: Path) -> None:
     here, there, received = SessionLabels(tmp_path / "a"), SessionLabels(tmp_path / "b"), list[int]()
 
-    async def ask(node: str, payload: bytes) -> bytes:
-        answer = await sender.answer(payload)
-        received.append(len(msgspec.msgpack.decode(answer)))
+    async def ask(node: str, known: int) -> list[Fact]:
+        answer = there.since(known)
+        received.append(len(answer))
         return answer
 
     sender = LabelSync(there, "b", ask)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from aip import secret
+from aip.actors.clients.node import ControlClient
 from aip.actors.nodes import secrets
-from aip.actors.nodes.secrets import METHOD, ControlSecrets, answer
+from aip.actors.nodes.secrets import ControlSecrets, answer
 from aip.errors import Denied, NotFound, PlatformUnavailable
 from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity, PeerProver, PeerVerifier, peer_key
 from aip.runtime.ports import NotSent
@@ -38,9 +40,8 @@ class ControlNode:
         return await ask(type("Agent", (), {"serve": serve}))  # type: ignore[no-any-return]
 
     async def _serve(self, method: str, payload: bytes, seal: bytes) -> tuple[bytes, None]:
-        assert method == METHOD
         PEER.set(self._verifier.open(seal, method, payload, time.time()))
-        self.answers.append(await answer(self._home, payload))
+        self.answers.append(await ControlClient.secret.by(partial(answer, self._home))[method](payload))
         return self.answers[-1], None
 
 

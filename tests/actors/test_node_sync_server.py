@@ -7,15 +7,14 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from aip.actors.base.run_log import RunLogs, log_path
+from aip.actors.clients.node import ControlClient, Piece, SyncRequest
+from aip.actors.ipc.request import handlers_of
 from aip.actors.nodes.sync import (
     NodeSyncClient,
     NodeSyncServer,
-    Piece,
-    SyncRequest,
     appended,
     lineage_of,
     put,
@@ -39,18 +38,14 @@ class Pair:
 
     def agent(self) -> NodeSyncClient:
         return NodeSyncClient(
-            "node-1", self.node, self._ask, on_spawns=self._record_spawn, note=lambda *_: None
+            "node-1", self.node, ControlClient(self), on_spawns=self._record_spawn, note=lambda *_: None
         )
 
     def _record_spawn(self) -> None:
         self.spawns_heard += 1
 
-    async def _ask(self, method: str, payload: bytes) -> bytes:
-        if method == "visit":
-            return msgspec.msgpack.encode(
-                self.server.answer(msgspec.msgpack.decode(payload, type=SyncRequest))
-            )
-        return msgspec.msgpack.encode(self.server.code(**msgspec.msgpack.decode(payload)))
+    async def request(self, name: str, method: str, payload: bytes) -> bytes:
+        return await handlers_of(self.server)[method](payload)
 
 
 @pytest.fixture
@@ -109,10 +104,10 @@ async def test_code_is_fetched_whole_and_once(pair: Pair) -> None:
     place = pair.control.code / "abc123"
     (place / "pack").mkdir(parents=True)
     (place / "pack" / "agents.py").write_text("x = 1\n")
-    got = await pair.client.code("abc123")
+    got = Path(await pair.client.code("abc123"))
     assert (got / "pack" / "agents.py").read_text() == "x = 1\n"
     (place / "pack" / "agents.py").write_text("never read again: a digest names one content")
-    assert ((await pair.client.code("abc123")) / "pack" / "agents.py").read_text() == "x = 1\n"
+    assert (Path(await pair.client.code("abc123")) / "pack" / "agents.py").read_text() == "x = 1\n"
     with pytest.raises(NotFound):
         await pair.client.code("../../etc")
 

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from aip.actors.nodes import agent
-from aip.actors.nodes.agent import LeaseRenewer, decode_renewal
+from aip.actors.nodes.agent import LeaseRenewer
 from aip.governance.kill import Fence
-from aip.governance.kill.lease import LeaseHolder, LeaseIssuer, LeaseWord, NodeReport
+from aip.governance.kill.lease import Grant, LeaseHolder, LeaseIssuer, LeaseWord, NodeReport, Renewal
 from aip.simulation.clock import VirtualLoop
 
 ROUND_TRIP_S = 0.7
@@ -28,14 +28,13 @@ class SlowLink:
         self._round_s = round_s
         self.asked = 0
 
-    async def ask(self, payload: bytes) -> bytes:
+    async def ask(self, renewal: Renewal) -> Grant:
         self.asked += 1
         await asyncio.sleep(self._round_s / 2)
-        renewal = decode_renewal(payload)
         await asyncio.sleep(renewal.wait_s)
         grant = msgspec.structs.replace(self._granter.answer(renewal), waited_s=renewal.wait_s)
         await asyncio.sleep(self._round_s / 2)
-        return msgspec.msgpack.encode(grant)
+        return grant
 
 
 @pytest.mark.parametrize(("round_s", "holds"), [(0.0, True), (0.2, True), (ROUND_TRIP_S, True), (1.0, False)])

@@ -72,7 +72,7 @@ class World:
             raise NotSent(name)
         return msgspec.msgpack.encode(self.cells[asked["kind"]])
 
-    async def request_with_retry(self, name: str, method: str, payload: bytes) -> bytes:
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         assert (name, method) == ("registry", "make_newest")
         self.named.append(msgspec.msgpack.decode(payload)["name"])
         return b""
@@ -126,7 +126,7 @@ def test_a_cell_that_ends_in_good_order_reports_once_more_and_once_only() -> Non
     world.look(11.0)
     cell = f"cell-{POOLS[NEW]}-0"
     for _ in range(2):  # The answer was lost, and the cell repeats it.
-        asyncio.run(world.watch.counted(cell, 1, {NEW: (0.0, msgspec.to_builtins(tally(60)))}))
+        asyncio.run(world.watch.counted(cell, 1, {NEW: (0.0, tally(60))}))
     world.look(12.0)
     world.generation, world.cells[NEW] = 2, tally(5)
     world.look(13.0)

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from test_replay import RUN, WORKER, recorded
 
 from aip.actors.clients.steps import ShardSteps
+from aip.actors.ipc.request import handlers_of
 from aip.actors.shard.step_store import StepStore
 from aip.cli.main import aip
 from aip.cli.run.replay.attempt import importable
@@ -53,8 +54,8 @@ class Peers:
     def __init__(self, store: StepStore) -> None:
         self.store = store
 
-    async def request_with_retry(self, name: str, method: str, payload: bytes) -> bytes:
-        return await self.store.serve(payload)
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
+        return await handlers_of(self.store)[method](payload)
 
 
 async def work(home: Home) -> None:

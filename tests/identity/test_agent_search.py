@@ -23,9 +23,9 @@ def found(
 ) -> list[str]:
     hits = search.find(words, capability, 100, now_s, lambda record: known.get(record, 0.5))
     for hit in hits:
-        product = hit.factors["words"] * hit.factors["reputation"] * hit.factors["liveness"]
-        assert hit.score == pytest.approx(product, abs=2e-4)
-    return [hit.agent for hit in hits]
+        product = hit["factors"]["words"] * hit["factors"]["reputation"] * hit["factors"]["liveness"]
+        assert hit["score"] == pytest.approx(product, abs=2e-4)
+    return [hit["agent"] for hit in hits]
 
 
 def test_a_capability_filters_before_words_rank() -> None:
@@ -59,10 +59,10 @@ def test_a_search_asks_for_the_reputation_of_rated_agents_that_fit_only() -> Non
         return 0.9
 
     hits = search.find("reads", "", 3, 0.0, reputation)
-    assert (hits[0].agent, len(hits), asked) == ("reader", 3, ["reader"])
+    assert (hits[0]["agent"], len(hits), asked) == ("reader", 3, ["reader"])
     search.rate("outside7")
     search.rate("nobody")
-    assert {hit.agent for hit in search.find("reads", "", 2, 0.0, reputation)} == {"reader", "outside7"}
+    assert {hit["agent"] for hit in search.find("reads", "", 2, 0.0, reputation)} == {"reader", "outside7"}
 
 
 def test_the_agent_that_is_lost_for_longest_makes_room() -> None:

@@ -72,9 +72,9 @@ def test_an_agent_is_as_good_as_its_weakest_factor() -> None:
     marks: Marks = {RELIABILITY: Beta(50, 1), QUALITY: Beta(5, 5), Factor.HONESTY: Beta(1, 0)}
     assert weakest(marks) == Beta(5, 5)
     shown = summary(marks)
-    assert shown.score == shown.factors[QUALITY]
-    assert list(shown.factors) == [RELIABILITY, QUALITY, Factor.HONESTY]
-    assert summary({}).score is None
+    assert shown["score"] == shown["factors"][QUALITY]
+    assert list(shown["factors"]) == [RELIABILITY, QUALITY, Factor.HONESTY]
+    assert summary({})["score"] is None
 
 
 def test_a_first_good_grade_does_no_harm() -> None:
@@ -138,9 +138,9 @@ def test_runs_that_count_against_an_agent_are_named_newest_first() -> None:
         reported(0, 2, run="r-3", at_s=3.0, person="user:bob"),
         reported(0, 9, run="r-4", at_s=4.0, person="user:eve", brought=True),
     )
-    assert [one.run for one in found.against(GREETER, 5.0)] == ["r-3", "r-2"]
-    assert [one.run for one in found.against(GREETER, 5.0, "user:eve")] == ["r-4", "r-3", "r-2"]
-    assert found.against(GREETER, 5.0)[0].marks == {RELIABILITY: 2}
+    assert [one["run"] for one in found.against(GREETER, 5.0)] == ["r-3", "r-2"]
+    assert [one["run"] for one in found.against(GREETER, 5.0, "user:eve")] == ["r-4", "r-3", "r-2"]
+    assert found.against(GREETER, 5.0)[0]["marks"] == {RELIABILITY: 2}
 
 
 def test_policies_are_told_only_of_agents_with_something_against_them() -> None:

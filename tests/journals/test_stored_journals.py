@@ -220,7 +220,7 @@ def test_how_well_agents_have_worked(folder: Path) -> None:
     assert marks[Factor.RELIABILITY] == pytest.approx((6, 2), abs=0.01)
     assert marks[Factor.QUALITY] == pytest.approx((1.5, 0.5), abs=0.01)
     assert known.marks("clerk@3f2a9c01d2e4", 1_003.0) == {}, "who brought an agent speaks for themselves"
-    assert [one.run for one in known.against("clerk@000000000000/ada", 1_003.0, "user:ada")] == ["r-2"]
+    assert [one["run"] for one in known.against("clerk@000000000000/ada", 1_003.0, "user:ada")] == ["r-2"]
 
 
 @pytest.mark.parametrize("folder", of("outside"))
