@@ -17,7 +17,7 @@ from aip.governance.kill.reset import LIFE_DEFAULT_S, SignedReset
 from aip.settings import Home
 
 if TYPE_CHECKING:
-    from aip.results.kill import KillReport, KillStatus, OrderView, ResetView
+    from aip.results.kill import Enforced, KillReport, KillStatus, OrderView, ResetView
 
 REPLICATED_WITHIN_S = 5.0  # The order is in force meanwhile; only its report waits (semantics C6).
 
@@ -37,21 +37,20 @@ class KillService:
         home = self._home
         meant, now = operations.meant(home, target), self._clock()
         order = operations.raise_order(home, meant, reason, self._by, now, Level(level), rate)
-        unsettled = operations.unsettled(home)
+        enforced: Enforced = {"unsettled": operations.unsettled(home)}
         # Imported late: the order itself must not wait for these modules.
         from .enforcement import kill_processes
         from .report import behind
 
-        ended = kill_processes(home, meant) if local else None
-        reach = behind(home, meant, ended.killed if ended else (), now)
-        report: KillReport = {**_plain(order), "unsettled": unsettled, **reach}
-        if ended is not None:
-            report["killed"], report["left"] = ended.killed, ended.left
+        if local:
+            ended = kill_processes(home, meant)
+            enforced["killed"], enforced["left"] = ended.killed, ended.left
+        reach = behind(home, meant, enforced.get("killed", ()), now)
         if home.is_replicated:
             from ..clients.replicas import is_confirmed
 
-            report["replicated"] = is_confirmed(home, REPLICATED_WITHIN_S)
-        return report
+            enforced["replicated"] = is_confirmed(home, REPLICATED_WITHIN_S)
+        return {**_plain(order), **enforced, **reach}
 
     def lift(self, target: str, reason: str, operator: str) -> OrderView:
         """Lift an order where one signature is enough: the operator's, whose key is made on first use."""

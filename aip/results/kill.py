@@ -37,13 +37,17 @@ class Reach(TypedDict):
     names_unread: NotRequired[str]
 
 
-class KillReport(OrderView, Reach):
-    """A new order. Gateways in `unsettled` may commit one more effect. `killed` and `left` are the processes of a local kill."""
+class Enforced(TypedDict):
+    """Gateways in `unsettled` may commit one more effect. `killed` and `left` are the processes of a local kill."""
 
     unsettled: list[str]
     killed: NotRequired[Sequence[str]]
     left: NotRequired[Sequence[str]]
     replicated: NotRequired[bool]
+
+
+class KillReport(OrderView, Enforced, Reach):
+    """A new order, and how far it has come."""
 
 
 class KillStatus(TypedDict):
