@@ -18,10 +18,10 @@ def decode(payload: bytes) -> Membership:
     return _memberships.decode(payload)
 
 
-def adopt(placement: Placement, cell: Cell, payload: bytes) -> bool:
+def adopt(placement: Placement, cell: Cell, membership: Membership | bytes) -> bool:
     """Take over a membership, and tell the cell which others have ended. False if a newer one is known."""
     old = placement.membership
-    if not placement.offer(decode(payload)):
+    if not placement.offer(decode(membership) if isinstance(membership, bytes) else membership):
         return False
     alive = {record.cell_id: record.generation for record in placement.membership.cells()}
     cell.moved([record.cell_id for record in old.cells() if alive.get(record.cell_id) != record.generation])
