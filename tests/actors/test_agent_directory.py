@@ -9,7 +9,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from processes_kit import POOL, processes
@@ -84,7 +83,7 @@ async def test_runs_that_use_an_outside_agent_rate_it(
         await http.post("/v1/registry", content=card(endpoints={"a2a": url}))
         assert await reputation() == 0.5
         evidence = Evidence("r-1", "user:ada", time.time(), marks)
-        await made.registry._report(msgspec.to_builtins(evidence))
+        await made.registry._report(evidence)
         assert await reputation() < 0.4
 
 

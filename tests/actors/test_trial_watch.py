@@ -137,7 +137,7 @@ def test_a_person_may_decide_first() -> None:
     world = World()
     world.cells = {NEW: tally(50, 10), OLD: tally(500)}
 
-    async def taken_back(name: str, method: str, payload: bytes) -> bytes:
+    async def taken_back(*request: object) -> bytes:
         world.table.apply(world.table.decide_return(NEW, before=False))
         return b""
 
