@@ -16,7 +16,7 @@ from aip.errors import AIPError, ErrorRecord, NotFound, from_record
 from aip.messaging import Message, NewMessage, State, approvals, views
 from aip.messaging.messages import Progress
 from aip.projects import ProjectStore
-from aip.results.messages import MessageView
+from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
 from aip.runtime.question import decode_answers, encode_answers
 
@@ -35,24 +35,23 @@ class BrokerApprovals:
         self._broker = broker
         self._book = ProjectStore(broker.site.home)
         self._deciding = asyncio.Lock()  # Of two decisions at once, only the one that counts is logged.
-        self.methods = {"take_over": rpc(self._take_over)}
 
-    async def _take_over(self, error: Any, answers: bytes, **call: Any) -> MessageView:
-        """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
+    @handles(BrokerClient.take_over)
+    async def _take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
         only_clients("hand a call over")
-        broker, record = self._broker, msgspec.convert(error, ErrorRecord)
-        (message,) = await broker.admitted([NewMessage(**call)])
+        broker = self._broker
+        (message,) = await broker.admitted([call])
         if isinstance(message, AIPError):
             raise message
         project = broker.project(message.tenant)
         messages, delivery, now = project.messages, project.delivery, broker.clock()
         if not (id := messages.known(message)):
-            if approvals.asked_in(record):
+            if approvals.asked_in(error):
                 approvals.check_room(messages)
             id = message.id
             delivery.write(*messages.accept(message))
             delivery.write(messages.move(id, State.WORKING, now, answers=answers))
-            delivery.fail(id, from_record(record))
+            delivery.fail(id, from_record(error))
         elif (progress := messages.get(id)[1]).state is State.ASKING:
             known = decode_answers(progress.answers)
             if (given := known | decode_answers(answers)) != known:
@@ -62,8 +61,8 @@ class BrokerApprovals:
         return views.whole(*messages.get(id))
 
     @handles(BrokerClient.waiting)
-    async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[dict[str, Any]]:
-        found = []
+    async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[WaitingMessage]:
+        found: list[WaitingMessage] = []
         for project in self._broker.projects_of(tenant):
             for id in (*project.messages.held, *project.messages.asking):
                 message, progress = project.messages.get(id)
@@ -87,7 +86,7 @@ class BrokerApprovals:
         role: str = "",
         comment: str = "",
         tenant: str | None = None,
-    ) -> dict[str, Any]:
+    ) -> MessageDecision:
         only_clients("decide an approval")
         broker, decision = self._broker, "approve" if approve else "deny"
         async with self._deciding:

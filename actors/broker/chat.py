@@ -15,6 +15,11 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
+from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
+from ..clients.broker import Answer, BrokerClient, ChatNews, Who
+from ..ipc.request import handles
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.ids import new_id
 from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats, views
@@ -36,11 +41,8 @@ if TYPE_CHECKING:
     from .process import Broker, ProjectMessages
 
 CAPABILITY = "ask_stream"
-VIEW_BYTES_MAX = (
-    16 * 2**20
-)  # Of the turns in one answer. Those that were open at the limit may have added to it.
-
-Json = dict[str, Any]
+# Of the turns in one answer. Those that were open at the limit may have added to it.
+VIEW_BYTES_MAX = 16 * 2**20
 
 
 class LiveTurns:
@@ -111,51 +113,35 @@ def _release(reader: asyncio.Future[None]) -> None:
 
 
 class BrokerChat:
-    """The handlers of these requests, by name in `methods`. Each has `who`: the project, the person and the role of their key."""
-
     def __init__(self, broker: Broker, approvals: BrokerApprovals) -> None:
         self._broker = broker
         self._approvals = approvals
-        self.methods = {
-            "chat_send": rpc(self._send),
-            "chat_events": rpc(self._events),
-            "chat_resume": rpc(self._resume),
-            "chat_stop": rpc(self._stop),
-            "chat_list": rpc(self._list),
-            "chat_show": rpc(self._show),
-            "chat_rename": rpc(self._rename),
-            "chat_delete": rpc(self._delete),
-        }
 
-    def _own(self, who: Sequence[str]) -> tuple[ProjectMessages, str]:
+    def _own(self, who: Who) -> tuple[ProjectMessages, str]:
         only_clients("use the conversations of people")
-        return self._broker.project(who[0]), sender_of(who[1])
+        return self._broker.project(who.tenant), sender_of(who.person)
 
-    def _find(self, who: Sequence[str], conversation: str) -> tuple[ProjectMessages, Chat]:
+    def _find(self, who: Who, conversation: str) -> tuple[ProjectMessages, Chat]:
         project, sender = self._own(who)
         return project, project.messages.chats.get(sender, conversation)
 
     # Turns ----------------------------------------------------------------------------------------------------------
 
+    @handles(BrokerClient.chat_send)
     async def _send(
         self,
-        who: Sequence[str],
-        message: Json,
+        who: Who,
+        message: NewMessage,
         agent: str,
         conversation: str,
-        history: list[Json],
+        history: list[dict[str, Any]],
         temporary: bool,
         context: str = "",
         branch: bool = False,
         fresh: bool = False,
-    ) -> Json:
-        """Accept a turn. `message` is a `NewMessage` without a recipient, whose content is the prompt.
-
-        `context` stands before the prompt for this turn alone. With `branch`, `conversation` goes on only if it has this
-        `history`. With `fresh`, the message's key passes from an earlier turn to a new one.
-        """
+    ) -> TurnView:
         broker, (project, sender) = self._broker, self._own(who)
-        messages, prompt, given = project.messages, codec.decode(message["content"]), exchanges(history)
+        messages, prompt, given = project.messages, codec.decode(message.payload), exchanges(history)
         asked = f"{context}\n\n{prompt}" if context and prompt.strip() else prompt
         chats.check_prompt(asked)
         chats.check_given(given)
@@ -163,17 +149,17 @@ class BrokerChat:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
         agent = agent or messages.chats.get(sender, conversation).agent
         await broker.admitted([])  # For the guard's placement.
-        record = await broker.types.current(who[0], agent)
+        record = await broker.types.current(who.tenant, agent)
         if not chats.is_for_chat(record.manifest):
             raise UsageError(
                 f"{agent} cannot be chatted with: it has no stream `ask_stream(prompt)`",
                 hint="choose an LLMAgent, or an agent of an adapter",
             )
         # From here to the write nothing is awaited: of two requests with one history, the second begins a branch.
-        if fresh and message["id"] not in messages:  # Else this request is repeated.
-            messages.release_key(message["key"])
+        if fresh and message.id not in messages:  # Else this request is repeated.
+            messages.release_key(message.key)
         if not (
-            id := self._sent_before(project, message["key"], prompt, agent, "" if branch else conversation)
+            id := self._sent_before(project, message.key, prompt, agent, "" if branch else conversation)
         ):
             now = broker.clock()
             if conversation:
@@ -185,15 +171,21 @@ class BrokerChat:
             if chat is None:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
-                address = f"{record.name}/{conversation_key(who[1], f'chat {made}')}"
+                address = f"{record.name}/{conversation_key(who.person, f'chat {made}')}"
                 title = chats.first_title([*(one.prompt for one in given), prompt])
                 turns = chats.given_turns(given, now)
                 chat = Chat(sender, conversation or made, agent, address, title, now, now, temporary, turns)
             _check_next(chat, agent)
-            address, content = f"{record.name}/{chat.key}", codec.encode({"prompt": asked})
-            fields = {"recipient": address, "content": content, "conversation": chat.id, "sender": sender}
-            fields |= {"capability": CAPABILITY, "tenant": who[0]}
-            id = self._accept(project, chat, prompt, NewMessage(**{**message, **fields}))
+            addressed = msgspec.structs.replace(
+                message,
+                sender=sender,
+                recipient=f"{record.name}/{chat.key}",
+                payload=codec.encode({"prompt": asked}),
+                capability=CAPABILITY,
+                tenant=who.tenant,
+                conversation=chat.id,
+            )
+            id = self._accept(project, chat, prompt, addressed)
         chat, turn = messages.chats.turn(id)
         line = messages.get(id)[0].line
         await project.journal.durable()
@@ -222,13 +214,10 @@ class BrokerChat:
             )
         return ""
 
+    @handles(BrokerClient.chat_events)
     async def _events(
-        self, who: Sequence[str], conversation: str, turn: str, after: str, told: str, wait: bool
-    ) -> Json:
-        """The events of a turn behind a cursor; none if there are none for `WAIT_S`.
-
-        `told` is that of the last answer: it names the interrupt or retry that the reader knows of.
-        """
+        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool
+    ) -> ChatNews:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
         until = loop.time() + WAIT_S
         while True:
@@ -243,15 +232,15 @@ class BrokerChat:
 
     def _news(
         self,
-        who: Sequence[str],
+        who: Who,
         project: ProjectMessages,
         chat: Chat,
         turn: Turn,
         cursor: Cursor,
         told: str,
         wait: bool,
-    ) -> tuple[list[Json], str]:
-        log, found = project.turns.log(turn), list[Json]()
+    ) -> tuple[list[TurnEvent], str]:
+        log, found = project.turns.log(turn), list[TurnEvent]()
         first = turn if turn.state not in OPEN or turn.state == State.WORKING else chat.first_open() or turn
         is_at_work = turn.state in OPEN and first.state not in WAITS
         behind = log.after(cursor)
@@ -261,60 +250,60 @@ class BrokerChat:
             found.append({"type": "reset", "cursor": str(cursor)})
             behind = log.after(cursor)
         found += [chat_views.event(*one) for one in behind or ()]
-        at = {"cursor": found[-1]["cursor"] if found else str(cursor)}
-        interrupts: list[Json] = []
+        at = found[-1]["cursor"] if found else str(cursor)
+        interrupts: list[Interrupt] = []
         if first.state in OPEN and first.state != State.WORKING:
             progress = project.messages.get(first.id)[1]
             interrupts = self._interrupts(who, project, first)
             if (status := f"{first.id} {progress.state} {progress.at}") != told:
                 told = status
                 if interrupts:
-                    found.append({"type": "interrupt", **at, "turn": first.id, "interrupts": interrupts})
+                    found.append({"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts})
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
                     error = chat_views.error(progress.error)
-                    found.append({"type": "retry", **at, "error": error, "due_at_s": progress.due_at})
+                    found.append({"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at})
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
-            found.append({"type": "end", **at, **outcome})
+            found.append({"type": "end", "cursor": at, **outcome})
         return found, told
 
-    def _interrupts(self, who: Sequence[str], project: ProjectMessages, turn: Turn) -> list[Json]:
+    def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
         if turn.state not in (State.HELD, State.ASKING):
             return []
         message, progress = project.messages.get(turn.id)
-        is_mine = self._approvals.is_asked(message, progress, who[1], who[2])
+        is_mine = self._approvals.is_asked(message, progress, who.person, who.role)
         return chat_views.interrupts(views.waiting(message, progress), is_mine, turn.output.events)
 
-    def _whole(self, who: Sequence[str], project: ProjectMessages, chat: Chat, turn: Turn) -> Json:
+    def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
         return chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
 
-    async def _resume(self, who: Sequence[str], conversation: str, answers: list[Json]) -> Json:
-        """Answer interrupts of one turn. An answer that was given before changes nothing."""
+    @handles(BrokerClient.chat_resume)
+    async def _resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
         project, chat = self._find(who, conversation)
-        ids = {one["id"].partition("/")[0] for one in answers}
+        ids = {one.id.partition("/")[0] for one in answers}
         if len(ids) != 1:
             raise UsageError(
                 "give answers to the interrupts of one turn", hint="take their ids from its events"
             )
         turn = _turn_of(chat, ids.pop())
         waiting = {one["id"]: one for one in self._interrupts(who, project, turn)}
-        new = [one for one in answers if one["id"] in waiting]
+        new = [one for one in answers if one.id in waiting]
         for one in answers:
-            if one["id"] not in waiting:
+            if one.id not in waiting:
                 _check_repeated(project, turn, one)
-            elif (one["answer"] is not None) != (one["approve"] and turn.state == State.ASKING):
+            elif (one.answer is not None) != (one.approve and turn.state == State.ASKING):
                 wanted = (
-                    "asks for an answer" if one["answer"] is None else "takes no answer with this decision"
+                    "asks for an answer" if one.answer is None else "takes no answer with this decision"
                 )
                 raise UsageError(
-                    f"{one['id']} {wanted}",
+                    f"{one.id} {wanted}",
                     hint="an answer is only valid for a question that is not declined",
                 )
         if new and turn.state == State.HELD:
             await self._decide(who, project, turn, new[0])
         elif new:
             message, progress = project.messages.get(turn.id)
-            given = decode_answers(progress.answers) | {_name(one): one["answer"] for one in new}
+            given = decode_answers(progress.answers) | {_name(one): one.answer for one in new}
             project.delivery.write(
                 project.messages.answer(turn.id, encode_answers(given), self._broker.clock())
             )
@@ -323,16 +312,17 @@ class BrokerChat:
         await project.journal.durable()
         return self._whole(who, project, chat, turn)
 
-    async def _decide(self, who: Sequence[str], project: ProjectMessages, turn: Turn, answer: Json) -> None:
+    async def _decide(self, who: Who, project: ProjectMessages, turn: Turn, answer: Answer) -> None:
         tenant, by, role = who
         try:
             await self._approvals.decide(
-                turn.id, _name(answer), answer["approve"], by, role, answer["comment"], tenant
+                turn.id, _name(answer), answer.approve, by, role, answer.comment, tenant
             )
         except UsageError:  # The same request may have come twice at once.
             _check_repeated(project, turn, answer)
 
-    async def _stop(self, who: Sequence[str], conversation: str, turn: str) -> Json:
+    @handles(BrokerClient.chat_stop)
+    async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         for one in [_turn_of(chat, turn)] if turn else chat.open_turns():
             if one.state in OPEN:
@@ -342,7 +332,8 @@ class BrokerChat:
 
     # Conversations --------------------------------------------------------------------------------------------------
 
-    async def _list(self, who: Sequence[str], agent: str, limit: int, before: str) -> list[Json]:
+    @handles(BrokerClient.chat_list)
+    async def _list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]:
         project, sender = self._own(who)
         found = list(project.messages.chats.of(sender))
         if before:
@@ -350,23 +341,25 @@ class BrokerChat:
         found = [one for one in found if agent in ("", one.agent)]
         return [chat_views.conversation(one) for one in found[: max(0, min(limit, LISTED_MAX))]]
 
-    async def _show(self, who: Sequence[str], conversation: str, last: int) -> Json:
+    @handles(BrokerClient.chat_show)
+    async def _show(self, who: Who, conversation: str, last: int) -> ConversationView:
         project, chat = self._find(who, conversation)
-        turns, size_bytes = list[Json](), 0
+        turns, size_bytes = list[TurnView](), 0
         for turn in reversed(chat.turns):
             if len(turns) >= last or (size_bytes := size_bytes + chats.size_of(turn)) > VIEW_BYTES_MAX:
                 break
             turns.append(self._whole(who, project, chat, turn))
         return {**chat_views.conversation(chat), "turns": turns[::-1]}
 
-    async def _rename(self, who: Sequence[str], conversation: str, title: str) -> Json:
+    @handles(BrokerClient.chat_rename)
+    async def _rename(self, who: Who, conversation: str, title: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         project.delivery.write(project.messages.chats.rename(chat, title))
         await project.journal.durable()
         return chat_views.conversation(chat)
 
-    async def _delete(self, who: Sequence[str], conversation: str) -> None:
-        """Remove a conversation and its messages from the disk, with those of the timers that its agent has set."""
+    @handles(BrokerClient.chat_delete)
+    async def _delete(self, who: Who, conversation: str) -> None:
         project, chat = self._find(who, conversation)
         messages, mark = project.messages, chat.key.rpartition("+")[2]
         ids = [
@@ -399,27 +392,27 @@ def _turn_of(chat: Chat, id: str) -> Turn:
     return found
 
 
-def _name(answer: Mapping[str, Any]) -> str:
+def _name(answer: Answer) -> str:
     """The digest of an approval, or the id of a question."""
-    return str(answer["id"].partition("/")[2])
+    return answer.id.partition("/")[2]
 
 
-def _check_repeated(project: ProjectMessages, turn: Turn, answer: Mapping[str, Any]) -> None:
+def _check_repeated(project: ProjectMessages, turn: Turn, answer: Answer) -> None:
     """Raises `UsageError` unless this answer was given before, and `NotFound` for an interrupt that had none."""
-    name, approves = _name(answer), answer["approve"]
+    name, approves = _name(answer), answer.approve
     progress = project.messages.get(turn.id)[1] if turn.id in project.messages else Progress(State.DONE, 0.0)
     known = decode_answers(progress.answers)
     if any(grant.digest == name for grant in progress.approved):
         is_same = approves
     elif name in known:
         is_denial = isinstance(known[name], dict) and "denied_by" in known[name]
-        is_same = not approves if is_denial or known[name] is None else answer["answer"] == known[name]
+        is_same = not approves if is_denial or known[name] is None else answer.answer == known[name]
     elif turn.error is not None and turn.error.code == ApprovalDenied.code:
         is_same = not approves
     else:
         raise NotFound(
-            f"no interrupt {answer['id'][:120]!r} waits: its turn is {turn.state}",
+            f"no interrupt {answer.id[:120]!r} waits: its turn is {turn.state}",
             hint="read the conversation again",
         )
     if not is_same:
-        raise UsageError(f"{answer['id']} already has a different answer", hint="read the conversation again")
+        raise UsageError(f"{answer.id} already has a different answer", hint="read the conversation again")

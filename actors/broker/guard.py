@@ -164,7 +164,7 @@ class BrokerGuard:
         checked: list[Message | AIPError] = []
         for given in alike:
             try:
-                capability, payload = given.capability, given.content
+                capability, payload = given.capability, given.payload
                 content = codec.decode(payload)
                 is_whole = not given.work and is_message(content)
                 cancels = given.timer is not None and given.timer.cancels
@@ -187,7 +187,7 @@ class BrokerGuard:
                     budget,
                     run,
                     content.get("conversation", "") if is_whole else given.conversation,
-                    (given.content,) if is_whole else (),
+                    (given.payload,) if is_whole else (),
                     timer=given.timer,
                 )
                 if not cancels:

@@ -28,7 +28,7 @@ from aip.runtime.peer_identity import PEER
 from aip.telemetry.metrics import Measure
 
 from ..base.process import rpc
-from ..clients.broker import BrokerClient, Offer
+from ..clients.broker import BrokerClient, KeptCount, Offer
 from ..ipc.request import handlers_of, handles
 
 if TYPE_CHECKING:
@@ -47,22 +47,11 @@ _kept = msgspec.msgpack.Decoder(KeptEffect)
 class KeptEffects:
     """The part of the broker that keeps effects."""
 
-    def __init__(
-        self,
-        broker: Broker,
-        project: Callable[[str], ProjectMessages],
-        projects: Mapping[str, ProjectMessages],
-        accept: Callable[[Sequence[Message]], Awaitable[Sequence[str | AIPError]]],
-    ) -> None:
-        """`project` makes the messages of a project that has none yet. `accept` journals new messages and has them sent."""
+    def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._project = project
-        self._projects = projects
-        self._accept = accept
         self._places = KeyedSemaphore(AT_ONCE)
         self._away: dict[str, str] = {}  # Recipients that cannot be reached, and why.
         self._has_gateway = False
-        broker.methods.update(handlers_of(self), kept=rpc(self._list))
 
     @handles(BrokerClient.keep)
     async def _keep(self, offers: list[Offer]) -> list[bool | ErrorRecord]:
@@ -82,9 +71,9 @@ class KeptEffects:
             offered.setdefault(message.id, message)
         known = {id: first for id, one in offered.items() if (first := self._known(one)) is not None}
         fresh = [one for id, one in offered.items() if id not in known]
-        kept = dict(zip((one.id for one in fresh), await self._accept(fresh), strict=True))
+        kept = dict(zip((one.id for one in fresh), await self._broker.keep(fresh), strict=True))
         for id, first in known.items():  # The agent repeats it, or a crash has cut off the first answer.
-            await self._project(first.tenant).journal.durable()
+            await self._broker.project(first.tenant).journal.durable()
             effect = _kept.decode(offered[id].payload)
             if effect.request != _kept.decode(first.payload).request:
                 kept[id] = key_reused(effect.stamp)
@@ -108,18 +97,18 @@ class KeptEffects:
         )
 
     def _known(self, message: Message) -> Message | None:
-        messages = self._project(message.tenant).messages
+        messages = self._broker.project(message.tenant).messages
         return messages.get(message.id)[0] if message.id in messages else None
 
     def _must_wait(self, message: Message) -> bool:
         """Whether an effect is here already, would overtake others of its agent, or has a receiver that is known to be away."""
-        is_first = self._project(message.tenant).messages.head(message.line) is None
+        is_first = self._broker.project(message.tenant).messages.head(message.line) is None
         return not is_first or self._known(message) is not None or message.recipient in self._away
 
     def _count(self) -> Counter[str]:
         """The number of kept effects by connector."""
         found: Counter[str] = Counter()
-        for project in self._projects.values():
+        for project in self._broker.projects.values():
             for recipient, count in project.messages.waiting().items():
                 kind, _, connector = recipient.partition("/")
                 if kind == EFFECTS:
@@ -129,8 +118,8 @@ class KeptEffects:
     def measures(self) -> Iterable[Measure]:
         return (Measure("aip_effects_kept", count, connector) for connector, count in self._count().items())
 
-    async def _list(self) -> dict[str, dict[str, Any]]:
-        """The number of kept effects by connector, and why its receiver cannot be reached, if so."""
+    @handles(BrokerClient.kept)
+    async def _list(self) -> dict[str, KeptCount]:
         return {
             connector: {"kept": count, "away": self._away.get(f"{EFFECTS}/{connector}", "")}
             for connector, count in self._count().items()

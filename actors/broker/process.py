@@ -181,10 +181,9 @@ class Broker(Process):
         root = folder(home, "").parent
         root.mkdir(parents=True, exist_ok=True)
         self.projects = {path.name: ProjectMessages(self, path) for path in root.iterdir() if path.is_dir()}
-        requests, approvals = BrokerRequests(self), BrokerApprovals(self)
-        self.methods |= handlers_of(requests, approvals, BrokerExpiry(self.projects))
-        self.methods |= requests.methods | approvals.methods | BrokerChat(self, approvals).methods
-        self._kept_effects = KeptEffects(self, self.project, self.projects, self.keep)
+        approvals, self._kept_effects = BrokerApprovals(self), KeptEffects(self)
+        parts = BrokerRequests(self), BrokerChat(self, approvals), BrokerExpiry(self.projects)
+        self.methods |= handlers_of(approvals, self._kept_effects, *parts)
 
     def measures(self) -> Iterable[Measure]:
         return self._kept_effects.measures()
@@ -388,7 +387,7 @@ class Broker(Process):
             copy = NewMessage(
                 sender=message.sender,
                 recipient=one.to,
-                content=message.payload,
+                payload=message.payload,
                 capability=one.capability,
                 key=f"{message.id} {one.to}",
                 tenant=message.tenant,

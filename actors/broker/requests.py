@@ -1,13 +1,10 @@
-"""Requests of people and protocols to the broker: they read, answer and cancel messages, and use queues, topics and webhooks.
-
-A `tenant` of None is the platform's owner, who sees all projects. With a `sender`, the messages of others are not found.
-"""
+"""Requests of people and protocols to the broker: they read, answer and cancel messages, and use queues, topics and webhooks."""
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,13 +14,13 @@ from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.topics import Subscription
-from aip.results.messages import MessageRow, MessageView
+from aip.results.messages import MessagePage, MessageRow, MessageUpdate, MessageView, SubscriptionView, TakenMessage, WatchedMessage, WebhookView
 from aip.runtime import codec
 from aip.runtime.conversations import is_of
 from aip.runtime.question import encode_answers
 
 from ..base.process import rpc
-from ..clients.broker import BrokerClient
+from ..clients.broker import BrokerClient, NewWebhook
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .guard import LOOK_EVERY_S
@@ -38,19 +35,13 @@ WAIT_S = 5.0  # Of one request for a message that does not change: less than a c
 class BrokerRequests:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self.methods = {"exchange": rpc(self._exchange)}
 
-    async def _exchange(
-        self, wait: bool = True, webhook: dict[str, Any] | None = None, **message: Any
-    ) -> MessageView:
-        """Accept a message as `Broker.accept` does, and return it; with `wait` when it has ended or asks, or after `WAIT_S`.
-
-        `webhook` has the arguments of `_add_webhook`. Where it may not be there, the message is not accepted.
-        """
-        tenant = message.get("tenant", "")
+    @handles(BrokerClient.exchange)
+    async def _exchange(self, message: NewMessage, wait: bool = True, webhook: NewWebhook | None = None) -> MessageView:
+        tenant = message.tenant
         if webhook:
             await self._broker.webhook_sender.check(tenant, webhook["url"])
-        (id,) = await self._broker.accept([NewMessage(**message)])
+        (id,) = await self._broker.accept([message])
         if isinstance(id, AIPError):
             raise id
         if webhook:
@@ -98,7 +89,7 @@ class BrokerRequests:
         since: float = 0.0,
         before: tuple[float, str] | None = None,
         limit: int = LISTED_MAX,
-    ) -> dict[str, Any]:
+    ) -> MessagePage:
         found = [
             (message, progress)
             for project in self._broker.projects_of(tenant)
@@ -114,7 +105,7 @@ class BrokerRequests:
         return {"messages": shown, "total": len(found), "more": len(later) > len(shown)}
 
     @handles(BrokerClient.watch)
-    async def _watch(self, id: str, tenant: str | None = None, sender: str = "") -> dict[str, Any]:
+    async def _watch(self, id: str, tenant: str | None = None, sender: str = "") -> WatchedMessage:
         project = self._find(id, tenant, sender)
         parts = [codec.decode(part) for part in project.updates.parts(id)]
         return {
@@ -126,7 +117,7 @@ class BrokerRequests:
     @handles(BrokerClient.updates)
     async def _updates(
         self, id: str, after: int, tenant: str | None = None, sender: str = ""
-    ) -> list[dict[str, Any]]:
+    ) -> list[MessageUpdate]:
         project = self._find(id, tenant, sender)
         found = await project.updates.after(id, after, WAIT_S)
         message = project.messages.get(id)[0] if id in project.messages else None
@@ -159,7 +150,7 @@ class BrokerRequests:
     async def _answer(
         self,
         id: str,
-        answers: dict[str, Any],
+        answers: Mapping[str, Any],
         tenant: str | None = None,
         sender: str = "",
         said: Sequence[Any] = (),
@@ -200,7 +191,7 @@ class BrokerRequests:
         lease_s: float = queues.LEASE_S,
         wait_s: float = 0.0,
         tenant: str = "",
-    ) -> list[dict[str, Any]]:
+    ) -> list[TakenMessage]:
         project, until = self._broker.project(tenant), time.monotonic() + min(wait_s, WAIT_S)
         while True:
             now = self._broker.clock()
@@ -238,19 +229,18 @@ class BrokerRequests:
     @handles(BrokerClient.subscribe)
     async def _subscribe(
         self, topic: str, to: str, capability: str = "", by: str = "", tenant: str = ""
-    ) -> dict[str, Any]:
+    ) -> SubscriptionView:
         if is_url(to):
             await self._broker.webhook_sender.check(tenant, to)
         elif type_of(to) != QUEUE:
             await self._broker.types.read([check_address(to)])
             self._broker.types.manifest(type_of(to))
-        project, wanted = (
-            self._broker.project(tenant),
-            Subscription(check_name(topic, TOPIC), to, capability, by),
-        )
+        if type_of(check_address(topic)) != TOPIC:
+            raise UsageError(f"not a {TOPIC}: {topic[:80]!r}", hint=f"write {TOPIC}/NAME")
+        project, wanted = self._broker.project(tenant), Subscription(topic, to, capability, by)
         project.delivery.write(*project.messages.topics.subscribe(wanted))
         await project.journal.durable()
-        return msgspec.structs.asdict(wanted)
+        return views.subscription(wanted)
 
     @handles(BrokerClient.unsubscribe)
     async def _unsubscribe(self, topic: str, to: str, tenant: str = "") -> None:
@@ -261,9 +251,9 @@ class BrokerRequests:
         await project.journal.durable()
 
     @handles(BrokerClient.subscriptions)
-    async def _subscriptions(self, topic: str = "", tenant: str = "") -> list[dict[str, Any]]:
+    async def _subscriptions(self, topic: str = "", tenant: str = "") -> list[SubscriptionView]:
         found = self._broker.project(tenant).messages.topics
-        return [msgspec.structs.asdict(one) for one in (found.of(topic) if topic else found.all())]
+        return [views.subscription(one) for one in (found.of(topic) if topic else found.all())]
 
     # Webhooks -------------------------------------------------------------------------------------------------------
 
@@ -277,7 +267,7 @@ class BrokerRequests:
         webhook: str = "",
         tenant: str | None = None,
         sender: str = "",
-    ) -> dict[str, Any]:
+    ) -> WebhookView:
         project = self._find(id, tenant, sender)
         await self._broker.webhook_sender.check(project.messages.get(id)[0].tenant, url)
         made = Webhook(
@@ -289,13 +279,13 @@ class BrokerRequests:
         return views.webhook(made)
 
     @handles(BrokerClient.webhooks)
-    async def _webhooks(self, id: str, tenant: str | None = None, sender: str = "") -> list[dict[str, Any]]:
+    async def _webhooks(self, id: str, tenant: str | None = None, sender: str = "") -> list[WebhookView]:
         return [views.webhook(one) for one in self._find(id, tenant, sender).messages.webhooks.of(id)]
 
     @handles(BrokerClient.remove_webhook)
     async def _remove_webhook(
         self, id: str, webhook: str, tenant: str | None = None, sender: str = ""
-    ) -> dict[str, Any]:
+    ) -> WebhookView:
         project = self._find(id, tenant, sender)
         found = project.messages.webhooks.get(f"{id}/{webhook}")
         if found is None:
@@ -303,10 +293,3 @@ class BrokerRequests:
         project.delivery.write(project.messages.webhooks.remove(found))
         await project.journal.durable()
         return views.webhook(found)
-
-
-def check_name(address: str, kind: str) -> str:
-    """Return the address of a queue or topic, or raise `UsageError`."""
-    if type_of(check_address(address)) != kind:
-        raise UsageError(f"not a {kind}: {address[:80]!r}", hint=f"write {kind}/NAME")
-    return address

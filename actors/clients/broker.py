@@ -6,21 +6,22 @@ A `tenant` of None is the platform's owner, who sees all projects. With a `sende
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 import msgspec
 
 from aip.errors import AIPError, ErrorRecord, from_record
 from aip.runtime.batcher import Batcher
+from aip.runtime.new_message import NewMessage
 
 from ..ipc.request import idempotent
 from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
-    from aip.messaging import NewMessage
-    from aip.results.messages import MessageRow, MessageView
+    from aip.results.chat import ConversationRow, ConversationView, TurnEvent, TurnView
+    from aip.results.messages import MessageDecision, MessagePage, MessageRow, MessageUpdate, MessageView, SubscriptionView, TakenMessage, WaitingMessage, WatchedMessage, WebhookView
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -32,26 +33,74 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     away: str = ""  # Why its receiver cannot be reached.
 
 
+class KeptCount(TypedDict):
+    kept: int
+    away: str  # Why the connector's receiver cannot be reached; "" if it can.
+
+
+class NewWebhook(TypedDict):
+    """The arguments of `add_webhook`."""
+
+    url: str
+    form: str
+    config: dict[str, Any]
+    webhook: str
+
+
+class Who(NamedTuple):
+    """The person whose conversations a request is about, with their project and the role of their access key."""
+
+    tenant: str
+    person: str
+    role: str
+
+
+class Answer(msgspec.Struct, forbid_unknown_fields=True):
+    """The answer to an interrupt of a turn."""
+
+    id: str
+    approve: bool  # Without a default, so that a forgotten field approves nothing.
+    answer: Any = None
+    comment: str = ""
+
+
+class ChatNews(TypedDict):
+    events: list[TurnEvent]
+    told: str  # Names the interrupt or retry that the reader knows of now.
+
+
 class BrokerClient(OnDemandClient):
     """Belongs to one event loop."""
 
     process = "broker"
-    late_types = {"NewMessage": "aip.messaging"}
 
     async def want(self, orchestrator: OrchestratorClient) -> None:
         await orchestrator.want_broker()
 
-    def submit(self, message: Mapping[str, Any]) -> asyncio.Future[str]:
+    def submit(self, message: NewMessage | Mapping[str, Any]) -> asyncio.Future[str]:
         """`send` a message together with others that come at the same time, in their order: done with its id."""
         return self._messages.submit(msgspec.Raw(msgspec.msgpack.encode(message)))
 
-    async def ask(self, method: str, /, **arguments: Any) -> Any:
-        """The answer of a method of the broker to an idempotent request."""
-        await OrchestratorClient(self.peers).want_broker()
-        payload = msgspec.msgpack.encode(arguments)
-        return msgspec.msgpack.decode(
-            await self.peers.request_with_retry(self.process, method, payload, 60.0)
-        )
+    async def submit_all(self, messages: Iterable[NewMessage | AIPError]) -> list[str | AIPError]:
+        """`submit` messages: their ids, or the errors that refuse them. An error among them stays in its place."""
+        sent: list[asyncio.Future[str] | AIPError] = []
+        for message in messages:
+            try:
+                sent.append(message if isinstance(message, AIPError) else self.submit(message))
+            except AIPError as refusal:
+                sent.append(refusal)
+        answers: list[str | AIPError] = []
+        try:
+            for one in sent:  # Most are done when the first one is, so that `gather` would only cost time.
+                try:
+                    answers.append(one if isinstance(one, AIPError) else await one)
+                except AIPError as refusal:
+                    answers.append(refusal)
+            return answers
+        finally:
+            for one in sent[len(answers) :]:  # The caller was cancelled.
+                if not isinstance(one, AIPError):
+                    one.cancel()
 
     @cached_property
     def _messages(self) -> Batcher[Any, str]:
@@ -63,6 +112,20 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def send(self, messages: list[NewMessage], /) -> list[str | ErrorRecord]:
         """Accept messages, durably: of each its id, or the error that refuses it. The same `key` is the same message."""
+
+    @idempotent
+    async def exchange(
+        self, message: NewMessage, wait: bool = ..., webhook: NewWebhook | None = ...
+    ) -> MessageView:
+        """`send` one message and return it; with `wait` as `settled` does. If its `webhook` is refused, so is the message."""
+
+    @idempotent
+    async def take_over(self, call: NewMessage, error: ErrorRecord, answers: bytes) -> MessageView:
+        """Keep a call that has ended in this error as a message that waits. The same call again finds that message as it is."""
+
+    @idempotent
+    async def kept(self) -> dict[str, KeptCount]:
+        """The queued effects, by connector."""
 
     @idempotent
     async def keep(self, offers: list[Offer], /) -> list[bool | ErrorRecord]:
@@ -94,20 +157,19 @@ class BrokerClient(OnDemandClient):
         since: float = ...,
         before: tuple[float, str] | None = ...,
         limit: int = ...,
-    ) -> dict[str, Any]:
+    ) -> MessagePage:
         """Messages of a sender to agents of a type, the one that changed last first, and how many there are.
 
         `before`: time and id of the last one that was seen.
         """
 
     @idempotent
-    async def watch(self, id: str, tenant: str | None = ..., sender: str = ...) -> dict[str, Any]:
-        """A message with the parts of its answer so far, and the number after which its updates begin."""
+    async def watch(self, id: str, tenant: str | None = ..., sender: str = ...) -> WatchedMessage: ...
 
     @idempotent
     async def updates(
         self, id: str, after: int, tenant: str | None = ..., sender: str = ...
-    ) -> list[dict[str, Any]]:
+    ) -> list[MessageUpdate]:
         """The updates after this number, when there are some; none after a while without one."""
 
     @idempotent
@@ -121,7 +183,7 @@ class BrokerClient(OnDemandClient):
     async def answer(
         self,
         id: str,
-        answers: dict[str, Any],
+        answers: Mapping[str, Any],
         tenant: str | None = ...,
         sender: str = ...,
         said: Sequence[Any] = ...,
@@ -136,7 +198,7 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def take(
         self, queue: str, count: int = ..., lease_s: float = ..., wait_s: float = ..., tenant: str = ...
-    ) -> list[dict[str, Any]]:
+    ) -> list[TakenMessage]:
         """Take messages from a queue, each under a lease. Without one that is due: after `wait_s`, none."""
 
     @idempotent
@@ -146,7 +208,7 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def subscribe(
         self, topic: str, to: str, capability: str = ..., by: str = ..., tenant: str = ...
-    ) -> dict[str, Any]:
+    ) -> SubscriptionView:
         """Send what is sent to a topic to an agent, a queue or a URL as well."""
 
     @idempotent
@@ -154,7 +216,7 @@ class BrokerClient(OnDemandClient):
         """Raises `NotFound`."""
 
     @idempotent
-    async def subscriptions(self, topic: str = ..., tenant: str = ...) -> list[dict[str, Any]]: ...
+    async def subscriptions(self, topic: str = ..., tenant: str = ...) -> list[SubscriptionView]: ...
 
     @idempotent
     async def add_webhook(
@@ -166,7 +228,7 @@ class BrokerClient(OnDemandClient):
         webhook: str = ...,
         tenant: str | None = ...,
         sender: str = ...,
-    ) -> dict[str, Any]:
+    ) -> WebhookView:
         """Post the present state of a message to `url`, and each change from then on.
 
         `form` names the protocol's function that makes the requests (`webhooks.FORMS`); it gets `config`. A `webhook` that the
@@ -176,16 +238,16 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def webhooks(
         self, id: str, tenant: str | None = ..., sender: str = ...
-    ) -> list[dict[str, Any]]: ...
+    ) -> list[WebhookView]: ...
 
     @idempotent
     async def remove_webhook(
         self, id: str, webhook: str, tenant: str | None = ..., sender: str = ...
-    ) -> dict[str, Any]:
+    ) -> WebhookView:
         """Raises `NotFound`."""
 
     @idempotent
-    async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[dict[str, Any]]:
+    async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[WaitingMessage]:
         """The approvals and questions that wait, the oldest first. `mine`: the person `by` is asked."""
 
     @idempotent
@@ -198,7 +260,7 @@ class BrokerClient(OnDemandClient):
         role: str = ...,
         comment: str = ...,
         tenant: str | None = ...,
-    ) -> dict[str, Any]:
+    ) -> MessageDecision:
         """Approve or deny what a message is held for. `role` is that of the person's access key."""
 
     @idempotent
@@ -214,3 +276,46 @@ class BrokerClient(OnDemandClient):
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:
         """Delete those that are still idle, with their messages. Returns the marks that no conversation has any more."""
+
+    @idempotent
+    async def chat_send(
+        self,
+        who: Who,
+        message: NewMessage,
+        agent: str,
+        conversation: str,
+        history: list[dict[str, Any]],
+        temporary: bool,
+        context: str = ...,
+        branch: bool = ...,
+        fresh: bool = ...,
+    ) -> TurnView:
+        """Accept a turn. `message` has no recipient, and the prompt as its payload.
+
+        `context` stands before the prompt for this turn alone. With `branch`, `conversation` goes on only if it has this
+        `history`. With `fresh`, the message's key passes from an earlier turn to a new one, which has the message's `id`.
+        """
+
+    @idempotent
+    async def chat_events(self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool) -> ChatNews:
+        """The events of a turn behind a cursor; none if there are none for `WAIT_S`. `told` is that of the last answer."""
+
+    @idempotent
+    async def chat_resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
+        """Answer interrupts of one turn. An answer that was given before changes nothing."""
+
+    @idempotent
+    async def chat_stop(self, who: Who, conversation: str, turn: str) -> ConversationRow: ...
+
+    @idempotent
+    async def chat_list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]: ...
+
+    @idempotent
+    async def chat_show(self, who: Who, conversation: str, last: int) -> ConversationView: ...
+
+    @idempotent
+    async def chat_rename(self, who: Who, conversation: str, title: str) -> ConversationRow: ...
+
+    @idempotent
+    async def chat_delete(self, who: Who, conversation: str) -> None:
+        """Remove a conversation and its messages from the disk, with those of the timers that its agent has set."""

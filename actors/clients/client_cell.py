@@ -17,10 +17,11 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from contextlib import aclosing
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
+from aip.runtime.new_message import NewMessage
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -67,6 +68,15 @@ PERSONS_MAX = 10_000  # In the cache of their addresses.
 ASK_TIMEOUT_S = 10.0  # An actor that was killed is back within some seconds.
 
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class Rights(TypedDict, total=False):
+    """The person on whose behalf a message is sent, the capabilities that they may call, their project, and who pays."""
+
+    person: Claims | None
+    may: Sequence[str]
+    tenant: str
+    budget: str
 
 
 @lru_cache(PERSONS_MAX)
@@ -152,20 +162,20 @@ class ClientCell:
         self._credentials = credentials
         self._limits = limits
         self.address = f"client/{name}"
-        self._peers = Peers(sockets, prover)
+        self.peers = Peers(sockets, prover)
         self._fence = fence
-        self.gate = ReadyGate(self._peers, lambda: self._placement.membership)
+        self.gate = ReadyGate(self.peers, lambda: self._placement.membership)
         self._sequence = 0
         # For messages without one: their request is repeated when the broker ends meanwhile.
         self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
-        self._broker = BrokerClient(self._peers, timeout_s=ASK_TIMEOUT_S)
+        self.broker = BrokerClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self._tasks: list[asyncio.Task[None]] = []
         self._waking: dict[str, asyncio.Task[None]] = {}  # By address.
 
     async def join(self) -> None:
         payload = await self._join()
         self._placement = Placement(decode(payload))
-        self._peers.where = self._placement.node
+        self.peers.where = self._placement.node
         self._feed = AuditFeed(self.name, self._send_audit, time.time)
         self._kill_check = KillCheck(self._fence.revision, self._fence.orders)
         self._cell = Cell(
@@ -173,7 +183,7 @@ class ClientCell:
             1,
             types={},
             locator=self._placement,
-            transport=PeerTransport(self._peers),
+            transport=PeerTransport(self.peers),
             checkpoints=MemoryCheckpoints(),
             audit=self._feed,
             guard=Guard(self._kill_check, [PrincipalCheck(self._credentials, self._kill_check.credential)]),
@@ -185,7 +195,7 @@ class ClientCell:
         )
         self._cell.start()
         self._endpoint = Endpoint({"deliver": self._cell.receive, "membership": self._membership})
-        await self._endpoint.open(self._peers.socket(self.name))
+        await self._endpoint.open(self.peers.socket(self.name))
         self._tasks = [asyncio.ensure_future(self._feed.run()), asyncio.ensure_future(self._renew())]
 
     @property
@@ -215,7 +225,8 @@ class ClientCell:
         if self.gate.is_closed:
             timeout_s = await self.gate.admit(timeout_s)
         await self._catch_up(target)
-        fields |= self._credential(person, may, timeout_s)
+        if person is not None:
+            fields["credential"] = self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = encode_answers(answers)
         if log is not None:
@@ -236,7 +247,7 @@ class ClientCell:
         ):  # The broker has the message, and a sale is paid only for an answer.
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
-        return await waiting_calls.outcome(self._broker, sender, call, waits)
+        return await waiting_calls.outcome(self.broker, sender, call, waits)
 
     async def stream(
         self,
@@ -256,7 +267,8 @@ class ClientCell:
         """
         timeout_s = await self.gate.admit(timeout_s)
         await self._catch_up(target)
-        fields |= self._credential(person, may, timeout_s)
+        if person is not None:
+            fields["credential"] = self._credential(person, may, timeout_s)
         if answers:
             fields["answers"] = answers if isinstance(answers, bytes) else encode_answers(answers)
         count = chars = 0
@@ -281,50 +293,23 @@ class ClientCell:
                     raise
                 target = moved.details["address"]
 
-    def send(self, target: str, message: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
-        """Have the broker accept a message (`new_message` has its fields): done with its id.
-
-        Messages that are sent without waiting in between go together, in their order.
-        """
-        return self._broker.submit(self.new_message(target, message, **fields))
-
     async def send_all(self, messages: Iterable[Mapping[str, Any] | AIPError]) -> list[str | AIPError]:
-        """Send messages together, each with the arguments of `send`: their ids, or the errors that refuse them.
-
-        An error among the messages stays in its place.
-        """
-        sent: list[asyncio.Future[str] | AIPError] = []
-        for message in messages:
+        def made(target: str, message: Any, **fields: Any) -> NewMessage | AIPError:
             try:
-                if isinstance(message, AIPError):
-                    sent.append(message)
-                else:
-                    sent.append(self._broker.submit(self.new_message(**message)))
+                return self.new_message(target, message, **fields)
             except AIPError as refusal:
-                sent.append(refusal)
-        answers: list[str | AIPError] = []
-        try:
-            for one in sent:  # Most are done when the first one is, so that `gather` would only cost time.
-                try:
-                    answers.append(one if isinstance(one, AIPError) else await one)
-                except AIPError as refusal:
-                    answers.append(refusal)
-            return answers
-        finally:
-            for one in sent[len(answers) :]:  # The caller was cancelled.
-                if not isinstance(one, AIPError):
-                    one.cancel()
+                return refusal
 
-    async def exchange(
-        self, target: str, message: str | Mapping[str, Any], options: Mapping[str, Any], **fields: Any
-    ) -> Any:
-        """Send a message and get it as it is then. `options` are those of the broker's method of this name."""
-        return await self._broker.ask("exchange", **options, **self.new_message(target, message, **fields))
+        return await self.broker.submit_all(one if isinstance(one, AIPError) else made(**one) for one in messages)
+
+    def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
+        """Submit a `new_message`: done with its id."""
+        return self.broker.submit(self.new_message(recipient, payload, **fields))
 
     def new_message(
         self,
-        target: str,
-        message: str | Mapping[str, Any],
+        recipient: str,
+        payload: str | Mapping[str, Any],
         capability: str = "",
         *,
         by: str,
@@ -334,45 +319,35 @@ class ClientCell:
         budget: str = "",
         key: str = "",
         conversation: str = "",
-    ) -> dict[str, Any]:
-        """A message of the person `by`, whose rights are as for `call`, for the broker (`aip.messaging.NewMessage`)."""
+        id: str = "",
+    ) -> NewMessage:
+        """A message of the person `by`, whose rights are as for `call`. Raises `InvalidPayload`."""
         sender = sender_of(by)
-        made = {
-            "sender": sender,
-            "recipient": target,
-            "content": codec.encode(message, self._limits),
-            "key": f"{sender} {key or next(self._idempotency_keys)}",
-        }
-        if capability or tenant or budget or conversation:
-            made |= {
-                "capability": capability,
-                "tenant": tenant,
-                "budget": budget,
-                "conversation": conversation,
-            }
-        if person is not None:
-            made |= self._credential(person, may, ACCEPTED_WITHIN_S)
-        return made
-
-    async def ask_broker(self, method: str, /, **arguments: Any) -> Any:
-        """The answer of the broker to an idempotent request."""
-        return await self._broker.ask(method, **arguments)
+        return NewMessage(
+            sender,
+            recipient,
+            codec.encode(payload, self._limits),
+            capability,
+            key=f"{sender} {key or next(self._idempotency_keys)}",
+            tenant=tenant,
+            credential=self._credential(person, may, ACCEPTED_WITHIN_S) if person else "",
+            budget=budget,
+            id=id,
+            conversation=conversation,
+        )
 
     async def buy(self, offer: str, buyer: str, key: str, timeout_s: float, **more: Any) -> Any:
-        return await buy(self._peers, offer, buyer, key, timeout_s, **more)
+        return await buy(self.peers, offer, buyer, key, timeout_s, **more)
 
-    def _credential(self, person: Claims | None, may: Sequence[str], timeout_s: float) -> dict[str, str]:
-        """The field `credential` of an envelope; none for the platform's owner."""
-        if person is None:
-            return {}
+    def _credential(self, person: Claims, may: Sequence[str], timeout_s: float) -> str:
         claims = msgspec.structs.replace(
             person, epoch=self._kill_check.epoch(), expires_at=end_after(time.time() + timeout_s)
         )
-        return {"credential": self._credentials.issue(claims, [condition(CALL, may)] if may else [])}
+        return self._credentials.issue(claims, [condition(CALL, may)] if may else [])
 
     async def ask(self, name: str, method: str, /, **arguments: Any) -> bytes:
         """The encoded answer of one of the platform's own actors to an idempotent request. Raises `PlatformUnavailable`."""
-        return await self._peers.request_with_retry(name, method, _encode(arguments), ASK_TIMEOUT_S)
+        return await self.peers.request_with_retry(name, method, _encode(arguments), ASK_TIMEOUT_S)
 
     def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
         """Write an entry into the audit log."""
@@ -401,7 +376,7 @@ class ClientCell:
 
     async def _join(self) -> bytes:
         payload: bytes = msgspec.msgpack.decode(
-            await self._peers.request_with_retry(ROOT, "join", _encode({"name": self.name}))
+            await self.peers.request_with_retry(ROOT, "join", _encode({"name": self.name}))
         )
         return payload
 
@@ -430,7 +405,7 @@ class ClientCell:
     async def _wake_now(self, address: str) -> None:
         """Have the orchestrator start what the agent needs; at most once in `WAKE_AGAIN_S` for each address."""
         try:
-            await self._peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
+            await self.peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
             await asyncio.sleep(WAKE_AGAIN_S)
         except (Refused, NotFound) as refusal:
             self._cell.router.give_up(address, refusal)
@@ -438,7 +413,7 @@ class ClientCell:
             del self._waking[address]
 
     async def _send_audit(self, batch: Batch) -> None:
-        await self._peers.request_with_retry(AUDIT_LOG, "append", _encode(batch), timeout_s=5.0)
+        await self.peers.request_with_retry(AUDIT_LOG, "append", _encode(batch), timeout_s=5.0)
 
     async def leave(self) -> None:
         for task in (*self._tasks, *self._waking.values()):
@@ -451,4 +426,4 @@ class ClientCell:
             )
         await self._endpoint.close()
         await self._cell.stop()
-        self._peers.close()
+        self.peers.close()

@@ -9,10 +9,11 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from aip.runtime.new_message import NewMessage
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -27,6 +28,9 @@ from aip.ids import base_type
 from aip.runtime.envelope import Envelope
 
 from .broker import BrokerClient
+
+if TYPE_CHECKING:
+    from aip.results.messages import MessageView
 
 UNDER_WAY = ("accepted", "working")
 AGAIN = "the work then continues by itself, and `aip messages show {id}` has its outcome"
@@ -45,27 +49,25 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     # One key may be given to several calls, and stays the same across an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
     key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
+    handed = NewMessage(
+        sender,
+        call.recipient,
+        call.payload,
+        call.capability,
+        key=f"{sender}/call {key}",
+        tenant=call.tenant,
+        credential=call.credential,
+        budget=call.budget,
+        work=work,
+    )
     try:
-        message = await broker.ask(
-            "take_over",
-            error=to_record(waits),
-            answers=call.answers,
-            sender=sender,
-            recipient=call.recipient,
-            content=call.payload,
-            capability=call.capability,
-            key=f"{sender}/call {key}",
-            tenant=call.tenant,
-            credential=call.credential,
-            budget=call.budget,
-            work=work,
-        )
+        message = await broker.take_over(handed, to_record(waits), call.answers)
     except NotFound:
         waits.hint = "only the work of a deployed agent can wait: this one lives in a program's own process"
         raise waits from None
     while message["state"] in UNDER_WAY and time.time() < call.deadline:
         left_s = call.deadline - time.time()
-        message = await broker.ask("settled", id=message["message"], tenant=call.tenant, wait_s=left_s)
+        message = await broker.settled(message["message"], call.tenant, wait_s=left_s)
     if message["state"] == "done":
         return message["answer"]
     error = _error_of(message)
@@ -73,7 +75,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     raise error from None
 
 
-def _error_of(message: Mapping[str, Any]) -> AIPError:
+def _error_of(message: MessageView) -> AIPError:
     id, state = message["message"], message["state"]
     if state in UNDER_WAY:
         hint = f"it continues: see `aip messages show {id}`"
@@ -82,7 +84,7 @@ def _error_of(message: Mapping[str, Any]) -> AIPError:
         return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")
     error = from_record(ErrorRecord(**message["error"]))
     if state in HINTS:
-        error.hint = HINTS[state].format(id=id, digest=(message["approval"] or {}).get("approval"))
+        error.hint = HINTS[state].format(id=id, digest=message["approval"] and message["approval"]["approval"])
     return error
 
 

@@ -8,9 +8,12 @@ for event in platform.chat.events(turn["conversation"], turn["turn"]):
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..errors import AIPError, ErrorRecord, from_record
+
+if TYPE_CHECKING:
+    from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 
 Json = dict[str, Any]
 Maps = Sequence[Mapping[str, Any]]
@@ -22,7 +25,7 @@ TURNS = 1_000
 class ChatAPI(Protocol):
     """The conversations of one person. That of another person raises `NotFound`."""
 
-    def agents(self) -> list[Json]:
+    def agents(self) -> list[ChatAgent]:
         """The agents that can be chatted with."""
         ...
 
@@ -35,7 +38,7 @@ class ChatAPI(Protocol):
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
-    ) -> Json:
+    ) -> TurnView:
         """Add a turn to a conversation, or begin one with an `agent`. The turn is on disk when this returns it.
 
         Without a `conversation`, a `history` goes on with the conversation that has it, or else begins one. The same `key` is the
@@ -45,27 +48,27 @@ class ChatAPI(Protocol):
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[Json, None, None]:
+    ) -> Generator[TurnEvent, None, None]:
         """The events of a turn behind a cursor, until it has ended or, without `wait`, waits for a person."""
         ...
 
-    def resume(self, conversation: str, answers: Maps) -> Json:
+    def resume(self, conversation: str, answers: Maps) -> TurnView:
         """Answer interrupts, each with `id`, `approve`, and perhaps `answer` and `comment`. It is safe to repeat."""
         ...
 
-    def stop(self, conversation: str, turn: str = "") -> Json:
+    def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         """Cancel one turn, or all that have not ended."""
         ...
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[Json]:
+    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
         """The conversation that was used last first. `before` is the last one of the page before."""
         ...
 
-    def conversation(self, conversation: str, *, last: int = TURNS) -> Json:
+    def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
         """A conversation with its last turns."""
         ...
 
-    def rename(self, conversation: str, title: str) -> Json: ...
+    def rename(self, conversation: str, title: str) -> ConversationRow: ...
 
     def delete(self, conversation: str) -> None:
         """Remove a conversation from the disk, with its transcripts and its agent's state."""

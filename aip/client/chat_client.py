@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict, TypeVar, Unpack
 
 import msgspec
 
+from aip.actors.clients.broker import Answer, Who
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
 from ..errors import InvalidPayload, NotFound, UsageError
@@ -18,17 +20,13 @@ from ..runtime import codec
 from .chat import LISTED, TURNS, ChatAPI, Json, Maps
 
 if TYPE_CHECKING:
-    from aip.actors.clients.client_cell import ClientCell
+    from aip.actors.clients.client_cell import ClientCell, Rights
 
 
-class Answer(msgspec.Struct, forbid_unknown_fields=True):
-    id: str
-    approve: bool  # Without a default, so that a forgotten field approves nothing.
-    answer: Any = None
-    comment: str = ""
+T = TypeVar("T")
 
 
-def chat_agents(types: Mapping[str, TypeRecord]) -> list[Json]:
+def chat_agents(types: Mapping[str, TypeRecord]) -> list[ChatAgent]:
     """Of these types by name, those that can be chatted with."""
     return [
         {"agent": name, "doc": one.manifest.get("doc") or "", "since_s": one.at}
@@ -37,21 +35,22 @@ def chat_agents(types: Mapping[str, TypeRecord]) -> list[Json]:
     ]
 
 
+class How(TypedDict, total=False):
+    """Arguments of `BrokerClient.chat_send` for the protocols of chat front ends."""
+
+    context: str
+    branch: bool
+    fresh: bool
+
+
 class ChatClient:
-    """The methods of `ChatAPI` as coroutines. `rights` are the fields of the person's messages (`ClientCell.new_message`)."""
+    """The methods of `ChatAPI` as coroutines, for the person `by`."""
 
-    def __init__(self, cell: ClientCell, by: str, role: str = "", **rights: Any) -> None:
+    def __init__(self, cell: ClientCell, by: str, role: str = "", **rights: Unpack[Rights]) -> None:
         self._cell = cell
-        self._by = by
+        self._broker = cell.broker
         self._rights = rights
-        self._tenant: str = rights.get("tenant", "")
-        self._who = self._tenant, by, role
-
-    async def _ask(self, method: str, **arguments: Any) -> Any:
-        try:
-            return await self._cell.ask_broker(method, who=self._who, **arguments)
-        except UnicodeEncodeError as error:
-            raise InvalidPayload(f"a text is not valid Unicode: {error.reason}") from None
+        self._who = Who(rights.get("tenant", ""), by, role)
 
     async def send(
         self,
@@ -61,25 +60,21 @@ class ChatClient:
         history: Maps | None,
         key: str,
         temporary: bool,
-        **how: str | bool,
-    ) -> Json:
-        """`how`: `context`, `branch` and `fresh` of the broker's `chat_send`."""
+        **how: Unpack[How],
+    ) -> TurnView:
         if not isinstance(text, str):
             raise InvalidPayload(f"a message is a text, not {type(text).__name__}")
-        message = self._cell.new_message("", text, by=self._by, key=key, **self._rights)
-        if how.get("fresh"):
-            message["id"] = new_id("m", time.time(), random.SystemRandom())
+        id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") else ""
+        message = self._cell.new_message("", text, by=self._who.person, key=key, id=id, **self._rights)
         given = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
-        where = {"agent": agent, "conversation": conversation, "history": given, "temporary": temporary}
-        return cast(Json, await self._ask("chat_send", message=message, **where, **how))
+        return await _sent(self._broker.chat_send(self._who, message, agent, conversation, given, temporary, **how))
 
     async def events(
         self, conversation: str, turn: str, after: str, wait: bool
-    ) -> AsyncGenerator[Json, None]:
+    ) -> AsyncGenerator[TurnEvent, None]:
         told = ""
         while True:
-            asked = {"conversation": conversation, "turn": turn, "after": after, "told": told, "wait": wait}
-            news = await self._ask("chat_events", **asked)
+            news = await _sent(self._broker.chat_events(self._who, conversation, turn, after, told, wait))
             told = news["told"]
             for event in news["events"]:
                 after = event["cursor"]
@@ -88,46 +83,53 @@ class ChatClient:
                 if is_last:
                     return
 
-    async def resume(self, conversation: str, answers: Maps) -> Json:
+    async def resume(self, conversation: str, answers: Maps) -> TurnView:
         given = [msgspec.structs.asdict(one) for one in _read(answers, list[Answer], "answers")]
-        return cast(
-            Json,
-            await self._ask(
-                "chat_resume", conversation=conversation, answers=codec.decode(codec.encode(given))
-            ),
-        )
+        checked = _read(codec.decode(codec.encode(given)), list[Answer], "answers")
+        return await _sent(self._broker.chat_resume(self._who, conversation, checked))
 
-    async def stop(self, conversation: str, turn: str) -> Json:
-        return cast(Json, await self._ask("chat_stop", conversation=conversation, turn=turn))
+    async def stop(self, conversation: str, turn: str) -> ConversationRow:
+        return await _sent(self._broker.chat_stop(self._who, conversation, turn))
 
-    async def conversations(self, agent: str, limit: int, before: str) -> list[Json]:
-        return cast(list[Json], await self._ask("chat_list", agent=agent, limit=limit, before=before))
+    async def conversations(self, agent: str, limit: int, before: str) -> list[ConversationRow]:
+        return await _sent(self._broker.chat_list(self._who, agent, limit, before))
 
-    async def conversation(self, conversation: str, last: int) -> Json:
-        return cast(Json, await self._ask("chat_show", conversation=conversation, last=last))
+    async def conversation(self, conversation: str, last: int) -> ConversationView:
+        return await _sent(self._broker.chat_show(self._who, conversation, last))
 
-    async def rename(self, conversation: str, title: str) -> Json:
-        return cast(Json, await self._ask("chat_rename", conversation=conversation, title=title))
+    async def rename(self, conversation: str, title: str) -> ConversationRow:
+        return await _sent(self._broker.chat_rename(self._who, conversation, title))
 
     async def delete(self, conversation: str) -> None:
         """The broker's record goes last, so that a repetition finds the rest."""
         await self.stop(conversation, "")
         found = await self.conversation(conversation, TURNS)
-        whose = {"person": self._by, "tenant": self._tenant, "by": self._by}
+        whose = {"person": self._who.person, "tenant": self._who.tenant, "by": self._who.person}
         mark, turns = found["address"].rpartition("+")[2], [one["turn"] for one in found["turns"]]
         await self._cell.ask("checkpoint-0", "erase_conversations", **whose, mark=mark)
         await self._cell.ask("checkpoint-0", "erase_transcripts", **whose, messages=turns)
         try:
-            await self._ask("chat_delete", conversation=conversation)
+            await self._broker.chat_delete(self._who, conversation)
         except NotFound:
             return  # The request was repeated after a restart of the broker.
 
 
-def _read(given: Any, kind: Any, what: str) -> Any:
+async def _sent(request: Awaitable[T]) -> T:
+    try:
+        return await request
+    except UnicodeEncodeError as error:
+        raise InvalidPayload(f"a text is not valid Unicode: {error.reason}") from None
+
+
+def _read(given: Any, kind: type[T], what: str) -> T:
     try:
         return msgspec.convert(given, kind)
     except msgspec.ValidationError as error:
         raise UsageError(f"invalid {what}: {error}", hint="see docs/guides/chat.md") from None
+
+
+class Wait(Protocol):
+    def __call__(self, request: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class LocalChat(ChatAPI):
@@ -137,7 +139,7 @@ class LocalChat(ChatAPI):
         self,
         cell: ClientCell,
         by: str,
-        wait: Callable[[Coroutine[Any, Any, Any]], Any],
+        wait: Wait,
         each: Callable[[AsyncGenerator[Any, None]], Iterator[Any]],
     ) -> None:
         self._cell = cell
@@ -145,7 +147,7 @@ class LocalChat(ChatAPI):
         self._wait = wait
         self._each = each
 
-    def agents(self) -> list[Json]:
+    def agents(self) -> list[ChatAgent]:
         found = self._wait(self._cell.ask("registry", "manifests"))
         return chat_agents(current_types(msgspec.msgpack.decode(found, type=list[TypeRecord])))
 
@@ -158,28 +160,28 @@ class LocalChat(ChatAPI):
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
-    ) -> Json:
-        return cast(Json, self._wait(self._client.send(text, agent, conversation, history, key, temporary)))
+    ) -> TurnView:
+        return self._wait(self._client.send(text, agent, conversation, history, key, temporary))
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[Json, None, None]:
+    ) -> Generator[TurnEvent, None, None]:
         yield from self._each(self._client.events(conversation, turn, after, wait))
 
-    def resume(self, conversation: str, answers: Maps) -> Json:
-        return cast(Json, self._wait(self._client.resume(conversation, answers)))
+    def resume(self, conversation: str, answers: Maps) -> TurnView:
+        return self._wait(self._client.resume(conversation, answers))
 
-    def stop(self, conversation: str, turn: str = "") -> Json:
-        return cast(Json, self._wait(self._client.stop(conversation, turn)))
+    def stop(self, conversation: str, turn: str = "") -> ConversationRow:
+        return self._wait(self._client.stop(conversation, turn))
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[Json]:
-        return cast(list[Json], self._wait(self._client.conversations(agent, limit, before)))
+    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
+        return self._wait(self._client.conversations(agent, limit, before))
 
-    def conversation(self, conversation: str, *, last: int = TURNS) -> Json:
-        return cast(Json, self._wait(self._client.conversation(conversation, last)))
+    def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
+        return self._wait(self._client.conversation(conversation, last))
 
-    def rename(self, conversation: str, title: str) -> Json:
-        return cast(Json, self._wait(self._client.rename(conversation, title)))
+    def rename(self, conversation: str, title: str) -> ConversationRow:
+        return self._wait(self._client.rename(conversation, title))
 
     def delete(self, conversation: str) -> None:
         self._wait(self._client.delete(conversation))

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..errors import InvalidPayload
 from .chat import LISTED, TURNS, ChatAPI, Json, Maps
 
@@ -18,19 +19,19 @@ CONVERSATIONS = "/chat/conversations"
 class RemoteChat(ChatAPI):
     """`request` and `stream` are those of `RemotePlatform`."""
 
-    def __init__(self, request: Callable[..., Any], stream: Callable[..., Iterator[Json]]) -> None:
+    def __init__(self, request: Callable[..., Any], stream: Callable[..., Iterator[Any]]) -> None:
         self._request = request
         self._stream = stream
 
-    def _post(self, path: str, body: Json, method: str = "POST", **more: Any) -> Json:
+    def _post(self, path: str, body: Json, method: str = "POST", **more: Any) -> Any:
         try:
             content = msgspec.json.encode(body)
         except (TypeError, UnicodeEncodeError) as error:
             raise InvalidPayload(f"this cannot be sent as JSON: {error}") from None
-        return cast(Json, self._request(method, path, again=True, content=content, **more))
+        return self._request(method, path, again=True, content=content, **more)
 
-    def agents(self) -> list[Json]:
-        return cast(list[Json], self._request("GET", "/chat/agents"))
+    def agents(self) -> list[ChatAgent]:
+        return cast(list[ChatAgent], self._request("GET", "/chat/agents"))
 
     def send(
         self,
@@ -41,14 +42,14 @@ class RemoteChat(ChatAPI):
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
-    ) -> Json:
+    ) -> TurnView:
         body = {"text": text, "agent": agent, "conversation": conversation, "temporary": temporary}
         headers = {"Idempotency-Key": key or secrets.token_hex(16)}
-        return self._post("/chat/turns", {**body, "history": history or []}, headers=headers)
+        return cast(TurnView, self._post("/chat/turns", {**body, "history": history or []}, headers=headers))
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> Generator[Json, None, None]:
+    ) -> Generator[TurnEvent, None, None]:
         path = f"{_path(conversation)}/turns/{quote(turn, safe='')}/events"
         for event in self._stream(path, after, wait=wait):
             is_last = event["type"] == "end"
@@ -56,21 +57,21 @@ class RemoteChat(ChatAPI):
             if is_last:
                 return
 
-    def resume(self, conversation: str, answers: Maps) -> Json:
-        return self._post(f"{_path(conversation)}/resume", {"answers": answers})
+    def resume(self, conversation: str, answers: Maps) -> TurnView:
+        return cast(TurnView, self._post(f"{_path(conversation)}/resume", {"answers": answers}))
 
-    def stop(self, conversation: str, turn: str = "") -> Json:
-        return self._post(f"{_path(conversation)}/stop", {"turn": turn})
+    def stop(self, conversation: str, turn: str = "") -> ConversationRow:
+        return cast(ConversationRow, self._post(f"{_path(conversation)}/stop", {"turn": turn}))
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[Json]:
+    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
         wanted = {"agent": agent, "limit": limit, "before": before}
-        return cast(list[Json], self._request("GET", CONVERSATIONS, params=wanted))
+        return cast(list[ConversationRow], self._request("GET", CONVERSATIONS, params=wanted))
 
-    def conversation(self, conversation: str, *, last: int = TURNS) -> Json:
-        return cast(Json, self._request("GET", _path(conversation), params={"last": last}))
+    def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
+        return cast(ConversationView, self._request("GET", _path(conversation), params={"last": last}))
 
-    def rename(self, conversation: str, title: str) -> Json:
-        return self._post(_path(conversation), {"title": title}, "PATCH")
+    def rename(self, conversation: str, title: str) -> ConversationRow:
+        return cast(ConversationRow, self._post(_path(conversation), {"title": title}, "PATCH"))
 
     def delete(self, conversation: str) -> None:
         self._request("DELETE", _path(conversation))

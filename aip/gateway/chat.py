@@ -10,12 +10,13 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Unpack
 
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from aip.actors.records.deployed_types import TypeRecord
 
 from ..client.chat import LISTED, TURNS, Json, Maps
-from ..client.chat_client import ChatClient, chat_agents
+from ..client.chat_client import ChatClient, How, chat_agents
 from ..errors import BulkheadFull, NotFound
 from ..messaging.chats import is_for_chat
 from ..projects import Role
@@ -50,7 +51,7 @@ class Chat:
             if is_for_chat(one.manifest) and is_offered(caller, one.name)
         }
 
-    async def agents(self, caller: Caller) -> list[Json]:
+    async def agents(self, caller: Caller) -> list[ChatAgent]:
         self._check(caller)
         return chat_agents(await self._offered(caller))
 
@@ -64,8 +65,8 @@ class Chat:
         history: Maps | None = None,
         key: str = "",
         temporary: bool = False,
-        **how: str | bool,
-    ) -> Json:
+        **how: Unpack[How],
+    ) -> TurnView:
         client = self._check(caller)
         if conversation and not agent:
             agent = (await client.conversation(conversation, 0))["agent"]
@@ -80,7 +81,7 @@ class Chat:
 
     async def events(
         self, caller: Caller, conversation: str, turn: str, *, after: str = "", wait: bool = False
-    ) -> AsyncGenerator[Json, None]:
+    ) -> AsyncGenerator[TurnEvent, None]:
         client = self._check(caller)
         with self._stream(caller):
             async with aclosing(client.events(conversation, turn, after, wait)) as events:
@@ -111,21 +112,21 @@ class Chat:
             if not self._streams[whose]:
                 del self._streams[whose]
 
-    async def resume(self, caller: Caller, conversation: str, answers: Maps) -> Json:
+    async def resume(self, caller: Caller, conversation: str, answers: Maps) -> TurnView:
         return shown(caller, await self._check(caller).resume(conversation, answers))
 
-    async def stop(self, caller: Caller, conversation: str, turn: str = "") -> Json:
+    async def stop(self, caller: Caller, conversation: str, turn: str = "") -> ConversationRow:
         return shown(caller, await self._check(caller).stop(conversation, turn))
 
     async def conversations(
         self, caller: Caller, *, agent: str = "", limit: int = LISTED, before: str = ""
-    ) -> list[Json]:
+    ) -> list[ConversationRow]:
         return await self._check(caller).conversations(agent, limit, before)
 
-    async def conversation(self, caller: Caller, conversation: str, *, last: int = TURNS) -> Json:
+    async def conversation(self, caller: Caller, conversation: str, *, last: int = TURNS) -> ConversationView:
         return shown(caller, await self._check(caller).conversation(conversation, last))
 
-    async def rename(self, caller: Caller, conversation: str, title: str) -> Json:
+    async def rename(self, caller: Caller, conversation: str, title: str) -> ConversationRow:
         return await self._check(caller).rename(conversation, title)
 
     async def delete(self, caller: Caller, conversation: str) -> None:

@@ -9,7 +9,8 @@ here. The routes in it know only the caller's own conversations, and the agents 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import Mapping
 
 from starlette.routing import compile_path
 
@@ -18,6 +19,8 @@ from ..projects import Role
 
 if TYPE_CHECKING:
     from .auth import Caller
+
+Shown = TypeVar("Shown", bound=Mapping[str, Any])
 
 ALLOWED = (
     ("GET", "/v1/about"),
@@ -45,7 +48,7 @@ def is_allowed(method: str, path: str) -> bool:
     return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS)
 
 
-def shown(caller: Caller, value: dict[str, Any]) -> dict[str, Any]:
+def shown(caller: Caller, value: Shown) -> Shown:
     """A conversation, a turn or an event as the caller may see it.
 
     An end user gets the code of a turn's error. Its text and details have the operator's code, addresses and budgets.
@@ -53,7 +56,7 @@ def shown(caller: Caller, value: dict[str, Any]) -> dict[str, Any]:
     if caller.role is not Role.USER:
         return value
     if "turns" in value:
-        return {**value, "turns": [shown(caller, turn) for turn in value["turns"]]}
+        return cast(Shown, {**value, "turns": [shown(caller, turn) for turn in value["turns"]]})
     if not (error := value.get("error")):
         return value
     said = (
@@ -61,7 +64,7 @@ def shown(caller: Caller, value: dict[str, Any]) -> dict[str, Any]:
         if error["code"].startswith("refused")
         else "the agent could not answer"
     )
-    return {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}}
+    return cast(Shown, {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}})
 
 
 def is_offered(caller: Caller, agent: str) -> bool:

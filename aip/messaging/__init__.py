@@ -2,9 +2,10 @@
 `updates.py` tells of them, `chats.py` has those that are turns of conversations, and `views.py` has the form in which
 clients see them."""
 
+from ..runtime.new_message import NewMessage
 from .content import addressed
 from .delivery import Delivery
-from .messages import ENDED, NEXT, Ahead, Message, Messages, NewMessage, QueueFull, State
+from .messages import ENDED, NEXT, Ahead, Message, Messages, QueueFull, State
 from .updates import Updates
 from .webhooks import Webhook
 

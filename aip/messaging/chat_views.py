@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
+from ..results.messages import WaitingMessage
 from ..errors import ErrorRecord
 from ..ids import capability_name
 from ..runtime import codec
@@ -14,10 +16,9 @@ from .chat_output import UNITS
 from .chats import DONE, Chat, Output, Turn
 from .turn_log import Cursor, Event, text_of
 
-Json = dict[str, Any]
 
 
-def conversation(chat: Chat) -> Json:
+def conversation(chat: Chat) -> ConversationRow:
     return {
         "conversation": chat.id,
         "agent": chat.agent,
@@ -32,8 +33,7 @@ def conversation(chat: Chat) -> Json:
     }
 
 
-def outcome(turn: Turn, output: Output, interrupts: list[Json]) -> Json:
-    """The fields that a turn and its last event share."""
+def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutcome:
     answer = codec.decode(output.answer) if output.answer else text_of(output.events)
     return {
         "turn": turn.id,
@@ -45,7 +45,7 @@ def outcome(turn: Turn, output: Output, interrupts: list[Json]) -> Json:
     }
 
 
-def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Json]) -> Json:
+def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnView:
     cursor = Cursor()
     events = [event(one, cursor := cursor.behind(one)) for one in output.events]
     return {
@@ -59,46 +59,48 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Json]) -> Jso
     }
 
 
-def event(one: Event, cursor: Cursor) -> Json:
+def event(one: Event, cursor: Cursor) -> TurnEvent:
     if one.kind == "text":
         return {"type": "text", "cursor": str(cursor), "text": one.text}
-    content = (
-        {"arguments": msgspec.json.decode(one.text)} if one.kind == "tool_call" else {"result": one.text}
-    )
-    return {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name, **content}
+    shown: TurnEvent = {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name}
+    if one.kind == "tool_call":
+        return {**shown, "arguments": msgspec.json.decode(one.text)}
+    return {**shown, "result": one.text}
 
 
-def error(record: ErrorRecord | None) -> Json | None:
+def error(record: ErrorRecord | None) -> dict[str, Any] | None:
     return None if record is None else msgspec.structs.asdict(record)
 
 
-def interrupts(waiting: Mapping[str, Any], is_mine: bool, events: Sequence[Event]) -> list[Json]:
-    """The approval or the questions of a message that waits (`views.waiting`)."""
-    shared = {
-        **{name: waiting[name] for name in ("kind", "agent", "capability", "arguments", "approvers")},
-        "mine": is_mine,
-        "tool_call": _call_of(waiting, events),
-        "expires_at_s": waiting["expires_at"],
-    }
-    if waiting["kind"] == "approval":
-        question = waiting["question"]
-        if waiting["agent"]:  # The arguments stand beside it.
-            call = f" {waiting['agent'].partition('/')[0]}.{waiting['capability']} with "
-            question = question.partition(call)[0]
-        id = f"{waiting['message']}/{waiting['approval']}"
-        return [{"id": id, "question": question, "schema": None, **shared}]
-    return [
-        {
-            "id": f"{waiting['message']}/{one.get('id', '')}",
-            "question": one.get("text", ""),
-            "schema": one.get("schema") or {},
-            **shared,
+def interrupts(waiting: WaitingMessage, is_mine: bool, events: Sequence[Event]) -> list[Interrupt]:
+    """The approval or the questions of a message that waits."""
+
+    def interrupt(name: str, question: str, schema: dict[str, Any] | None) -> Interrupt:
+        return {
+            "id": f"{waiting['message']}/{name}",
+            "question": question,
+            "schema": schema,
+            "kind": waiting["kind"],
+            "agent": waiting["agent"],
+            "capability": waiting["capability"],
+            "arguments": waiting["arguments"],
+            "approvers": waiting["approvers"],
+            "mine": is_mine,
+            "tool_call": _call_of(waiting, events),
+            "expires_at_s": waiting["expires_at"],
         }
-        for one in waiting["questions"]
-    ]
+
+    if waiting["kind"] == "question":
+        asked = waiting["questions"]
+        return [interrupt(one.get("id", ""), one.get("text", ""), one.get("schema") or {}) for one in asked]
+    question = waiting["question"]
+    if waiting["agent"]:  # The arguments stand beside it.
+        call = f" {waiting['agent'].partition('/')[0]}.{waiting['capability']} with "
+        question = question.partition(call)[0]
+    return [interrupt(waiting["approval"], question, None)]
 
 
-def _call_of(waiting: Mapping[str, Any], events: Sequence[Event]) -> str:
+def _call_of(waiting: WaitingMessage, events: Sequence[Event]) -> str:
     """The id of the call without a result that waits; "" if that is not clear."""
     answered = {one.id for one in events if one.kind == "tool_result"}
     calls = [one for one in events if one.kind == "tool_call" and one.id not in answered]

@@ -44,6 +44,7 @@ from typing import Any
 
 import msgspec
 
+from ..runtime.new_message import Timer as Timer
 from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
 from ..ids import QUEUE, new_id
 from ..runtime import notifications
@@ -109,41 +110,6 @@ class QueueFull(Refused):
     code = "refused.queue_full"
     retryable = True
     default_hint = "send again later; `aip messages list` shows what waits"
-
-
-class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The time of a message, as its sender gives it. One that `cancels` is delivered nowhere."""
-
-    key: str = ""
-    at: float = 0.0
-    after_s: float = 0.0
-    every_s: float = 0.0
-    cancels: bool = False
-
-    def first_due_at(self, now: float) -> float:
-        if self.every_s and 0 < self.at < now:
-            return now + (self.at - now) % self.every_s
-        return self.at or now + (self.after_s or self.every_s)
-
-
-class NewMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message as its sender hands it to the broker."""
-
-    sender: str
-    recipient: str
-    content: bytes
-    capability: str = ""
-    key: str = ""  # With the sender's name, as in `Message`.
-    tenant: str = ""
-    credential: str = ""
-    run: str = ""
-    budget: str = ""  # The account that pays for the work, as for a call.
-    id: str = ""  # Of a message whose work has begun as a call under that idempotency key.
-    conversation: str = ""
-    work: str = (
-        ""  # The idempotency key of a call that is handed over. `content` is its arguments, as they are.
-    )
-    timer: Timer | None = None
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):

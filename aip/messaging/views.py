@@ -7,12 +7,13 @@ from typing import Any
 import msgspec
 
 from ..errors import from_record
-from ..results.messages import MessageRow, MessageView
+from ..results.messages import MessageRow, MessageView, SubscriptionView, TakenMessage, WaitingMessage, WebhookView
 from ..runtime import codec
 from ..runtime.approval import Asked
 from ..runtime.question import questions_in
 from .approvals import awaited
 from .messages import ENDED, KEPT_S, Message, Progress, State, age_from
+from .topics import Subscription
 from .webhooks import Webhook
 
 _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
@@ -47,28 +48,19 @@ def whole(message: Message, progress: Progress) -> MessageView:
     }
 
 
-def waiting(message: Message, progress: Progress) -> dict[str, Any]:
+def waiting(message: Message, progress: Progress) -> WaitingMessage:
     """The approval or the question for which a message waits."""
-    shown = {
+    approval = awaited(progress)
+    questions = questions_in(from_record(progress.error)) if progress.error and not approval else ()
+    asked = approval or Asked(run="", digest="", question=questions[0].text if questions else "", approvers=())
+    shown: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,
         "sender": message.sender,
         "recipient": message.recipient,
         "asked_at": progress.at,
-    }
-    if asked := awaited(progress):
-        shown |= {"kind": "approval", "expires_at": progress.due_at}
-    else:
-        questions = questions_in(from_record(progress.error)) if progress.error else ()
-        asked = Asked(run="", digest="", question=questions[0].text if questions else "", approvers=())
-        expires_at = age_from(message, progress) + KEPT_S
-        shown |= {
-            "kind": "question",
-            "questions": msgspec.to_builtins(list(questions)),
-            "expires_at": expires_at,
-        }
-    return {
-        **shown,
+        "kind": "approval" if approval else "question",
+        "expires_at": progress.due_at if approval else age_from(message, progress) + KEPT_S,
         "approval": asked.digest,
         "question": asked.question,
         "approvers": list(asked.approvers),
@@ -77,6 +69,7 @@ def waiting(message: Message, progress: Progress) -> dict[str, Any]:
         "arguments": _arguments(asked),
         "run": asked.run or message.run,
     }
+    return shown if approval else {**shown, "questions": msgspec.to_builtins(list(questions))}
 
 
 def _arguments(asked: Asked) -> Any:
@@ -99,8 +92,7 @@ def audited(message: Message, asked: Asked) -> dict[str, Any]:
     return {**detail, "tenant": message.tenant} if message.tenant else detail
 
 
-def taken(message: Message, progress: Progress) -> dict[str, Any]:
-    """A message as its consumer gets it."""
+def taken(message: Message, progress: Progress) -> TakenMessage:
     return {
         "message": message.id,
         "sender": message.sender,
@@ -112,5 +104,9 @@ def taken(message: Message, progress: Progress) -> dict[str, Any]:
     }
 
 
-def webhook(webhook: Webhook) -> dict[str, Any]:
+def webhook(webhook: Webhook) -> WebhookView:
     return {"webhook": webhook.id, "url": webhook.url, "form": webhook.form, "config": webhook.config}
+
+
+def subscription(one: Subscription) -> SubscriptionView:
+    return {"topic": one.topic, "to": one.to, "capability": one.capability, "by": one.by}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class MessageRow(TypedDict):
@@ -30,4 +30,81 @@ class MessageView(MessageRow):
     said: list[Any]
     answer: Any
     error: dict[str, Any] | None
-    approval: dict[str, Any] | None
+    approval: WaitingMessage | None
+
+
+class WatchedMessage(MessageView):
+    """A message with the parts of its answer so far, and the number after which its updates begin."""
+
+    parts: list[Any]
+    number: int
+
+
+class MessageUpdate(TypedDict):
+    """A new state of a message, a line of progress, or a part of its answer."""
+
+    number: int
+    message: MessageView | None
+    text: str
+    part: Any
+
+
+class MessagePage(TypedDict):
+    messages: list[MessageView]
+    total: int
+    more: bool
+
+
+class TakenMessage(TypedDict):
+    """A message from a queue. Its consumer settles it with `lease`, before the time `until`."""
+
+    message: str
+    sender: str
+    content: Any
+    accepted_at: float
+    failures: int
+    lease: str
+    until: float
+
+
+class SubscriptionView(TypedDict):
+    topic: str
+    to: str
+    capability: str
+    by: str
+
+
+class WebhookView(TypedDict):
+    webhook: str
+    url: str
+    form: str
+    config: dict[str, Any]
+
+
+class WaitingMessage(TypedDict):
+    """The approval or the questions for which a message waits. `mine`, in lists: the person who asks may decide or answer."""
+
+    message: str
+    project: str
+    sender: str
+    recipient: str
+    asked_at: float
+    kind: Literal["approval", "question"]
+    expires_at: float
+    approval: str
+    question: str
+    approvers: list[str]
+    agent: str
+    capability: str
+    arguments: Any
+    run: str
+    questions: NotRequired[list[dict[str, Any]]]
+    mine: NotRequired[bool]
+
+
+class MessageDecision(TypedDict):
+    message: str
+    approval: str
+    decision: str
+    by: str
+    state: str

@@ -1,0 +1,83 @@
+"""Conversations, their turns, and the events of a turn (docs/guides/chat.md)."""
+
+from __future__ import annotations
+
+from typing import Any, Required, TypedDict
+
+
+class ChatAgent(TypedDict):
+    agent: str
+    doc: str
+    since_s: float
+
+
+class Interrupt(TypedDict):
+    """An approval or a question for which a turn waits."""
+
+    id: str
+    question: str
+    schema: dict[str, Any] | None
+    kind: str
+    agent: str
+    capability: str
+    arguments: Any
+    approvers: list[str]
+    mine: bool
+    tool_call: str
+    expires_at_s: float
+
+
+class TurnOutcome(TypedDict):
+    """The fields that a turn and its last event share."""
+
+    turn: str
+    state: str
+    answer: Any
+    usage: dict[str, int]
+    error: dict[str, Any] | None
+    interrupts: list[Interrupt]
+
+
+class TurnEvent(TypedDict, total=False):
+    """An event of a turn. Its `type` decides which other keys it has."""
+
+    type: Required[str]
+    cursor: Required[str]
+    text: str
+    id: str
+    name: str
+    arguments: Any
+    result: str
+    due_at_s: float
+    turn: str
+    state: str
+    answer: Any
+    usage: dict[str, int]
+    error: dict[str, Any] | None
+    interrupts: list[Interrupt]
+
+
+class TurnView(TurnOutcome):
+    conversation: str
+    prompt: str
+    at_s: float
+    text: str
+    events: list[TurnEvent]
+    cursor: str
+
+
+class ConversationRow(TypedDict):
+    conversation: str
+    agent: str
+    address: str
+    title: str
+    created_at_s: float
+    changed_at_s: float
+    turn_count: int
+    state: str
+    usage: dict[str, int]
+    temporary: bool
+
+
+class ConversationView(ConversationRow):
+    turns: list[TurnView]

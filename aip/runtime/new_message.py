@@ -1,0 +1,42 @@
+"""A durable message on its way to the broker (`aip.messaging`).
+
+Public methods and routes translate their `target`, `message` and `idempotency_key` once. From there to the journal these are
+`recipient`, `payload` and `key`.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Timer(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The time of a message, as its sender gives it. One that `cancels` is delivered nowhere."""
+
+    key: str = ""
+    at: float = 0.0
+    after_s: float = 0.0
+    every_s: float = 0.0
+    cancels: bool = False
+
+    def first_due_at(self, now: float) -> float:
+        if self.every_s and 0 < self.at < now:
+            return now + (self.at - now) % self.every_s
+        return self.at or now + (self.after_s or self.every_s)
+
+
+class NewMessage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename={"payload": "content"}):
+    """A message as its sender hands it to the broker."""
+
+    sender: str
+    recipient: str
+    payload: bytes
+    capability: str = ""
+    key: str = ""  # The idempotency key, with the sender's name.
+    tenant: str = ""
+    credential: str = ""
+    run: str = ""
+    budget: str = ""  # The account that pays for the work, as for a call.
+    id: str = ""  # Of a message whose work has begun as a call under that idempotency key.
+    conversation: str = ""
+    work: str = ""  # The idempotency key of a call that is handed over, whose arguments are `payload`.
+    timer: Timer | None = None
