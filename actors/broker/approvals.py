@@ -8,9 +8,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
-
-import msgspec
+from typing import TYPE_CHECKING
 
 from aip.errors import AIPError, ErrorRecord, NotFound, from_record
 from aip.messaging import Message, NewMessage, State, approvals, views
@@ -20,7 +18,7 @@ from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
 from aip.runtime.question import decode_answers, encode_answers
 
-from ..base.process import only_clients, rpc
+from ..base.process import only_clients
 from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles

@@ -11,15 +11,12 @@ are on record (`aip/messaging/turn_log.py`). `aip/messaging/chats.py` has the or
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
-from ..clients.broker import Answer, BrokerClient, ChatNews, Who
-from ..ipc.request import handles
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.ids import new_id
 from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats, views
@@ -27,13 +24,16 @@ from aip.messaging.chat_output import Answering
 from aip.messaging.chats import OPEN, WAITS, Chat, Output, Turn
 from aip.messaging.messages import RETRY_AFTER_S, Progress
 from aip.messaging.turn_log import Cursor, TurnLog
+from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec
 from aip.runtime.chat_history import exchanges
 from aip.runtime.conversations import conversation_key
 from aip.runtime.question import decode_answers, encode_answers
 
-from ..base.process import only_clients, rpc
+from ..base.process import only_clients
+from ..clients.broker import Answer, BrokerClient, ChatNews, Who
 from ..clients.client_cell import sender_of
+from ..ipc.request import handles
 from .approvals import BrokerApprovals
 from .requests import LISTED_MAX, WAIT_S
 
@@ -158,9 +158,7 @@ class BrokerChat:
         # From here to the write nothing is awaited: of two requests with one history, the second begins a branch.
         if fresh and message.id not in messages:  # Else this request is repeated.
             messages.release_key(message.key)
-        if not (
-            id := self._sent_before(project, message.key, prompt, agent, "" if branch else conversation)
-        ):
+        if not (id := self._sent_before(project, message.key, prompt, agent, "" if branch else conversation)):
             now = broker.clock()
             if conversation:
                 chat = messages.chats.find(sender, chats.check_id(conversation))
@@ -258,7 +256,9 @@ class BrokerChat:
             if (status := f"{first.id} {progress.state} {progress.at}") != told:
                 told = status
                 if interrupts:
-                    found.append({"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts})
+                    found.append(
+                        {"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts}
+                    )
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
                     error = chat_views.error(progress.error)
                     found.append({"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at})
@@ -292,9 +292,7 @@ class BrokerChat:
             if one.id not in waiting:
                 _check_repeated(project, turn, one)
             elif (one.answer is not None) != (one.approve and turn.state == State.ASKING):
-                wanted = (
-                    "asks for an answer" if one.answer is None else "takes no answer with this decision"
-                )
+                wanted = "asks for an answer" if one.answer is None else "takes no answer with this decision"
                 raise UsageError(
                     f"{one.id} {wanted}",
                     hint="an answer is only valid for a question that is not declined",

@@ -13,6 +13,7 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 
 from ..clients.broker import BrokerClient
+from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from ..records.pool import run_of
 
@@ -87,5 +88,5 @@ def _run_of(address: str) -> str:
 
 
 def _only_orchestrator() -> None:
-    if (peer := PEER.get()) is not None and peer.name != "orchestrator":
+    if (peer := PEER.get()) is not None and peer.name != OrchestratorClient.process:
         raise SenderNotAllowed(f"{peer.name} may not apply retention")

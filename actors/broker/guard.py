@@ -33,19 +33,18 @@ from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership, Placement
 
 from ..base.process import Process
+from ..clients.registry import RegistryClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.peers import Peers
 from ..records.deployed_types import TypeRecord, current_types
 from ..records.name_resolution import unknown
 
-REGISTRY = "registry"
 ATTEMPT_S = 3_600.0  # The deadline of one attempt. Longer work belongs in a run.
 TYPES_FOR_S = 1.0
 RECIPIENTS_MAX = 10_000  # Of which it is remembered what follows from their addresses.
 LOOK_EVERY_S = 1.0  # For messages that are due again, or whose lease or pause has ended.
 
-_decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
 _parties = attrgetter("sender", "recipient", "tenant", "credential", "budget", "run")
 
 
@@ -53,7 +52,7 @@ class TypeCache:
     """The descriptions of the deployed types, as the registry had them a moment ago."""
 
     def __init__(self, peers: Peers) -> None:
-        self._peers = peers
+        self._registry = RegistryClient(peers)
         self._types: dict[str, TypeRecord] = {}
         self._read_at = float("-inf")  # Without an answer of the registry.
         self._tried_at = float("-inf")
@@ -91,7 +90,7 @@ class TypeCache:
                 return
             self._tried_at = time.monotonic()
             try:
-                found = _decode_types(await self._peers.request_with_retry(REGISTRY, "manifests"))
+                found = await self._registry.manifests()
             except PlatformUnavailable:
                 self._read_at = float("-inf")
                 return

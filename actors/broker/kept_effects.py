@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,20 +27,18 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.telemetry.metrics import Measure
 
-from ..base.process import rpc
 from ..clients.broker import BrokerClient, KeptCount, Offer
-from ..ipc.request import handlers_of, handles
+from ..clients.effects import EffectsClient
+from ..ipc.request import handles
 
 if TYPE_CHECKING:
-    from .process import Broker, ProjectMessages
+    from .process import Broker
 
-ROOT, GATEWAY = "orchestrator", "effects"
 EFFECTS = "effects"  # `effects/CONNECTOR` is the recipient of what is kept.
 AT_ONCE = 4  # Through one connector: a receiver that is back is not flooded by all its senders.
 BACKOFF = Backoff(initial_s=0.5, max_s=15.0)  # While a receiver cannot be reached.
 LOOK_EVERY_S = 1.0  # For kill orders that are lowered: shared memory wakes nobody.
 
-_encode = msgspec.msgpack.Encoder().encode
 _kept = msgspec.msgpack.Decoder(KeptEffect)
 
 
@@ -51,12 +49,12 @@ class KeptEffects:
         self._broker = broker
         self._places = KeyedSemaphore(AT_ONCE)
         self._away: dict[str, str] = {}  # Recipients that cannot be reached, and why.
-        self._has_gateway = False
+        self._gateway = EffectsClient(broker.peers)
 
     @handles(BrokerClient.keep)
     async def _keep(self, offers: list[Offer]) -> list[bool | ErrorRecord]:
         peer = PEER.get()
-        if peer is not None and peer.name != GATEWAY:
+        if peer is not None and peer.name != EffectsClient.process:
             raise SenderNotAllowed(f"{peer.name} does not queue effects")
         ids: list[str] = []  # "" for an effect that may be sent now.
         offered: dict[str, Message] = {}
@@ -128,10 +126,8 @@ class KeptEffects:
     async def send(self, message: Message) -> None:
         """Send a kept effect, as soon as its receiver can be reached. Raises the error that ended the attempt."""
         effect, failures = _kept.decode(message.payload), 0
-        request = _encode((effect, message.credential))
-        if (
-            pause_s := min(effect.not_before, message.accepted_at + message.keep_s) - self._broker.clock()
-        ) > 0:
+        pause_s = min(effect.not_before, message.accepted_at + message.keep_s) - self._broker.clock()
+        if pause_s > 0:
             await asyncio.sleep(pause_s)
         await self._released(effect.stamp)
         async with self._places.acquire(message.recipient):
@@ -139,7 +135,7 @@ class KeptEffects:
                 if self._broker.clock() >= message.accepted_at + message.keep_s:
                     raise NotTaken(f"not sent: {self._away.get(message.recipient, 'its time is over')}")
                 try:
-                    await self._ask_gateway(request)
+                    await self._gateway.send_kept((effect, message.credential))
                 except NotTaken as error:
                     if not error.details.get("away"):
                         self._away.pop(message.recipient, None)
@@ -157,14 +153,6 @@ class KeptEffects:
                     return
                 failures += 1
                 await asyncio.sleep(BACKOFF.pause_s(failures, self._broker.rng))
-
-    async def _ask_gateway(self, request: bytes) -> None:
-        """Have the effect gateway send an effect. It is started by its first use."""
-        if not self._has_gateway:
-            await self._broker.peers.request_with_retry(ROOT, "want_effects")
-        self._has_gateway = False
-        await self._broker.peers.request_with_retry(GATEWAY, "send_kept", request)
-        self._has_gateway = True
 
     async def _released(self, stamp: Stamp) -> None:
         """Wait while a kill order holds the effect back, as messages in a mailbox do."""

@@ -29,7 +29,18 @@ import msgspec
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, InvalidPayload, NotFound, to_record
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
-from aip.messaging import Ahead, Delivery, Message, Messages, NewMessage, Updates, queues, timers, views
+from aip.messaging import (
+    Ahead,
+    Delivery,
+    Message,
+    Messages,
+    NewMessage,
+    Updates,
+    joined,
+    queues,
+    timers,
+    views,
+)
 from aip.messaging.addresses import is_url
 from aip.messaging.messages import FORM, Line, folder, progress_then
 from aip.messaging.webhooks import Webhooks
@@ -463,8 +474,3 @@ def check_payer(home: Home, message: Message) -> None:
             f"run {run} has ended, and with it the budget that pays for this message",
             hint="`aip messages retry` sends it at your own expense",
         )
-
-
-def joined(parts: list[Any]) -> Any:
-    """The parts of a streamed answer as one value."""
-    return "".join(parts) if parts and all(isinstance(part, str) for part in parts) else parts

@@ -7,20 +7,26 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.topics import Subscription
-from aip.results.messages import MessagePage, MessageRow, MessageUpdate, MessageView, SubscriptionView, TakenMessage, WatchedMessage, WebhookView
+from aip.results.messages import (
+    MessagePage,
+    MessageRow,
+    MessageUpdate,
+    MessageView,
+    SubscriptionView,
+    TakenMessage,
+    WatchedMessage,
+    WebhookView,
+)
 from aip.runtime import codec
 from aip.runtime.conversations import is_of
 from aip.runtime.question import encode_answers
 
-from ..base.process import rpc
-from ..clients.broker import BrokerClient, NewWebhook
+from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
 from ..ipc.request import handles
 from .guard import LOOK_EVERY_S
@@ -37,7 +43,9 @@ class BrokerRequests:
         self._broker = broker
 
     @handles(BrokerClient.exchange)
-    async def _exchange(self, message: NewMessage, wait: bool = True, webhook: NewWebhook | None = None) -> MessageView:
+    async def _exchange(
+        self, message: NewMessage, wait: bool = True, webhook: WebhookView | None = None
+    ) -> MessageView:
         tenant = message.tenant
         if webhook:
             await self._broker.webhook_sender.check(tenant, webhook["url"])

@@ -21,7 +21,18 @@ from .orchestrator import OnDemandClient, OrchestratorClient
 
 if TYPE_CHECKING:
     from aip.results.chat import ConversationRow, ConversationView, TurnEvent, TurnView
-    from aip.results.messages import MessageDecision, MessagePage, MessageRow, MessageUpdate, MessageView, SubscriptionView, TakenMessage, WaitingMessage, WatchedMessage, WebhookView
+    from aip.results.messages import (
+        MessageDecision,
+        MessagePage,
+        MessageRow,
+        MessageUpdate,
+        MessageView,
+        SubscriptionView,
+        TakenMessage,
+        WaitingMessage,
+        WatchedMessage,
+        WebhookView,
+    )
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -36,15 +47,6 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
 class KeptCount(TypedDict):
     kept: int
     away: str  # Why the connector's receiver cannot be reached; "" if it can.
-
-
-class NewWebhook(TypedDict):
-    """The arguments of `add_webhook`."""
-
-    url: str
-    form: str
-    config: dict[str, Any]
-    webhook: str
 
 
 class Who(NamedTuple):
@@ -115,7 +117,7 @@ class BrokerClient(OnDemandClient):
 
     @idempotent
     async def exchange(
-        self, message: NewMessage, wait: bool = ..., webhook: NewWebhook | None = ...
+        self, message: NewMessage, wait: bool = ..., webhook: WebhookView | None = ...
     ) -> MessageView:
         """`send` one message and return it; with `wait` as `settled` does. If its `webhook` is refused, so is the message."""
 
@@ -236,9 +238,7 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def webhooks(
-        self, id: str, tenant: str | None = ..., sender: str = ...
-    ) -> list[WebhookView]: ...
+    async def webhooks(self, id: str, tenant: str | None = ..., sender: str = ...) -> list[WebhookView]: ...
 
     @idempotent
     async def remove_webhook(
@@ -297,7 +297,9 @@ class BrokerClient(OnDemandClient):
         """
 
     @idempotent
-    async def chat_events(self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool) -> ChatNews:
+    async def chat_events(
+        self, who: Who, conversation: str, turn: str, after: str, told: str, wait: bool
+    ) -> ChatNews:
         """The events of a turn behind a cursor; none if there are none for `WAIT_S`. `told` is that of the last answer."""
 
     @idempotent

@@ -15,13 +15,12 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
 
-from aip.runtime.new_message import NewMessage
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -32,7 +31,6 @@ from aip.errors import (
     Sleeping,
     Upgraded,
 )
-from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
 from aip.ids import is_well_known, key_of
@@ -45,6 +43,7 @@ from aip.runtime.credential import CALL, Claims, Credentials, condition, end_aft
 from aip.runtime.envelope import Envelope, Kind
 from aip.runtime.guard import Guard
 from aip.runtime.host import INNER_CLIENTS
+from aip.runtime.new_message import NewMessage
 from aip.runtime.peer_identity import PeerProver
 from aip.runtime.placement import Placement
 from aip.runtime.question import encode_answers
@@ -54,13 +53,18 @@ from aip.settings import Limits
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
 from ..ipc.peers import Peers
+from ..ipc.request import TIMEOUT_S
 from ..records.membership import adopt, decode
-from . import waiting_calls
-from .broker import BrokerClient
+from .audit import APPEND_WITHIN_S, AuditClient
 from .cell import PeerTransport
-from .ready_gate import ROOT, ReadyGate
+from .orchestrator import OrchestratorClient
+from .ready_gate import ReadyGate
+from .registry import RegistryClient
 
-BANK, AUDIT_LOG = "bank", "audit"
+if TYPE_CHECKING:
+    from .broker import BrokerClient
+
+BANK, ROOT = "bank", "orchestrator"
 RENEW_EVERY_S = 5.0
 WAKE_AGAIN_S = 1.0  # A message that still waits then may be for a cell that has ended meanwhile.
 ACCEPTED_WITHIN_S = 60.0  # The broker issues credentials of its own for later.
@@ -168,15 +172,24 @@ class ClientCell:
         self._sequence = 0
         # For messages without one: their request is repeated when the broker ends meanwhile.
         self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
-        self.broker = BrokerClient(self.peers, timeout_s=ASK_TIMEOUT_S)
+        self.orchestrator = OrchestratorClient(self.peers, timeout_s=ASK_TIMEOUT_S)
+        self.registry = RegistryClient(self.peers, timeout_s=ASK_TIMEOUT_S)
         self._tasks: list[asyncio.Task[None]] = []
         self._waking: dict[str, asyncio.Task[None]] = {}  # By address.
+
+    @cached_property
+    def broker(self) -> BrokerClient:
+        from .broker import BrokerClient  # Most calls of the command line do without it.
+
+        return BrokerClient(self.peers, timeout_s=ASK_TIMEOUT_S)
 
     async def join(self) -> None:
         payload = await self._join()
         self._placement = Placement(decode(payload))
         self.peers.where = self._placement.node
-        self._feed = AuditFeed(self.name, self._send_audit, time.time)
+        self._feed = AuditFeed(
+            self.name, AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append, time.time
+        )
         self._kill_check = KillCheck(self._fence.revision, self._fence.orders)
         self._cell = Cell(
             self.name,
@@ -242,9 +255,10 @@ class ClientCell:
         return codec.decode(answer or b"\xc0")
 
     async def _hand_over(self, call: Envelope, waits: AIPError) -> Any:
-        if self.name.startswith(
-            INNER_CLIENTS
-        ):  # The broker has the message, and a sale is paid only for an answer.
+        from . import waiting_calls
+
+        # The broker has the message, and a sale is paid only for an answer.
+        if self.name.startswith(INNER_CLIENTS):
             raise waits
         sender = sender_of(person_of(call.credential) or self._credentials.owner)
         return await waiting_calls.outcome(self.broker, sender, call, waits)
@@ -282,7 +296,9 @@ class ClientCell:
                         yield value
                 return
             except (ApprovalNeeded, Sleeping) as waits:
-                for value in waiting_calls.rest(await self._hand_over(envelope, waits), count, chars):
+                from .waiting_calls import rest
+
+                for value in rest(await self._hand_over(envelope, waits), count, chars):
                     yield value
                 return
             except InputNeeded as needed:
@@ -300,7 +316,9 @@ class ClientCell:
             except AIPError as refusal:
                 return refusal
 
-        return await self.broker.submit_all(one if isinstance(one, AIPError) else made(**one) for one in messages)
+        return await self.broker.submit_all(
+            one if isinstance(one, AIPError) else made(**one) for one in messages
+        )
 
     def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
         """Submit a `new_message`: done with its id."""
@@ -375,10 +393,7 @@ class ClientCell:
         )
 
     async def _join(self) -> bytes:
-        payload: bytes = msgspec.msgpack.decode(
-            await self.peers.request_with_retry(ROOT, "join", _encode({"name": self.name}))
-        )
-        return payload
+        return await self.orchestrator.join.within(TIMEOUT_S)(self.name)
 
     async def _renew(self) -> None:
         while True:
@@ -405,15 +420,12 @@ class ClientCell:
     async def _wake_now(self, address: str) -> None:
         """Have the orchestrator start what the agent needs; at most once in `WAKE_AGAIN_S` for each address."""
         try:
-            await self.peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
+            await self.orchestrator.wake.within(TIMEOUT_S)(address)
             await asyncio.sleep(WAKE_AGAIN_S)
         except (Refused, NotFound) as refusal:
             self._cell.router.give_up(address, refusal)
         finally:
             del self._waking[address]
-
-    async def _send_audit(self, batch: Batch) -> None:
-        await self.peers.request_with_retry(AUDIT_LOG, "append", _encode(batch), timeout_s=5.0)
 
     async def leave(self) -> None:
         for task in (*self._tasks, *self._waking.values()):
@@ -421,9 +433,8 @@ class ClientCell:
         try:
             await self._feed.flush()
         except AIPError:
-            self._feed.dropped += (
-                1  # The platform is gone; the log will show the gap when this client returns.
-            )
+            # The platform is gone; the log will show the gap when this client returns.
+            self._feed.dropped += 1
         await self._endpoint.close()
         await self._cell.stop()
         self.peers.close()

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from aip.runtime.new_message import NewMessage
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
@@ -26,6 +25,7 @@ from aip.errors import (
 )
 from aip.ids import base_type
 from aip.runtime.envelope import Envelope
+from aip.runtime.new_message import NewMessage
 
 from .broker import BrokerClient
 
@@ -84,7 +84,9 @@ def _error_of(message: MessageView) -> AIPError:
         return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")
     error = from_record(ErrorRecord(**message["error"]))
     if state in HINTS:
-        error.hint = HINTS[state].format(id=id, digest=message["approval"] and message["approval"]["approval"])
+        error.hint = HINTS[state].format(
+            id=id, digest=message["approval"] and message["approval"]["approval"]
+        )
     return error
 
 

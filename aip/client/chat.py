@@ -60,7 +60,9 @@ class ChatAPI(Protocol):
         """Cancel one turn, or all that have not ended."""
         ...
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
+    def conversations(
+        self, *, agent: str = "", limit: int = LISTED, before: str = ""
+    ) -> list[ConversationRow]:
         """The conversation that was used last first. `before` is the last one of the page before."""
         ...
 

@@ -5,23 +5,21 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, Protocol, TypedDict, TypeVar, Unpack
 
 import msgspec
 
 from aip.actors.clients.broker import Answer, Who
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
+from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
+from aip.actors.clients.shard import ShardClient
 from aip.actors.records.deployed_types import TypeRecord, current_types
 
 from ..errors import InvalidPayload, NotFound, UsageError
 from ..ids import new_id
 from ..messaging.chats import is_for_chat
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..runtime import codec
-from .chat import LISTED, TURNS, ChatAPI, Json, Maps
-
-if TYPE_CHECKING:
-    from aip.actors.clients.client_cell import ClientCell, Rights
-
+from .chat import LISTED, TURNS, ChatAPI, Maps
 
 T = TypeVar("T")
 
@@ -67,7 +65,9 @@ class ChatClient:
         id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") else ""
         message = self._cell.new_message("", text, by=self._who.person, key=key, id=id, **self._rights)
         given = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
-        return await _sent(self._broker.chat_send(self._who, message, agent, conversation, given, temporary, **how))
+        return await _sent(
+            self._broker.chat_send(self._who, message, agent, conversation, given, temporary, **how)
+        )
 
     async def events(
         self, conversation: str, turn: str, after: str, wait: bool
@@ -104,10 +104,10 @@ class ChatClient:
         """The broker's record goes last, so that a repetition finds the rest."""
         await self.stop(conversation, "")
         found = await self.conversation(conversation, TURNS)
-        whose = {"person": self._who.person, "tenant": self._who.tenant, "by": self._who.person}
+        (tenant, person, _), shard = self._who, ShardClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S)
         mark, turns = found["address"].rpartition("+")[2], [one["turn"] for one in found["turns"]]
-        await self._cell.ask("checkpoint-0", "erase_conversations", **whose, mark=mark)
-        await self._cell.ask("checkpoint-0", "erase_transcripts", **whose, messages=turns)
+        await shard.erase_conversations(person, tenant, by=person, mark=mark)
+        await shard.erase_transcripts(person, tenant, by=person, messages=turns)
         try:
             await self._broker.chat_delete(self._who, conversation)
         except NotFound:
@@ -148,8 +148,7 @@ class LocalChat(ChatAPI):
         self._each = each
 
     def agents(self) -> list[ChatAgent]:
-        found = self._wait(self._cell.ask("registry", "manifests"))
-        return chat_agents(current_types(msgspec.msgpack.decode(found, type=list[TypeRecord])))
+        return chat_agents(current_types(self._wait(self._cell.registry.manifests())))
 
     def send(
         self,
@@ -174,7 +173,9 @@ class LocalChat(ChatAPI):
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         return self._wait(self._client.stop(conversation, turn))
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
+    def conversations(
+        self, *, agent: str = "", limit: int = LISTED, before: str = ""
+    ) -> list[ConversationRow]:
         return self._wait(self._client.conversations(agent, limit, before))
 
     def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:

@@ -9,8 +9,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from ..errors import InvalidPayload
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .chat import LISTED, TURNS, ChatAPI, Json, Maps
 
 CONVERSATIONS = "/chat/conversations"
@@ -63,7 +63,9 @@ class RemoteChat(ChatAPI):
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         return cast(ConversationRow, self._post(f"{_path(conversation)}/stop", {"turn": turn}))
 
-    def conversations(self, *, agent: str = "", limit: int = LISTED, before: str = "") -> list[ConversationRow]:
+    def conversations(
+        self, *, agent: str = "", limit: int = LISTED, before: str = ""
+    ) -> list[ConversationRow]:
         wanted = {"agent": agent, "limit": limit, "before": before}
         return cast(list[ConversationRow], self._request("GET", CONVERSATIONS, params=wanted))
 

@@ -38,7 +38,6 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aip.actors.clients.client_cell import sender_of
 from aip.actors.records.name_resolution import unknown
 
 from ..errors import NotFound
@@ -46,9 +45,12 @@ from ..ids import base_type
 from ..projects import Role
 from ..protocols.a2a.card import LEGACY, PATH, SCOPE, VERSION, WELL_KNOWN, agent_card, sign_card
 from ..protocols.a2a.integers import protected_body, restored_body
+from ..protocols.message_bodies import Draft
+from ..results.messages import MessagePage, MessageView, WebhookView
 from ..runtime.conversations import conversation_key
 from .auth import Caller
 from .disconnect import while_connected
+from .messages import CallersMessages
 from .mount import OWN_NAMES, Mount
 from .problem import MediaType, WrongMethod, problem_response
 from .service import allowed
@@ -69,80 +71,50 @@ Json = dict[str, Any]
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-class CallersMessages:
+class CallersTasks(CallersMessages):
     """The messages of a caller to the agents of one type."""
 
     def __init__(self, service: Service, caller: Caller, kind: str, place: Place) -> None:
-        self._service = service
-        self._caller = caller
+        super().__init__(service, caller, only_own=True)
         self._kind = kind
         self._place = place
-        self._sender = sender_of(caller.person)
 
     async def _type(self) -> TypeRecord:
         """Raises `NotFound`."""
         return (await self._service.offered(self._caller, self._kind))[self._kind]
 
     async def send(
-        self, message: Mapping[str, Any], capability: str, *, wait: bool, webhook: Json | None = None
-    ) -> Json:
-        target = (
-            f"{(await self._type()).name}/{conversation_key(self._caller.person, message['conversation'])}"
-        )
+        self, message: Mapping[str, Any], capability: str, *, wait: bool, webhook: WebhookView | None = None
+    ) -> MessageView:
+        agent = conversation_key(self._caller.person, message["conversation"])
         # Without a key: a client's repetition is another message.
-        return await self._service.exchange_message(
-            self._caller, target, message, capability, wait=wait, webhook=webhook
+        return await self.exchange(
+            Draft(f"{(await self._type()).name}/{agent}", message, capability), wait, webhook
         )
 
-    async def answer(
-        self, id: str, answers: Mapping[str, Any], said: Sequence[Mapping[str, Any]], *, wait: bool
-    ) -> Json:
-        return await self._ask("answer", id=id, answers=answers, said=said, wait=wait)
-
-    async def settled(self, id: str) -> Json:
-        return await self._ask("settled", id=id)
-
-    async def show(self, id: str) -> Json:
-        found = await self._ask("message", id=id)
+    async def show(self, id: str) -> MessageView:
+        found = await super().show(id)
         if base_type(found["recipient"]) != base_type((await self._type()).name):
             raise NotFound(f"there is no task {id[:80]!r} of {self._kind}")
         return found
 
-    async def cancel(self, id: str) -> Json:
-        return await self._ask("cancel", id=id)
-
-    async def sent(self, **chosen: Any) -> Json:
-        return await self._ask("sent", type=base_type((await self._type()).name), **chosen)
-
-    async def watch(self, id: str) -> Json:
-        return await self._ask("watch", id=id)
-
-    async def updates(self, id: str, after: int) -> Sequence[Json]:
-        found: Sequence[Json] = await self._service.ask_broker(
-            self._caller, "updates", id=id, after=after, sender=self._sender
+    async def sent(
+        self,
+        conversation: str,
+        states: Sequence[str],
+        since: float,
+        before: tuple[float, str] | None,
+        limit: int,
+    ) -> MessagePage:
+        kind = base_type((await self._type()).name)
+        return await self._broker.sent(
+            self._sender, self._tenant, kind, conversation, states, since, before, limit
         )
-        return found
-
-    async def add_webhook(self, id: str, webhook: Mapping[str, Any]) -> Json:
-        return await self._ask("add_webhook", id=id, **webhook)
-
-    async def webhooks(self, id: str) -> Sequence[Json]:
-        found: Sequence[Json] = await self._service.ask_broker(
-            self._caller, "webhooks", id=id, sender=self._sender
-        )
-        return found
-
-    async def remove_webhook(self, id: str, webhook: str) -> None:
-        await self._ask("remove_webhook", id=id, webhook=webhook)
 
     async def card(self) -> Json:
         """The card with the capabilities that the caller's key allows."""
         found = await self._type()
         return await card_of(self._service, self._kind, found, self._place, self._caller)
-
-    async def _ask(self, method: str, **arguments: Any) -> Json:
-        found: Json = await self._service.ask_broker(self._caller, method, sender=self._sender, **arguments)
-        return found
 
 
 # Cards -------------------------------------------------------------------------------------------------------------------
@@ -311,7 +283,7 @@ class AgentApp:
         endpoint = self._endpoint(request, rest)
         check_type(request)
         limit_s = self._service.limits.call_s
-        messages = CallersMessages(self._service, caller, kind, place)
+        messages = CallersTasks(self._service, caller, kind, place)
         call = request.state.call = Call(
             messages, limit_s, time.monotonic, self._service.stream, version_spoken(request)
         )

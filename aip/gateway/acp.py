@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import AbstractContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -12,8 +12,6 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
-
-from aip.actors.clients.client_cell import sender_of
 
 from ..errors import (
     AIPError,
@@ -27,13 +25,15 @@ from ..errors import (
     UserError,
     to_record,
 )
-from ..ids import is_channel, new_id
-from ..messaging import addressed
+from ..ids import new_id
+from ..messaging import addressed, joined
 from ..projects import Role
+from ..protocols.message_bodies import Draft
 from ..runtime.conversations import conversation_key
 from .a2a import place_of
 from .auth import Caller
 from .disconnect import while_connected
+from .messages import CallersMessages
 from .mount import Mount
 from .problem import problem_response
 from .service import allowed
@@ -61,56 +61,18 @@ def error_response(error: BaseException) -> Response:
     return Response(msgspec.json.encode(body), problem.status_code, headers, "application/json")
 
 
-class CallersMessages:
-    """The broker, for the caller of a request."""
-
-    def __init__(self, service: Service, caller: Caller) -> None:
-        self._service = service
-        self._caller = caller
-
-    async def send(self, messages: Sequence[Json | AIPError]) -> Sequence[str | AIPError]:
-        return await self._service.send_all(self._caller, messages)
-
-    async def sent(self, conversation: str) -> Sequence[Json]:
-        sender = sender_of(self._caller.person)
-        found = await self.ask("sent", sender=sender, conversation=conversation)
-        return sorted(found["messages"], key=lambda one: (one["accepted_at"], one["message"]))
-
-    async def ask(self, method: str, **arguments: Any) -> Any:
-        return await self._service.ask_broker(self._caller, method, **arguments)
-
-    async def subscribe(self, topic: str, to: str, capability: str) -> Json:
-        await self._service.check_stored(self._caller)
-        found: Json = await self.ask(
-            "subscribe",
-            topic=topic,
-            to=await self._address(to),
-            capability=capability,
-            by=self._caller.person,
-        )
-        return found
-
-    async def unsubscribe(self, topic: str, to: str) -> None:
-        await self.ask("unsubscribe", topic=topic, to=await self._address(to))
-
-    async def _address(self, to: str) -> str:
-        return to if is_channel(to) or "://" in to else await self._service.address(self._caller, to)
-
-
-class CallersRuns:
+class CallersRuns(CallersMessages):
     """The agents of the caller's project, and the caller's own messages, as runs."""
 
     def __init__(self, service: Service, request: Request) -> None:
-        self._service = service
-        self._caller: Caller = request.state.caller
-        self._sender = sender_of(self._caller.person)
+        super().__init__(service, request.state.caller, only_own=True)
         self.base_url = f"{place_of(request, service.configured_url).url}{PATH}"
 
     async def agents(self) -> Mapping[str, Json]:
         found = await self._service.offered(self._caller)
         return {name: allowed(self._caller, one) for name, one in found.items()}
 
-    async def _target(self, agent: str, message: Json) -> tuple[str, Json]:
+    async def _recipient(self, agent: str, message: Json) -> tuple[str, Json]:
         """The agent that has the conversation of a message, and its manifest. Raises `NotFound`."""
         found = (await self._service.offered(self._caller, agent))[agent]
         return (
@@ -119,22 +81,18 @@ class CallersRuns:
         )
 
     async def call(self, agent: str, message: Json) -> Json:
-        target, manifest = await self._target(agent, message)
+        recipient, manifest = await self._recipient(agent, message)
         capability, arguments = addressed(manifest, "", message)
         began, id = time.time(), new_id("m", time.time(), random.SystemRandom())
         ended: dict[str, Any] = {"state": "done", "answer": None, "error": None}
         try:
             ended["answer"] = await self._service.call(
-                self._caller, target, capability, arguments, self._service.limits.call_s, id
+                self._caller, recipient, capability, arguments, self._service.limits.call_s, id
             )
             if manifest["capabilities"].get(capability, {}).get("kind") == "stream":
-                from aip.actors.broker.process import (
-                    joined,  # Only this case needs the broker's modules here.
-                )
-
                 ended["answer"] = joined(ended["answer"])  # As in the other modes.
         except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.
-            return await self._send(target, message, wait=True, id=id)
+            return await self.exchange(Draft(recipient, message), wait=True, id=id)
         except AIPError as error:
             if isinstance(error, ApprovalNeeded | Sleeping) and "message_id" in error.details:
                 waits = await self.show(error.details["message_id"])  # The broker has taken the call over.
@@ -144,7 +102,7 @@ class CallersRuns:
             ended |= {"state": "failed", "error": msgspec.structs.asdict(to_record(error))}
         return {
             "message": id,
-            "recipient": target,
+            "recipient": recipient,
             "conversation": message["conversation"],
             "said": [message],
             "accepted_at": began,
@@ -154,38 +112,8 @@ class CallersRuns:
         }
 
     async def send(self, agent: str, message: Json) -> Json:
-        return await self._send((await self._target(agent, message))[0], message, wait=False)
-
-    async def _send(self, target: str, message: Json, **options: Any) -> Json:
-        return await self._service.exchange_message(self._caller, target, message, **options)
-
-    async def show(self, id: str) -> Json:
-        return await self._ask("message", id=id)
-
-    async def settled(self, id: str) -> Json:
-        return await self._ask("settled", id=id)
-
-    async def answer(self, id: str, answers: Json, said: Sequence[Json]) -> Json:
-        return await self._ask("answer", id=id, answers=answers, said=said)
-
-    async def cancel(self, id: str) -> Json:
-        return await self._ask("cancel", id=id)
-
-    async def conversation(self, name: str) -> Sequence[Json]:
-        return await CallersMessages(self._service, self._caller).sent(name)
-
-    async def watch(self, id: str) -> Json:
-        return await self._ask("watch", id=id)
-
-    async def updates(self, id: str, after: int) -> Sequence[Json]:
-        found: Sequence[Json] = await self._service.ask_broker(
-            self._caller, "updates", id=id, after=after, sender=self._sender
-        )
-        return found
-
-    async def _ask(self, method: str, **arguments: Any) -> Json:
-        found: Json = await self._service.ask_broker(self._caller, method, sender=self._sender, **arguments)
-        return found
+        recipient, _ = await self._recipient(agent, message)
+        return await self.exchange(Draft(recipient, message), wait=False)
 
     def stream(self) -> AbstractContextManager[None]:
         return self._service.stream()

@@ -203,10 +203,9 @@ class AgentNetwork:
         except ValidationError as error:
             problems = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
             raise InvalidPayload(f"{called.method}: {problems}") from None
+        registry, tenant = self._service.cell.registry, caller.project.tenant
         if isinstance(given, Search):
-            return await self._service.ask_registry(
-                caller, "search", **given.model_dump(), person=caller.person
-            )
+            return await registry.search(given.words, given.capability, given.limit, tenant, caller.person)
         did = caller.person.removeprefix("user:")
         if not did.startswith("did:"):
             raise Denied(
@@ -215,9 +214,7 @@ class AgentNetwork:
             )
         if isinstance(given, Announce):
             card = msgspec.json.encode(card_of(given.description, did))
-            return await self._service.ask_registry(
-                caller, "announce", card=card, by=caller.person, proven=did
-            )
+            return await registry.announce(card, tenant, caller.person, proven=did)
         return await self._service.change_registry(caller, called.method, did)
 
 

@@ -12,14 +12,14 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Unpack
 
-from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from aip.actors.records.deployed_types import TypeRecord
 
-from ..client.chat import LISTED, TURNS, Json, Maps
+from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, How, chat_agents
 from ..errors import BulkheadFull, NotFound
 from ..messaging.chats import is_for_chat
 from ..projects import Role
+from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .auth import Caller
 from .end_users import is_offered, shown
 

@@ -11,6 +11,7 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
+from ..council.agenda import Vote
 from ..council.store import CouncilStore
 from ..errors import Denied, NotFound
 from ..projects import Role
@@ -34,7 +35,9 @@ async def councils(request: Request) -> Response:
 
 async def council(request: Request) -> Response:
     caller, name = caller_of(request, "runs", Role.VIEWER), request.path_params["council"]
-    return json_response(await service_of(request).ask_clerk(caller, "council_show", council=name))
+    return json_response(
+        await service_of(request).cell.orchestrator.council_show(name, caller.project.tenant)
+    )
 
 
 async def vote(request: Request) -> Response:
@@ -42,24 +45,24 @@ async def vote(request: Request) -> Response:
     body, member = await read_body(request, VoteBody, service.limits.request_bytes), caller.project.name
     if body.member not in ("", member):
         raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
-    given = {"approve": body.approve, "by": caller.person, "comment": body.comment}
-    return json_response(
-        await service.ask_clerk(caller, "council_vote", member=member, vote=given, **_question(request))
+    given, clerk = (
+        Vote(approve=body.approve, by=caller.person, comment=body.comment),
+        service.cell.orchestrator,
     )
+    return json_response(await clerk.council_vote(*_question(request), member, given, caller.project.tenant))
 
 
 async def decision(request: Request) -> Response:
     caller = caller_of(request, "runs", Role.VIEWER)
-    return json_response(
-        await service_of(request).ask_clerk(caller, "council_decision", **_question(request))
-    )
+    clerk = service_of(request).cell.orchestrator
+    return json_response(await clerk.council_decision(*_question(request), caller.project.tenant))
 
 
-def _question(request: Request) -> dict[str, str | int]:
+def _question(request: Request) -> tuple[str, int]:
     number = request.path_params["number"]
     if not _NUMBER.match(number):
         raise NotFound(f"there is no question {number[:40]!r}", hint="questions have numbers, from 1 on")
-    return {"council": request.path_params["council"], "number": int(number)}
+    return request.path_params["council"], int(number)
 
 
 COUNCIL_ROUTES = [

@@ -9,8 +9,8 @@ here. The routes in it know only the caller's own conversations, and the agents 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, cast
 from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from starlette.routing import compile_path
 
@@ -64,7 +64,9 @@ def shown(caller: Caller, value: Shown) -> Shown:
         if error["code"].startswith("refused")
         else "the agent could not answer"
     )
-    return cast(Shown, {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}})
+    return cast(
+        Shown, {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}}
+    )
 
 
 def is_offered(caller: Caller, agent: str) -> bool:

@@ -1,18 +1,20 @@
-"""Messages over HTTP: send, follow and answer them, and have URLs told of their changes."""
+"""Messages over HTTP: send, follow and answer them, have URLs told of their changes, and use queues and topics."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 from pydantic import BaseModel, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..errors import AIPError
+from ..errors import AIPError, UsageError
 from ..governance.effects.destination import URL_CHARS_MAX
 from ..governance.effects.webhook import signing_key
 from ..projects import Role
+from ..protocols.message_bodies import Draft, SettleBody, SubscribeBody, TakeBody
+from . import acp
+from .messages import CallersMessages
 from .openapi import Operation, Parameter
 from .requests import (
     IDEMPOTENCY_KEY,
@@ -28,6 +30,8 @@ from .requests import (
     read_body,
     service_of,
 )
+
+B = TypeVar("B", bound=BaseModel)
 
 
 class MessageBody(RequestBody):
@@ -45,64 +49,96 @@ class WebhookBody(RequestBody):
     secret: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # Its requests are signed with.
 
 
+def _messages(request: Request, role: Role = Role.OPERATOR) -> CallersMessages:
+    return CallersMessages(service_of(request), caller_of(request, "agents", role))
+
+
+def _channels(request: Request) -> CallersMessages:
+    """Queues and topics need the same scope and role as under `/acp`, so that no key has more rights here."""
+    return CallersMessages(service_of(request), caller_of(request, acp.SCOPE, Role.OPERATOR))
+
+
+async def _body(request: Request, kind: type[B]) -> B:
+    return await read_body(request, kind, service_of(request).limits.request_bytes)
+
+
 async def send(request: Request) -> Response:
-    service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
-    body = await read_body(request, MessageBody, service.limits.request_bytes)
-    (id,) = await service.send_all(caller, [{**body.model_dump(), "key": idempotency_key(request)}])
+    found, body = _messages(request), await _body(request, MessageBody)
+    (id,) = await found.send_all(
+        [Draft(body.target, body.message, body.capability, idempotency_key(request))]
+    )
     if isinstance(id, AIPError):
         raise id
     return json_response({"message": id}, 202)
 
 
 async def messages(request: Request) -> Response:
-    service, caller = service_of(request), caller_of(request, "agents", Role.VIEWER)
-    state, limit = request.query_params.get("state", ""), int_parameter(request, "limit", LISTED_MAX)
-    return json_response(await service.ask_broker(caller, "messages", state=state, limit=limit))
+    found, state = _messages(request, Role.VIEWER), request.query_params.get("state", "")
+    return json_response(await found.listed(state, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def message(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    id = request.path_params["message"]
-    return json_response(await service_of(request).ask_broker(caller, "message", id=id))
+    return json_response(await _messages(request, Role.VIEWER).show(request.path_params["message"]))
 
 
-def message_handler(method: str, kind: type[BaseModel]) -> Callable[[Request], Awaitable[Response]]:
-    """The handler of a request that changes a message. It answers the message as it is afterwards."""
+async def cancel(request: Request) -> Response:
+    found, _ = _messages(request), await _body(request, NoDetails)
+    return json_response(await found.cancel(request.path_params["message"]))
 
-    async def handler(request: Request) -> Response:
-        service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
-        body = await read_body(request, kind, service.limits.request_bytes)
-        id = request.path_params["message"]
-        if method == "retry":
-            return json_response(await service.retry_message(caller, id))
-        return json_response(await service.ask_broker(caller, method, id=id, **body.model_dump()))
 
-    return handler
+async def retry(request: Request) -> Response:
+    found, _ = _messages(request), await _body(request, NoDetails)
+    return json_response(await found.retry(request.path_params["message"]))
+
+
+async def answer(request: Request) -> Response:
+    found, body = _messages(request), await _body(request, MessageAnswers)
+    return json_response(await found.answer(request.path_params["message"], body.answers))
 
 
 async def webhooks(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    found = await service_of(request).ask_broker(caller, "webhooks", id=request.path_params["message"])
+    found = await _messages(request, Role.VIEWER).webhooks(request.path_params["message"])
     return json_response([{"webhook": one["webhook"], "url": one["url"]} for one in found])
 
 
 async def add_webhook(request: Request) -> Response:
-    service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
-    body = await read_body(request, WebhookBody, service.limits.request_bytes)
+    found, body = _messages(request), await _body(request, WebhookBody)
     if body.secret:
         signing_key(body.secret)  # Raises for one that could sign nothing.
     config = {"secret": body.secret} if body.secret else {}
-    made = await service.ask_broker(
-        caller, "add_webhook", id=request.path_params["message"], url=body.url, config=config
+    made = await found.add_webhook(
+        request.path_params["message"], {"webhook": "", "url": body.url, "form": "messages", "config": config}
     )
     return json_response({"webhook": made["webhook"], "url": made["url"]}, 201)
 
 
 async def remove_webhook(request: Request) -> Response:
-    caller, path = caller_of(request, "agents", Role.OPERATOR), request.path_params
-    await service_of(request).ask_broker(
-        caller, "remove_webhook", id=path["message"], webhook=path["webhook"]
-    )
+    await _messages(request).remove_webhook(request.path_params["message"], request.path_params["webhook"])
+    return Response(status_code=204)
+
+
+async def take(request: Request) -> Response:
+    return json_response(await _channels(request).take(await _body(request, TakeBody)))
+
+
+async def settle(request: Request) -> Response:
+    found, body = _channels(request), await _body(request, SettleBody)
+    return json_response(await found.settle(request.path_params["message"], body))
+
+
+async def subscriptions(request: Request) -> Response:
+    return json_response(await _channels(request).subscriptions(request.query_params.get("topic", "")))
+
+
+async def subscribe(request: Request) -> Response:
+    return json_response(await _channels(request).subscribe(await _body(request, SubscribeBody)), 201)
+
+
+async def unsubscribe(request: Request) -> Response:
+    found, query = _channels(request), request.query_params
+    if not (query.get("topic") and query.get("to")):
+        raise UsageError("a subscription is named by its topic and its subscriber", hint="add ?topic=…&to=…")
+    await found.unsubscribe(query["topic"], query["to"])
     return Response(status_code=204)
 
 
@@ -125,17 +161,11 @@ MESSAGE_ROUTES = [
     ),
     Operation("/messages/{message}", message, "One message, with its answer, question or error"),
     *(
-        Operation(
-            f"/messages/{{message}}/{path}",
-            message_handler(method, kind),
-            summary,
-            methods=["POST"],
-            body=kind,
-        )
-        for path, method, kind, summary in (
-            ("cancel", "cancel", NoDetails, "Cancel a message"),
-            ("retry", "retry", NoDetails, "Send a message that ended without an answer again, as a new one"),
-            ("answers", "answer", MessageAnswers, "Answer the questions of a message's agent"),
+        Operation(f"/messages/{{message}}/{path}", handler, summary, methods=["POST"], body=kind)
+        for path, handler, kind, summary in (
+            ("cancel", cancel, NoDetails, "Cancel a message"),
+            ("retry", retry, NoDetails, "Send a message that ended without an answer again, as a new one"),
+            ("answers", answer, MessageAnswers, "Answer the questions of a message's agent"),
         )
     ),
     Operation("/messages/{message}/webhooks", webhooks, "The URLs that are told of a message's changes"),
@@ -153,6 +183,39 @@ MESSAGE_ROUTES = [
         remove_webhook,
         "Tell a URL no more of a message",
         methods=["DELETE"],
+        status=204,
+    ),
+    Operation("/messages/take", take, "Lease messages from a queue", methods=["POST"], body=TakeBody),
+    Operation(
+        "/messages/{message}/settle",
+        settle,
+        "End the lease of a message: it is done, or with an error given back to its queue",
+        methods=["POST"],
+        body=SettleBody,
+        problems=["refused.taken"],
+    ),
+    Operation(
+        "/subscriptions",
+        subscriptions,
+        "The subscribers of the project's topics",
+        parameters=[Parameter("topic", "Only those of this topic")],
+    ),
+    Operation(
+        "/subscriptions",
+        subscribe,
+        "Subscribe an agent, a queue or a URL to a topic",
+        methods=["POST"],
+        body=SubscribeBody,
+        problems=["user.not_found", "refused", "refused.quota"],
+        status=201,
+    ),
+    Operation(
+        "/subscriptions",
+        unsubscribe,
+        "End a subscription",
+        methods=["DELETE"],
+        parameters=[Parameter("topic", "The topic; required"), Parameter("to", "Its subscriber; required")],
+        problems=["user.usage", "user.not_found"],
         status=204,
     ),
 ]

@@ -4,7 +4,7 @@
     an admin              sees that the agent and its messages exist, and can cancel these; never what was said
     other members         see nothing: the answer is that for a name that does not exist
 
-The guard refuses calls. `Service` passes all that it reads for a caller through these functions.
+The guard refuses calls. `Service` and `CallersMessages` pass all that they read for a caller through these functions.
 """
 
 from __future__ import annotations
@@ -13,12 +13,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..projects import Role
+from ..results.messages import MessageView
 from ..runtime.conversations import conversation_owner, is_of_another, owner_name
 from .auth import Caller
-
-Json = dict[str, Any]
-
-_NO_CONTENT: Json = {"arguments": None, "said": [], "answer": None, "error": None}
 
 
 def sees_agent(caller: Caller, address: str) -> bool:
@@ -33,8 +30,8 @@ def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
     return not any(is_of_another(message[end], caller.person) for end in ("sender", "recipient"))
 
 
-def without_content(message: Json) -> Json:
-    return {**message, **_NO_CONTENT}
+def without_content(message: MessageView) -> MessageView:
+    return {**message, "arguments": None, "said": [], "answer": None, "error": None}
 
 
 def reads_line(caller: Caller, line: Mapping[str, Any]) -> bool:

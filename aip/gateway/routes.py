@@ -159,12 +159,11 @@ async def erase_conversations(request: Request) -> Response:
 
 async def find_agents(request: Request) -> Response:
     caller, wanted = caller_of(request, "agents", Role.VIEWER), request.query_params
-    found = await service_of(request).ask_registry(
-        caller,
-        "search",
+    found = await service_of(request).cell.registry.search(
         words=wanted.get("words", "")[:WORDS_CHARS_MAX],
         capability=wanted.get("capability", ""),
         limit=int_parameter(request, "limit", 10),
+        project=caller.project.tenant,
         person=caller.person,
     )
     return json_response(found)
@@ -173,12 +172,14 @@ async def find_agents(request: Request) -> Response:
 async def announce(request: Request) -> Response:
     caller, service = caller_of(request, "agents", Role.OPERATOR), service_of(request)
     card = await read_bytes(request, CARD_BYTES_MAX)
-    return json_response(await service.ask_registry(caller, "announce", card=card, by=caller.person), 201)
+    return json_response(
+        await service.cell.registry.announce(card, caller.project.tenant, caller.person), 201
+    )
 
 
 async def outside_card(request: Request) -> Response:
     caller, agent = caller_of(request, "agents", Role.VIEWER), request.path_params["agent"]
-    card = await service_of(request).ask_registry(caller, "outside_card", agent=agent)
+    card = await service_of(request).cell.registry.outside_card(agent, caller.project.tenant)
     return Response(card, media_type="application/json")
 
 

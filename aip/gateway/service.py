@@ -15,24 +15,26 @@ import random
 import tempfile
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 
-from aip.actors.clients.client_cell import AUDIT_LOG, ClientCell
+from aip.actors.clients.audit import AuditClient
+from aip.actors.clients.bank import BankClient, Order, PaidOrder
+from aip.actors.clients.client_cell import ASK_TIMEOUT_S, ClientCell, Rights
+from aip.actors.clients.registry import Updates
 from aip.actors.guard.principal import names_of
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.records.deployed_types import TypeRecord, current_types
 from aip.actors.records.name_resolution import resolve_type, unknown
 from aip.actors.records.run_spec import RunSpec, ownership
 from aip.actors.records.running import sockets_of
-from aip.actors.registry.resource_updates import Updates
 from aip.actors.serving.issuer import Issuer
 
 from ..client import Platform, approvals, connect
@@ -46,12 +48,14 @@ from ..deployment.project_use import StoredBytes
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
-from ..ids import ANY, CALLS, check_address, is_channel, project_account, project_of, type_of
+from ..ids import ANY, CALLS, check_address, project_account, project_of, type_of
 from ..orchestration.task_detail import TaskValues
 from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
 from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
+from ..results.bank import Sold, Statement
+from ..results.registry import Announced, TypeRow
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
 from ..runtime.conversations import conversation_key
@@ -77,8 +81,6 @@ OWNERS_MAX = 100_000  # Runs whose project is kept: about 10 MB.
 OFFERED_MAX = 1_000  # Lists of types, by project and name; each is small beside the manifests.
 PING_S = 2.0
 _END: Any = object()
-_decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
-_decode_updates = msgspec.msgpack.Decoder(Updates).decode
 
 
 class Service:
@@ -107,9 +109,7 @@ class Service:
         self._offered_at = -1
         self.refusals = Refusals()
         self.replicas = Replicas()
-        self.chat = Chat(
-            self, lambda caller: ChatClient(self._cell, role=str(caller.role), **_sender(caller))
-        )
+        self.chat = Chat(self, lambda one: ChatClient(self.cell, one.person, str(one.role), **rights_of(one)))
 
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)
@@ -118,19 +118,20 @@ class Service:
         record = self.platform.record
         fence, credentials = Fence(self.home.state / "kill"), credentials_of(self.home)
         self.sockets = sockets_of(record)
-        self._cell = ClientCell(self.sockets, name, fence, record.in_force, credentials)
-        await self._cell.join()
+        self.cell = ClientCell(self.sockets, name, fence, record.in_force, credentials)
+        self._bank = BankClient(self.cell.peers, timeout_s=ASK_TIMEOUT_S)
+        await self.cell.join()
         self._reporting = asyncio.ensure_future(self._report_refusals())
 
     async def _report_refusals(self) -> None:
         while True:
             await asyncio.sleep(TELL_EVERY_S)
-            self.refusals.report(self._cell.note)
+            self.refusals.report(self.cell.note)
 
     async def close(self) -> None:
         self._reporting.cancel()
-        self.refusals.report(self._cell.note)
-        await self._cell.leave()
+        self.refusals.report(self.cell.note)
+        await self.cell.leave()
         await asyncio.to_thread(self.platform.close)
         self._threads.shutdown(wait=False, cancel_futures=True)
         self._followers.shutdown(wait=False, cancel_futures=True)
@@ -145,7 +146,7 @@ class Service:
             self._ready = (time.monotonic(), code)
             try:
                 async with asyncio.timeout(PING_S):
-                    await self._cell.ask("orchestrator", "ready")
+                    await self.cell.orchestrator.ready()
                 code = ""
             except (TimeoutError, AIPError) as error:
                 code = error.code if isinstance(error, AIPError) else PlatformUnavailable.code
@@ -170,8 +171,8 @@ class Service:
         log: LogReader | None = None,
     ) -> Any:
         """Call an agent for the caller. Cancelling this cancels the call at the agent."""
-        return await self._cell.call(
-            await self._address(caller.project.tenant, target),
+        return await self.cell.call(
+            await self.resolved(caller.project.tenant, target),
             capability,
             arguments,
             timeout_s,
@@ -180,12 +181,12 @@ class Service:
             on_progress=on_progress,
             answers=answers,
             log=log,
-            **_on_behalf(caller),
+            **rights_of(caller),
         )
 
     async def streams(self, caller: Caller, target: str, capability: str) -> bool:
         """Whether a capability of an agent answers in parts."""
-        kind = type_of(await self._address(caller.project.tenant, target))
+        kind = type_of(await self.resolved(caller.project.tenant, target))
         await self._read_records()
         if kind not in self._records:  # It may have been deployed within the last second.
             self.forget_revision()
@@ -205,124 +206,56 @@ class Service:
     ) -> AsyncGenerator[Any, None]:
         """The parts of an agent's answer as they come. Closing the generator cancels the call at the agent."""
         with self.stream():
-            parts = self._cell.stream(
-                await self._address(caller.project.tenant, target),
+            parts = self.cell.stream(
+                await self.resolved(caller.project.tenant, target),
                 capability,
                 arguments,
                 timeout_s,
                 idempotency_key=key,
                 labels=(("person", caller.person),),
                 answers=answers,
-                **_on_behalf(caller),
+                **rights_of(caller),
             )
             async with aclosing(parts):
                 async for part in parts:
                     yield part
 
-    async def send_all(
-        self, caller: Caller, messages: Iterable[Mapping[str, Any] | AIPError]
-    ) -> list[str | AIPError]:
-        """Have the broker accept messages for the caller: the id of each, or the error that refuses it.
-
-        Each has a `target` and a `message`, and may have a `capability`, a `key` and a `conversation`. An error among them stays
-        in its place.
-        """
-        await self.check_stored(caller)
-        given: list[Mapping[str, Any] | AIPError] = []
-        sender = _sender(caller)
-        for one in messages:
-            try:
-                if isinstance(one, AIPError):
-                    raise one
-                given.append({**one, **sender, "target": await self._recipient(caller, one["target"])})
-            except AIPError as refusal:
-                given.append(refusal)
-        return await self._cell.send_all(given)
-
-    async def exchange_message(
-        self, caller: Caller, target: str, message: Mapping[str, Any], capability: str = "", **options: Any
-    ) -> Json:
-        """Have the broker accept a message for the caller, and get it as it is then (`ClientCell.exchange`)."""
-        await self.check_stored(caller)
-        address = await self._recipient(caller, target)
-        found = await self._cell.exchange(address, message, options, capability=capability, **_sender(caller))
-        return cast(Json, found)
-
-    async def _recipient(self, caller: Caller, target: str) -> str:
-        return target if is_channel(target) else await self._address(caller.project.tenant, target)
-
-    async def retry_message(self, caller: Caller, id: str) -> Json:
-        """Send an ended message again, as a new one, for the caller."""
-        await self.check_stored(caller)
-        return cast(Json, await self.ask_broker(caller, "retry", id=id, budget=_payer(caller)))
-
-    async def ask_broker(self, caller: Caller, method: str, **arguments: Any) -> Any:
-        """Call a method of the broker about those messages of the caller's project that the caller may see."""
-        ask = partial(self._cell.ask_broker, tenant=caller.project.tenant)
-        if method == "messages":
-            limit = arguments.pop("limit", None)  # It counts those that the caller sees.
-            return [one for one in await ask(method, **arguments) if privacy.sees_message(caller, one)][
-                :limit
-            ]
-        if method == "subscriptions":
-            return [one for one in await ask(method, **arguments) if privacy.sees_agent(caller, one["to"])]
-        # The broker finds only the messages of a `sender`. A lease proves that the caller has taken the message from a queue.
-        if "id" not in arguments or arguments.get("sender") or method == "settle":
-            return await ask(method, **arguments)
-        message = await ask("message", id=arguments["id"])
-        if privacy.reads_message(caller, message):
-            return message if method == "message" else await ask(method, **arguments)
-        if method in ("message", "cancel") and privacy.sees_message(caller, message):
-            return privacy.without_content(await ask(method, **arguments))
-        raise NotFound(f"there is no message {arguments['id'][:80]!r}", hint="see `aip messages list`")
-
-    async def buy(self, caller: Caller, offer: str, arguments: Json, timeout_s: float, key: str) -> Json:
+    async def buy(self, caller: Caller, offer: str, arguments: Json, timeout_s: float, key: str) -> Sold:
         """Call what another project sells, at the expense of the caller's project. Cancelling this cancels the call."""
-        sold = await self._cell.buy(
-            offer,
-            caller.project.name,
-            f"{caller.person} {key or uuid.uuid4()}",
-            timeout_s,
-            arguments=arguments,
-            by=caller.person,
-        )
-        return cast(Json, sold)
+        buyer, by, key = caller.project.name, caller.person, f"{caller.person} {key or uuid.uuid4()}"
+        order = Order(offer=offer, buyer=buyer, key=key, arguments=arguments, timeout_s=timeout_s, by=by)
+        return await self._bank.purchase(order)
 
-    async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Json:
+    async def sell(self, offer: str, payment: Payment, arguments: Json, timeout_s: float) -> Sold:
         """Call what a project sells to anyone, for a payment. Cancelling this cancels the call, unless it is being paid."""
         assert self.payments is not None
-        sold = await self._cell.buy(
-            offer,
-            payment.payer,
-            payment.id,
-            timeout_s,
+        order = PaidOrder(
+            offer=offer,
+            buyer=payment.payer,
+            key=payment.id,
             arguments=arguments,
+            timeout_s=timeout_s,
             payment=msgspec.structs.asdict(payment),
             facilitator=self.payments.facilitator,
         )
-        return cast(Json, sold)
+        return await self._bank.purchase(order)
 
     async def sent(self, sale: str) -> None:
         """Tell the bank that an anonymous client has received the answer that it paid for."""
-        with suppress(AIPError):  # Otherwise he can fetch it once more.
-            await self._cell.ask("bank", "sent", sale=sale)
+        with suppress(AIPError):  # Otherwise the client can fetch it once more.
+            await self._bank.sent(sale)
 
-    async def statement(self, caller: Caller, since: float, until: float) -> Json:
-        """The payments of the caller's project."""
-        await self._cell.ask("orchestrator", "want_bank")
-        asked = await self._cell.ask(
-            "bank", "statement", project=caller.project.name, since=since, until=until
-        )
-        return cast(Json, msgspec.msgpack.decode(asked))
+    async def statement(self, caller: Caller, since: float, until: float) -> Statement:
+        return await self._bank.statement(caller.project.name, since, until)
 
     async def address(self, caller: Caller, target: str) -> str:
         """The whole address of an agent of the caller's project that the caller may see. Raises `NotFound`."""
-        address = await self._address(caller.project.tenant, target)
+        address = await self.resolved(caller.project.tenant, target)
         if not privacy.sees_agent(caller, address):
             raise NotFound(f"there is no agent {target}", hint="see `aip agents list`")
         return address
 
-    async def _address(self, tenant: str, target: str) -> str:
+    async def resolved(self, tenant: str, target: str) -> str:
         kind, _, key = check_address(target).partition("/")
         if "@" not in kind:
             return f"{await self._resolve(tenant, kind)}/{key}"
@@ -346,7 +279,7 @@ class Service:
         at, revision = self._revision
         if time.monotonic() - at > KNOWN_FOR_S:
             self._revision = (time.monotonic(), revision)
-            revision = msgspec.msgpack.decode(await self._cell.ask("registry", "revision"), type=int)
+            revision = await self.cell.registry.revision()
             self._revision = (time.monotonic(), revision)
         return revision
 
@@ -356,7 +289,7 @@ class Service:
 
     async def updated(self, after: int) -> Updates:
         """The present revision, and what agents have said to have changed after this update."""
-        found = _decode_updates(await self._cell.ask("registry", "updates", after=after))
+        found = await self.cell.registry.updates(after)
         # Clients that are told of a change ask for the lists at once.
         self._revision = (time.monotonic(), found.revision)
         return found
@@ -386,7 +319,7 @@ class Service:
     async def _read_records(self) -> None:
         revision = await self.revision()
         if self._offered_at != revision:
-            found = _decode_types(await self._cell.ask("registry", "manifests"))
+            found = await self.cell.registry.manifests()
             self._records = {one.name: one for one in found}
             self._offered.clear()
             self._offered_at = revision
@@ -401,8 +334,8 @@ class Service:
             )
         return self._offered[tenant, name]
 
-    async def types(self, caller: Caller, *, schemas: bool = False) -> list[Json]:
-        found = msgspec.msgpack.decode(await self._cell.ask("registry", "types", schemas=schemas))
+    async def types(self, caller: Caller, *, schemas: bool = False) -> list[TypeRow]:
+        found = await self.cell.registry.types(schemas)
         return [one for one in found if project_of(one["type"]) == caller.project.tenant]
 
     async def reputations(self, caller: Caller) -> list[Json]:
@@ -432,19 +365,14 @@ class Service:
             erase_conversations, self.platform, person, caller.project.tenant, caller.person
         )
 
-    # The registry of agents -------------------------------------------------------------------------------------------
-
-    async def ask_registry(self, caller: Caller, method: str, **arguments: Any) -> Any:
-        """Call a method of the registry about agents of the caller's project."""
-        answer = await self._cell.ask("registry", method, project=caller.project.tenant, **arguments)
-        return msgspec.msgpack.decode(answer)
-
-    async def change_registry(self, caller: Caller, method: str, agent: str) -> Any:
+    async def change_registry(self, caller: Caller, method: str, agent: str) -> Announced | None:
         """Keep an outside agent alive, or withdraw it. An agent that came in under its own DID acts for itself only."""
         own = caller.person.removeprefix("user:")
         if own.startswith("did:") and own != agent:
             raise NotAllowed(f"{own[:200]} may not act for {agent[:200]}", hint="act for yourself")
-        return await self.ask_registry(caller, method, agent=agent, by=caller.person)
+        if method == "heartbeat":
+            return await self.cell.registry.heartbeat(agent, caller.project.tenant)
+        return await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
 
     # Identity -------------------------------------------------------------------------------------------------------
 
@@ -458,7 +386,7 @@ class Service:
 
     async def once(self, name: str, created_s: float) -> None:
         """Note the signature of a request. Raises `ProofRefused` for one that came in before."""
-        await self._cell.ask("registry", "once", name=name, created_s=created_s)
+        await self.cell.registry.once(name, created_s)
 
     async def give(self, key: AccessKey) -> None:
         """Enter the key of an agent that signs its requests."""
@@ -467,7 +395,7 @@ class Service:
     def record(self, changes: Sequence[tuple[str, str, Json]]) -> None:
         """Enter changes of permissions in the audit log. They are on the disk when this returns."""
         batch = batch_by("aip:gateway", changes, time.time())
-        self.platform.ask(AUDIT_LOG, "enter", batch=msgspec.to_builtins(batch))
+        self.platform.get(AuditClient(self.platform.peers).enter(batch))
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
@@ -538,11 +466,6 @@ class Service:
         return await self._in_thread(
             partial(approvals.decide, self.platform, id, approve, comment=comment, answer=answer, **who)
         )
-
-    async def ask_clerk(self, caller: Caller, method: str, **arguments: Any) -> Any:
-        """Call a method of the clerk about a council of the caller's project."""
-        answer = await self._cell.ask("orchestrator", method, tenant=caller.project.tenant, **arguments)
-        return msgspec.msgpack.decode(answer)
 
     async def prepared(
         self, caller: Caller, plan: bytes, file: str, inputs: Json | None, bundle: bytes
@@ -616,7 +539,7 @@ class Service:
     def _earlier(self, spec: RunSpec) -> str:
         """The run that was submitted before under the same idempotency key; "" where there is none."""
         key = spec.idempotency_key
-        return str(self.platform.ask("orchestrator", "run_with_key", key=key)) if key else ""
+        return self.platform.get(self.platform.orchestrator.run_with_key(key)) if key else ""
 
     async def check_stored(self, caller: Caller) -> None:
         """Raises `QuotaExceeded` where the project stores more than it may."""
@@ -714,7 +637,7 @@ class Service:
     def _shown(self, project: Project, with_stored: bool) -> Json:
         plain: Json = msgspec.to_builtins(project)
         plain["members"] = {name: str(role) for name, role in project.members.items()}
-        use = self.platform.ask("orchestrator", "project_use", tenant=project.tenant)
+        use = msgspec.to_builtins(self.platform.get(self.platform.orchestrator.project_use(project.tenant)))
         stored = {"stored_bytes": self._stored.of(project.tenant)} if with_stored else {}
         return {**plain, "use": {**use, **stored}}
 
@@ -725,23 +648,18 @@ def unnamed_agent(caller: Caller, found: TypeRecord) -> str:
     return f"{found.name}/{conversation_key(caller.person, '') if is_personal else ANY}"
 
 
-def _sender(caller: Caller) -> dict[str, Any]:
-    """The fields of the caller's messages for the broker."""
-    return {"by": caller.person, **_on_behalf(caller)}
-
-
-def _on_behalf(caller: Caller) -> dict[str, Any]:
+def rights_of(caller: Caller) -> Rights:
     """The fields of the caller's calls that name the person, their rights, and the account that pays."""
     tenant = caller.project.tenant
     return {
         "person": Claims(caller.person, caller.role.included, attributes_of(caller.attributes), tenant),
         "may": caller.capabilities,
         "tenant": tenant,
-        "budget": _payer(caller),
+        "budget": payer(caller),
     }
 
 
-def _payer(caller: Caller) -> str:
+def payer(caller: Caller) -> str:
     """The account of a project that pays for its calls. The owner's own project has one only where it has a limit."""
     tenant = caller.project.tenant
     is_paid = bool(tenant) or caller.project.quota.usd_a_day is not None
@@ -763,6 +681,3 @@ def concerns(target: str, tenant: str) -> bool:
     """Whether a project may know of an order on this target."""
     own = f"tenant:{tenant or DEFAULT}"
     return target in ("platform", own) or not (tenant or target.startswith("tenant:"))
-
-
-__all__ = ["AIPError", "PlatformUnavailable", "Service", "concerns"]

@@ -3,7 +3,7 @@
 clients see them."""
 
 from ..runtime.new_message import NewMessage
-from .content import addressed
+from .content import addressed, joined
 from .delivery import Delivery
 from .messages import ENDED, NEXT, Ahead, Message, Messages, QueueFull, State
 from .updates import Updates
@@ -22,4 +22,5 @@ __all__ = [
     "Updates",
     "Webhook",
     "addressed",
+    "joined",
 ]

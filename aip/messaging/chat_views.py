@@ -7,15 +7,14 @@ from typing import Any
 
 import msgspec
 
-from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
-from ..results.messages import WaitingMessage
 from ..errors import ErrorRecord
 from ..ids import capability_name
+from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
+from ..results.messages import WaitingMessage
 from ..runtime import codec
 from .chat_output import UNITS
 from .chats import DONE, Chat, Output, Turn
 from .turn_log import Cursor, Event, text_of
-
 
 
 def conversation(chat: Chat) -> ConversationRow:

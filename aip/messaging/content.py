@@ -93,3 +93,8 @@ def _plain(capability: str, parts: list[Mapping[str, Any]]) -> tuple[str | None,
                 )
             data |= part["data"]
     return text_of(parts) if "text" in kinds else None, data
+
+
+def joined(parts: list[Any]) -> Any:
+    """The parts of a streamed answer as one value."""
+    return "".join(parts) if parts and all(isinstance(part, str) for part in parts) else parts

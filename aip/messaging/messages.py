@@ -44,13 +44,13 @@ from typing import Any
 
 import msgspec
 
-from ..runtime.new_message import Timer as Timer
 from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
 from ..ids import QUEUE, new_id
 from ..runtime import notifications
 from ..runtime.approval import Grant
 from ..runtime.backoff import Backoff, asked_in
 from ..runtime.journal_format import Form, Lift, Record
+from ..runtime.new_message import Timer as Timer
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import is_url, unversioned

@@ -7,7 +7,14 @@ from typing import Any
 import msgspec
 
 from ..errors import from_record
-from ..results.messages import MessageRow, MessageView, SubscriptionView, TakenMessage, WaitingMessage, WebhookView
+from ..results.messages import (
+    MessageRow,
+    MessageView,
+    SubscriptionView,
+    TakenMessage,
+    WaitingMessage,
+    WebhookView,
+)
 from ..runtime import codec
 from ..runtime.approval import Asked
 from ..runtime.question import questions_in
@@ -52,7 +59,9 @@ def waiting(message: Message, progress: Progress) -> WaitingMessage:
     """The approval or the question for which a message waits."""
     approval = awaited(progress)
     questions = questions_in(from_record(progress.error)) if progress.error and not approval else ()
-    asked = approval or Asked(run="", digest="", question=questions[0].text if questions else "", approvers=())
+    asked = approval or Asked(
+        run="", digest="", question=questions[0].text if questions else "", approvers=()
+    )
     shown: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,

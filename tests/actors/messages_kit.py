@@ -38,7 +38,7 @@ class Sender:
         for project in broker.projects.values():
             project.journal.journal.close()
         await broker._cell.leave(0.0)
-        self.cell._peers.forget(NAME)  # Its connections end with a process.
+        self.cell.peers.forget(NAME)  # Its connections end with a process.
 
     async def send(self, target: str, message: Any, capability: str = "", **more: Any) -> str:
         return await self.cell.send(target, message, capability=capability, by="user:ada", **more)

@@ -123,7 +123,7 @@ class Scene:
         for project in broker.projects.values():  # A process that is killed writes nothing more.
             project.journal.append = lambda *records: None
         await self.sender.kill()
-        self.service._cell._peers.forget("broker")
+        self.service.cell.peers.forget("broker")
         await self.sender.start()
 
 

@@ -20,7 +20,6 @@ from aip.actors.root.readiness import Readiness
 from aip.actors.runs.room import across_full_disk
 from aip.actors.shard.process import CheckpointShard
 from aip.errors import Corrupt, DeadlineExceeded, PlatformUnavailable
-from aip.messaging import NewMessage
 from aip.runtime.disk_space import Reserve
 from aip.runtime.journal import DiskFull, JournalFailed
 
@@ -93,9 +92,7 @@ async def test_a_full_disk_refuses_calls_and_messages_until_the_first_one_after_
 async def test_an_accepted_message_waits_for_room_without_a_failed_attempt(world: World) -> None:
     await world.sender.until(await world.sender.send(ECHO, {"n": 1}, "echo"), "done")
     broker = world.sender.brokers[-1]
-    checked = await broker.admitted(
-        [msgspec.convert(world.sender.cell.new_message(ECHO, {}, "echo", by="user:ada"), NewMessage)]
-    )
+    checked = await broker.admitted([world.sender.cell.new_message(ECHO, {}, "echo", by="user:ada")])
     await world.fill()
     (id,) = await broker.keep(checked)
     await world.until_asked(3)

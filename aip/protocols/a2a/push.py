@@ -14,6 +14,7 @@ from a2a.types import AuthenticationInfo, StreamResponse, TaskPushNotificationCo
 from google.protobuf.json_format import MessageToDict
 
 from ...errors import InvalidPayload
+from ...results.messages import WebhookView
 from .card import LEGACY, VERSION
 from .integers import restored
 from .legacy import task_json
@@ -25,7 +26,7 @@ CHARS_MAX = 4_000  # Of an id, a token or credentials: they are stored, and beco
 Json = Mapping[str, Any]
 
 
-def webhook_of(config: TaskPushNotificationConfig, version: str = VERSION) -> dict[str, Any]:
+def webhook_of(config: TaskPushNotificationConfig, version: str = VERSION) -> WebhookView:
     """The webhook that a client wants. Raises `InvalidPayload`."""
     said = {
         "token": config.token,

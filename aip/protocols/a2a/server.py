@@ -51,6 +51,7 @@ from google.protobuf.json_format import ParseDict
 
 from ...errors import AIPError, InvalidPayload, UsageError
 from ...message import is_message
+from ...results.messages import WebhookView
 from ..questions import answers_in, question_of, questions_in
 from ..waits import sleeps_long
 from .card import LEGACY, VERSION
@@ -84,7 +85,7 @@ class Recipient(Protocol):
     """A type of agents for one client. Messages are maps, as `aip.messaging.views` shows them; errors are `AIPError`s."""
 
     async def send(
-        self, message: Json, capability: str, *, wait: bool, webhook: dict[str, Any] | None = None
+        self, message: Json, capability: str, *, wait: bool, webhook: WebhookView | None = None
     ) -> Json:
         """A new message; with `wait` when it has ended or asks, or after a while."""
         ...
@@ -99,7 +100,14 @@ class Recipient(Protocol):
 
     async def cancel(self, id: str) -> Json: ...
 
-    async def sent(self, **chosen: Any) -> Json:
+    async def sent(
+        self,
+        conversation: str,
+        states: Sequence[str],
+        since: float,
+        before: tuple[float, str] | None,
+        limit: int,
+    ) -> Json:
         """A page of the client's messages, as the broker's `sent`."""
         ...
 
@@ -107,9 +115,7 @@ class Recipient(Protocol):
 
     async def updates(self, id: str, after: int) -> Sequence[Json]: ...
 
-    async def add_webhook(self, id: str, webhook: Json) -> Json:
-        """`webhook` has `url`, `form`, `config` and perhaps an id, as in the answer."""
-        ...
+    async def add_webhook(self, id: str, webhook: WebhookView) -> Json: ...
 
     async def webhooks(self, id: str) -> Sequence[Json]: ...
 

@@ -18,12 +18,13 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 from fastapi import APIRouter, Body, Query, Request
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import Field, ValidationError
 from starlette.responses import Response
 
 from ...errors import AIPError, UsageError
 from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json
+from ..message_bodies import Address, Draft, SettleBody, StrictBody, SubscribeBody, TakeBody
 
 # The receipt for each state of a message. The last five are final, and each message gets one of them.
 RECEIPTS = {
@@ -43,56 +44,27 @@ KEY_CHARS_MAX = 1_000  # As at `/v1`.
 CONVERSATION_CHARS_MAX = 200  # A UUID has 36. It is stored with each message.
 
 Json = Mapping[str, Any]
-Address = Annotated[str, Field(max_length=4_096)]
 
 
 class Host(Protocol):
-    """The broker, for one client."""
+    """The broker for one client, as `aip.gateway.messages.CallersMessages`."""
 
-    async def send(self, messages: Sequence[Json | AIPError]) -> Sequence[str | AIPError]:
-        """Send messages together: their ids, or the errors that refuse them. An error among them stays in its place.
-
-        Each has `target`, `message`, `capability`, `conversation` and `key`.
-        """
-        ...
-
-    async def sent(self, conversation: str) -> Sequence[Json]:
-        """The client's messages of a conversation, the oldest first."""
-        ...
-
-    async def ask(self, method: str, **arguments: Any) -> Any: ...
-    async def subscribe(self, topic: str, to: str, capability: str) -> Json: ...
+    async def send_all(self, drafts: Iterable[Draft | AIPError]) -> Sequence[str | AIPError]: ...
+    async def conversation(self, name: str) -> Sequence[Json]: ...
+    async def show(self, id: str) -> Json: ...
+    async def take(self, body: TakeBody) -> Sequence[Json]: ...
+    async def settle(self, id: str, body: SettleBody) -> Json: ...
+    async def subscriptions(self, topic: str) -> Sequence[Json]: ...
+    async def subscribe(self, body: SubscribeBody) -> Json: ...
     async def unsubscribe(self, topic: str, to: str) -> None: ...
 
 
-class _Body(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
-
-class Send(_Body):
+class Send(StrictBody):
     to: Address
     message: str | dict[str, Any]
     capability: Address = ""
     conversation: Annotated[str, Field(max_length=CONVERSATION_CHARS_MAX)] = ""
     key: Annotated[str, Field(max_length=KEY_CHARS_MAX)] = ""  # For idempotency, instead of the header.
-
-
-class Take(_Body):
-    queue: Address
-    count: Annotated[int, Field(ge=1)] = 1
-    lease_s: Annotated[float, Field(gt=0)] = 60.0
-    wait_s: Annotated[float, Field(ge=0)] = 0.0
-
-
-class Settle(_Body):
-    lease: Address
-    error: Annotated[str, Field(max_length=2_000)] = ""
-
-
-class Subscribe(_Body):
-    topic: Address
-    to: Address
-    capability: Address = ""
 
 
 def host_of(request: Request) -> Host:
@@ -126,7 +98,7 @@ async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
         )
     key = request.headers.get("idempotency-key", "")
     keys = (f"{key} {place}" if key and given is body else key for place in range(len(given)))
-    answers = await host_of(request).send([_read(one, its) for one, its in zip(given, keys, strict=True)])
+    answers = await host_of(request).send_all([_read(one, its) for one, its in zip(given, keys, strict=True)])
     if given is not body:
         if isinstance(answers[0], AIPError):
             raise answers[0]
@@ -139,19 +111,13 @@ async def send(request: Request, body: Annotated[Any, Body()]) -> Response:
     return Response(msgspec.json.encode(found), media_type="application/json")
 
 
-def _read(given: Any, key: str) -> dict[str, Any] | AIPError:
-    """A message as `Host.send` takes it, or what is wrong with it. `key`: for one without its own."""
+def _read(given: Any, key: str) -> Draft | AIPError:
+    """A message, or what is wrong with it. `key`: for one without its own."""
     try:
         sent = Send.model_validate(given)
     except ValidationError as error:
         return invalid(error.errors())
-    return {
-        "target": sent.to,
-        "message": sent.message,
-        "capability": sent.capability,
-        "conversation": sent.conversation,
-        "key": sent.key or key,
-    }
+    return Draft(sent.to, sent.message, sent.capability, sent.key or key, sent.conversation)
 
 
 def _accepted(id: str) -> Json:
@@ -160,22 +126,22 @@ def _accepted(id: str) -> Json:
 
 @router.get("")
 async def conversation(request: Request, conversation: Annotated[str, Query(min_length=1)]) -> Response:
-    return respond([with_receipt(one) for one in await host_of(request).sent(conversation)])
+    return respond([with_receipt(one) for one in await host_of(request).conversation(conversation)])
 
 
 @router.post("/take")
-async def take(request: Request, body: Take) -> Response:
-    return respond(await host_of(request).ask("take", **body.model_dump()))
+async def take(request: Request, body: TakeBody) -> Response:
+    return respond(await host_of(request).take(body))
 
 
 @router.get("/subscriptions")
 async def subscriptions(request: Request, topic: str = "") -> Response:
-    return respond(await host_of(request).ask("subscriptions", topic=topic))
+    return respond(await host_of(request).subscriptions(topic))
 
 
 @router.post("/subscriptions")
-async def subscribe(request: Request, body: Subscribe) -> Response:
-    return respond(await host_of(request).subscribe(body.topic, body.to, body.capability), 201)
+async def subscribe(request: Request, body: SubscribeBody) -> Response:
+    return respond(await host_of(request).subscribe(body), 201)
 
 
 @router.delete("/subscriptions")
@@ -186,9 +152,9 @@ async def unsubscribe(request: Request, topic: str, to: str) -> Response:
 
 @router.get("/{message}")
 async def show(request: Request, message: str) -> Response:
-    return respond(with_receipt(await host_of(request).ask("message", id=message)))
+    return respond(with_receipt(await host_of(request).show(message)))
 
 
 @router.post("/{message}/settle")
-async def settle(request: Request, message: str, body: Settle) -> Response:
-    return respond(with_receipt(await host_of(request).ask("settle", id=message, **body.model_dump())))
+async def settle(request: Request, message: str, body: SettleBody) -> Response:
+    return respond(with_receipt(await host_of(request).settle(message, body)))

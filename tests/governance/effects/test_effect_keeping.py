@@ -135,15 +135,18 @@ class Broker:
             rng=site.rng,
             start_task=self.task,
         )
-        self.methods: dict[str, Any] = {}
+        self.projects = {"default": self}
         self.clock, self.rng, self.kill_check, self.peers = site.loop.clock, site.rng, site, self
-        self.kept = KeptEffects(self, lambda tenant: self, {"default": self}, self.accept)  # type: ignore[arg-type, return-value]
+        self.kept = KeptEffects(self)  # type: ignore[arg-type]
         self.delivery.serve(*self.messages.lines())
 
     def task(self, work: Any) -> None:
         self.site.tasks.append(asyncio.ensure_future(work))
 
-    async def accept(self, messages: Sequence[Message]) -> list[str | AIPError]:
+    def project(self, tenant: str) -> Any:
+        return self
+
+    async def keep(self, messages: Sequence[Message]) -> list[str | AIPError]:
         """As the broker does it."""
         answers: list[str | AIPError] = []
         for one in messages:
@@ -162,7 +165,7 @@ class Broker:
         await self.process.alive()
         return b""
 
-    async def request_with_retry(self, name: str, method: str, payload: bytes = b"") -> bytes:
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         await self.process.alive()
         if method == "want_effects":
             return b""
