@@ -264,7 +264,8 @@ class BrokerChat:
                     found.append({"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at})
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
-            found.append({"type": "end", "cursor": at, **outcome})
+            end: TurnEvent = {"type": "end", "cursor": at}
+            found.append({**end, **outcome})
         return found, told
 
     def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:

@@ -6,7 +6,7 @@ The OpenAPI document (`openapi.py`) describes the requests of each path. Each ha
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Final
 
 from pydantic import Field
 from starlette.requests import Request
@@ -124,7 +124,7 @@ async def statement(request: Request) -> Response:
     found = await service_of(request).statement(caller, since, until)
     if asked.get("format") != "csv":
         return json_response(found)
-    columns = ("day", "account", "purpose", "count", "usd_micro")
+    columns: Final = ("day", "account", "purpose", "count", "usd_micro")
     rows = [columns, *([line[name] for name in columns] for line in found["lines"])]
     return Response(
         b"".join(

@@ -372,7 +372,8 @@ class Service:
             raise NotAllowed(f"{own[:200]} may not act for {agent[:200]}", hint="act for yourself")
         if method == "heartbeat":
             return await self.cell.registry.heartbeat(agent, caller.project.tenant)
-        return await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
+        await self.cell.registry.withdraw(agent, caller.project.tenant, caller.person)
+        return None
 
     # Identity -------------------------------------------------------------------------------------------------------
 

@@ -168,6 +168,59 @@ def key(made: Processes, person: str, role: Role = Role.OPERATOR, **more: Any) -
     return {"Authorization": f"Bearer {shown}"}
 
 
+async def test_queues_and_topics_under_v1_have_the_limits_of_those_under_acp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with gateway(tmp_path, monkeypatch) as (made, http):
+        bob = key(made, "user:bob", scopes=("acp",))
+        record, shown = mint("acme", Role.OPERATOR, "user:eve", time.time())
+        with ProjectStore(made.site.home).changed(lambda changes: None) as page:
+            page.create("acme", time.time())
+            page.add_key(record)
+        eve = {"Authorization": f"Bearer {shown}"}
+        hers, shared = {"topic": "topic/hers", "to": HERS}, {"topic": "topic/news", "to": "queue/orders"}
+        for subscription in (hers, shared):
+            assert (await http.post("/v1/subscriptions", json=subscription)).status_code == 201
+
+        for who, seen in (({}, [HERS, "queue/orders"]), (bob, ["queue/orders"]), (eve, [])):
+            listed = (await http.get("/v1/subscriptions", headers=who)).json()
+            assert [one["to"] for one in listed] == seen
+            assert listed == (await http.get("/acp/messages/subscriptions", headers=who)).json()
+        assert (await http.post("/v1/subscriptions", json=hers, headers=bob)).status_code == 404
+        assert (await http.delete("/v1/subscriptions", params=hers, headers=bob)).status_code == 404
+        assert (await http.delete("/v1/subscriptions", params=shared, headers=eve)).status_code == 404
+
+        await http.post("/v1/messages", json={"target": "topic/news", "message": "tea"})
+        queue = {"queue": "queue/orders"}
+        async with asyncio.timeout(60):
+            while not (await http.get("/v1/messages?state=done")).json():
+                await asyncio.sleep(0.01)
+        assert (await http.post("/v1/messages/take", json=queue, headers=eve)).json() == []
+        (taken,) = (await http.post("/v1/messages/take", json=queue, headers=bob)).json()
+        assert (taken["content"], taken["sender"]) == ("tea", "client/user:ada")
+        settle, lease = f"/v1/messages/{taken['message']}/settle", {"lease": taken["lease"]}
+
+        for who in (key(made, "user:vic", Role.VIEWER), key(made, "user:bob", scopes=("agents",))):
+            for refused in (
+                await http.post("/v1/messages/take", json=queue, headers=who),
+                await http.post(settle, json=lease, headers=who),
+                await http.get("/v1/subscriptions", headers=who),
+                await http.post("/v1/subscriptions", json=shared, headers=who),
+                await http.delete("/v1/subscriptions", params=shared, headers=who),
+            ):
+                assert (refused.status_code, refused.json()["code"]) == (403, "refused.role")
+        assert (await http.post(settle, json=lease, headers=eve)).status_code == 404
+        assert (await http.post(settle, json={"lease": "another"})).json()["code"] == "refused.taken"
+        assert (await http.post(settle, json=lease, headers=bob)).json()["state"] == "done"
+
+        assert (await http.post("/v1/messages/take", json={**queue, "count": 0})).json()[
+            "code"
+        ] == "user.usage"
+        assert (await http.delete("/v1/subscriptions?topic=topic/news")).json()["code"] == "user.usage"
+        assert (await http.delete("/v1/subscriptions", params=shared, headers=bob)).status_code == 204
+        assert (await http.get("/v1/subscriptions?topic=topic/news")).json() == []
+
+
 async def test_no_route_takes_another_person_to_a_conversation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -333,7 +333,7 @@ async def _accept(params: SendMessageRequest, call: Call, *, wait: bool) -> Json
     return await recipient.send(given, capability, wait=wait, webhook=webhook)
 
 
-async def _go_on(message: Message, recipient: Recipient, webhook: Json | None, *, wait: bool) -> Json:
+async def _go_on(message: Message, recipient: Recipient, webhook: WebhookView | None, *, wait: bool) -> Json:
     known = await recipient.show(message.task_id)
     if message.context_id not in ("", known["conversation"]):
         raise InvalidParamsError("The task belongs to another context")
