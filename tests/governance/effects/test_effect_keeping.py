@@ -271,11 +271,10 @@ class Ports:
         await self._offer(Offer(encode(effect), credential, away=away))
 
     async def _offer(self, offer: Offer) -> bool:
-        answer = await self._ask(lambda kept: kept._keep(encode([offer])))
-        (kept,) = msgspec.msgpack.decode(answer, type=list[bool | ErrorRecord])
+        (kept,) = await self._ask(lambda kept: kept._keep([offer]))
         if isinstance(kept, ErrorRecord):
             raise from_record(kept)
-        return kept
+        return bool(kept)
 
     async def _call(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         await self._process.alive()
