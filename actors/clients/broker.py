@@ -79,7 +79,7 @@ class BrokerClient(OnDemandClient):
     async def want(self, orchestrator: OrchestratorClient) -> None:
         await orchestrator.want_broker()
 
-    def submit(self, message: NewMessage | Mapping[str, Any]) -> asyncio.Future[str]:
+    def submit(self, message: NewMessage) -> asyncio.Future[str]:
         """`send` a message together with others that come at the same time, in their order: done with its id."""
         return self._messages.submit(msgspec.Raw(msgspec.msgpack.encode(message)))
 

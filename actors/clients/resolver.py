@@ -12,6 +12,7 @@ import msgspec
 from aip.errors import NotFound
 from aip.identity.reputation import Beta
 from aip.runtime import codec
+from aip.runtime.new_message import NewMessage
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
@@ -81,7 +82,7 @@ class RegistryResolver:
     async def resource_updated(self, uri: str) -> None:
         await self._peers.request_with_retry(REGISTRY, "resource_updated", _encode({"uri": uri}))
 
-    async def send(self, message: Mapping[str, Any]) -> str:
+    async def send(self, message: NewMessage) -> str:
         return await self._broker.submit(message)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:

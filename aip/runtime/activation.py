@@ -25,6 +25,7 @@ from typing import Any, Protocol
 
 from ..agent import Agent, agent_of, configuration
 from ..errors import AIPError, UserError
+from ..results.agents import AgentView
 from ..settings import Limits
 from .envelope import Envelope
 from .mailbox import Mailbox
@@ -100,7 +101,7 @@ class Activation:
         self.noted_until = max(self.noted_until, now) + cost_s
         return max(0.0, self.noted_until - now - limits.notes_ahead_s)
 
-    def describe(self, cell: str) -> dict[str, Any]:
+    def describe(self, cell: str) -> AgentView:
         """The agent as `aip agents list` shows it; `cell` hosts it."""
         return {
             "address": self.address,

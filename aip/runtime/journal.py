@@ -38,7 +38,7 @@ States of a `Journal`
 
 A snapshot keeps an older one and the records since, in case it rots. `compact` keeps neither, for what must be erased.
 
-Threads: one thread appends (an actor's event loop), compacts and installs; `sync` and `snapshot` may run beside it in
+Threads: one thread appends (an actor's event loop) and compacts; `sync` and `snapshot` may run beside it in
 another, one snapshot at a time. Source: the write-ahead logs of etcd (`server/storage/wal`) and SQLite
 ("Write-Ahead Log File Format"); the bytes are in `journal_format.py`, real files in `disk.py`, a disk that
 fails on purpose in `simulated_disk.py`.
@@ -329,21 +329,6 @@ class Journal:
             self._storage.sync_folder()  # A power cut must not bring the removed files back.
         except OSError as error:
             self._fail(error)
-
-    def install(self, snapshot: Snapshot) -> None:
-        """Takes over a state that is ahead of this journal: a replica's, or a backup's into a new folder."""
-        if snapshot.index <= self._end.index or not self._term <= snapshot.term <= INDEX_MAX:
-            raise UsageError(f"the snapshot at {snapshot.index} is not ahead of {self._end.index}")
-        with self._switching:
-            self._check_open()
-            self._write_snapshot(snapshot)
-            try:
-                self._begin_segment_behind(snapshot)
-            except DiskFull:
-                # The snapshot is there, the segment behind it is not. Opening the folder anew mends that.
-                self._state = "failed"
-                raise
-        self._drop_covered(1)  # The log behind the older snapshots does not lead up to this one.
 
     def close(self) -> None:
         """Lets go of the folder. Does not sync: what must be durable was waited for."""

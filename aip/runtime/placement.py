@@ -32,7 +32,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from math import frexp
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import msgspec
 
@@ -101,14 +101,6 @@ class AgentFacts:
 
 
 NO_FACTS = AgentFacts()
-
-
-class Move(NamedTuple):
-    """An agent whose owner changes. None: no cell."""
-
-    address: str
-    old: str | None
-    new: str | None
 
 
 def check_membership(membership: Membership) -> Membership:
@@ -294,16 +286,6 @@ class EpochWaiter:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.append(future)
             await asyncio.wait([future], timeout=left_s)
-
-
-def moved(old: Membership, new: Membership, addresses: Iterable[str]) -> list[Move]:
-    """Which of these agents change owner between two memberships. A new generation of a cell moves no agent."""
-    before, after = Placement(old), Placement(new)
-    return [
-        Move(address, was, now)
-        for address in addresses
-        if (was := before.locate(address)) != (now := after.locate(address))
-    ]
 
 
 class _Circle:

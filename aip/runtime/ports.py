@@ -13,6 +13,7 @@ from .envelope import Envelope
 if TYPE_CHECKING:
     import asyncio
 
+    from .new_message import NewMessage
     from .transcript import State, Work
 
 
@@ -116,7 +117,7 @@ class Resolver(Protocol):
         """Tell who subscribes to this resource that it has changed."""
         ...
 
-    async def send(self, message: Mapping[str, Any]) -> str:
+    async def send(self, message: NewMessage) -> str:
         """Have the broker accept a message of an agent, durably; its id."""
         ...
 

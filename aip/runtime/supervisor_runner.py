@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
+from ..results.platform import ProcessTree
 from .supervision import (
     ChildExited,
     ChildSpec,
@@ -185,7 +186,7 @@ class SupervisorRunner(Generic[C]):
         """The children that are wanted or still alive."""
         return frozenset(self._children) | frozenset(self.living)
 
-    def tree(self) -> list[dict[str, Any]]:
+    def tree(self) -> list[ProcessTree]:
         return [
             {
                 "name": name,

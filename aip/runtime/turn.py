@@ -46,6 +46,7 @@ from .credential import MAY, condition, end_after, person_of
 from .envelope import OWN, Envelope, Kind, Part, Progress
 from .executor import Tasks, Threads
 from .guard import RULED, Guard
+from .new_message import NewMessage, Timer
 from .ports import Audit, Checkpoints, Clock, Locator, Steps
 from .question import Question
 from .router import Router
@@ -191,10 +192,6 @@ class CellTurn:
     def principal(self) -> Principal:
         claims = self.cell.services.credentials.of(self.envelope).claims
         return Principal(claims.person, claims.roles, dict(claims.attributes))
-
-    @property
-    def deadline(self) -> float:
-        return self.envelope.deadline
 
     def remaining_s(self) -> float:
         if not self.envelope.deadline:
@@ -441,33 +438,32 @@ class CellTurn:
             target = target if is_channel(target) else self._with_digest(target)
         else:
             target = await services.named(self.run, target)
-        content = codec.encode(message, self.cell.limits)
+        payload = codec.encode(message, self.cell.limits)
         # The same in another attempt at this turn, perhaps by another replica. A model may write another text then.
         work = (question.asker(self.agent, self.run), cause.capability, cause.payload, self.idempotency_key)
         name, number = self.keys.count(SENT)  # In its scope, since a repeated attempt may skip others.
         to = f"{base_type(target)}/{target.partition('/')[2]}"  # The same after an upgrade.
-        about = (*work, number if name == SENT else (name, number), to, capability, content)
+        about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
             name = sendable(timer["key"])
             if not name and "every_s" in timer:  # Else each start of the agent would add one.
-                name = hashlib.sha256(msgspec.msgpack.encode((to, capability, content))).hexdigest()[:32]
+                name = hashlib.sha256(msgspec.msgpack.encode((to, capability, payload))).hexdigest()[:32]
             timer = {**timer, "key": name}
         # Without the time of a timer, which a repeated attempt may compute anew.
         key = hashlib.sha256(msgspec.msgpack.encode(about if timer is None else (*about, name))).hexdigest()
-        return await services.send(
-            {
-                "sender": self.agent,
-                "recipient": sendable(target),
-                "content": content,
-                "capability": sendable(capability),
-                "key": key,
-                "tenant": cause.tenant,
-                "credential": cause.credential,
-                "run": self.run,
-                "budget": cause.budget,
-                "timer": timer,
-            }
+        new = NewMessage(
+            self.agent,
+            sendable(target),
+            payload,
+            sendable(capability),
+            key,
+            tenant=cause.tenant,
+            credential=cause.credential,
+            run=self.run,
+            budget=cause.budget,
+            timer=None if timer is None else Timer(**timer),
         )
+        return await services.send(new)
 
     async def stream(
         self,

@@ -12,6 +12,7 @@ from typing import Any
 from ..errors import AIPError, BudgetExceeded, NotFound, UsageError
 from .credential import CredentialInvalid, Credentials
 from .envelope import Envelope
+from .new_message import NewMessage
 from .ports import Audit, Budgets, DataLabels, Effects, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
@@ -95,11 +96,11 @@ class TurnServices:
             raise UsageError("this cell has no registry: nobody can subscribe to its resources")
         await self._resolver.resource_updated(uri)
 
-    async def send(self, message: Mapping[str, Any]) -> str:
+    async def send(self, message: NewMessage) -> str:
         """Have the broker accept a message, which costs its sender's account as much as a call does."""
         if self._resolver is None:
             raise UsageError("this cell has no broker: use ctx.tell")
-        await self.spend(message["budget"], _ONE_MESSAGE)
+        await self.spend(message.budget, _ONE_MESSAGE)
         return await self._resolver.send(message)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:

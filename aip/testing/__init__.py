@@ -67,6 +67,7 @@ from ..runtime.credential import Credentials
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of
 from ..runtime.guard import Check, Guard, Permit
+from ..runtime.new_message import NewMessage
 from ..runtime.placement import CellRecord, Membership, Placement
 from ..runtime.ports import CellLost, EffectGrant, NotSent
 from ..runtime.question import encode_answers
@@ -188,18 +189,17 @@ class LocalResolver:
     async def resource_updated(self, uri: str) -> None:
         self._updated.append(uri)
 
-    async def send(self, message: Mapping[str, Any]) -> str:
-        timer = message.get("timer")
-        if timer and timer.get("cancels"):
-            self._timers.pop(timer["key"], None)
+    async def send(self, message: NewMessage) -> str:
+        timer = message.timer
+        if timer and timer.cancels:
+            self._timers.pop(timer.key, None)
             return ""
-        sent = message["recipient"], message["capability"], codec.decode(message["content"])
+        sent = message.recipient, message.capability, codec.decode(message.payload)
         self._sent.append(sent)
         id = f"m-{len(self._sent)}"
         if timer:
-            self._timers[timer["key"] or id] = timer | dict(
-                zip(("target", "capability", "message"), sent, strict=True)
-            )
+            shown = dict(zip(("target", "capability", "message"), sent, strict=True))
+            self._timers[timer.key or id] = {**msgspec.to_builtins(timer), "key": timer.key, **shown}
         return id
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:

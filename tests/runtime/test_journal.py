@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 import pytest
 from hypothesis import given
@@ -423,38 +422,6 @@ def test_nothing_older_stays_behind_a_compaction() -> None:
     found = again.newest_snapshot()
     assert found is not None
     assert found.state == b"the rest"
-
-
-def test_a_state_from_elsewhere_can_be_installed_if_it_is_ahead() -> None:
-    storage = disk()
-    journal = filled(storage, 20)
-    with pytest.raises(UsageError):
-        journal.install(Snapshot(3, 20, b"not ahead"))
-    journal.install(Snapshot(3, 500, b"from a replica"))
-    assert journal.append(1, b"payload %07d" % 501) == 501
-    for again in (journal, Journal(storage.kill(), SMALL)):
-        assert again.newest_snapshot() == Snapshot(3, 500, b"from a replica")
-        assert [(record.index, record.term) for record in again.replay()] == [(501, 3)]
-        assert again.term == 3
-    assert next(iter(segments(storage.names()))) == 501
-
-
-def test_an_install_that_finds_no_room_leaves_the_old_state_or_the_new_one_and_loses_no_append() -> None:
-    outcomes = set()
-    for room_bytes in range(0, 400, 8):
-        storage = disk()
-        journal = filled(storage, 20)
-        storage.room_bytes = sum(len(storage.read(name)) for name in storage.names()) + room_bytes
-        with suppress(DiskFull):
-            journal.install(Snapshot(3, 500, bytes(200)))
-        storage.room_bytes = None
-        appended = 0
-        with suppress(JournalFailed):
-            appended = journal.append(1, b"payload %07d" % (journal.last_index + 1))
-        again = Journal(storage.kill(), SMALL)
-        assert again.last_index == (appended or 500)
-        outcomes.add((again.snapshot_index, tuple(numbers(list(again.replay())))))
-    assert outcomes == {(0, tuple(range(1, 22))), (500, ()), (500, (501,))}
 
 
 def test_left_over_temporary_files_are_removed() -> None:

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import timeit
-from collections import Counter
+from collections import Counter, namedtuple
 
 import msgspec
 import pytest
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from aip.errors import NotFound, UsageError
 from aip.runtime import placement
-from aip.runtime.placement import CellRecord, Membership, Move, NoCell, Placement, _minus_log, moved
+from aip.runtime.placement import CellRecord, Membership, NoCell, Placement, _minus_log
 
 ADDRESSES = [f"greeter/{number}" for number in range(300)]
 
@@ -31,6 +31,16 @@ def membership(*cells: CellRecord, epoch: int = 1, pins: dict[str, str] | None =
 
 def cells_of(count: int) -> list[CellRecord]:
     return [cell(f"cell-{number}") for number in range(count)]
+
+
+Move = namedtuple("Move", "address old new")
+
+
+def moved(old, new, addresses):
+    """The agents that change owner between two memberships."""
+    before, after = Placement(old), Placement(new)
+    moves = (Move(one, before.locate(one), after.locate(one)) for one in addresses)
+    return [move for move in moves if move.old != move.new]
 
 
 slot_counts = st.lists(st.integers(1, 1_000), min_size=1, max_size=12)
