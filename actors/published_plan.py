@@ -53,14 +53,16 @@ from aip.orchestration.parse import parse, resolve_inputs
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import Role
 from aip.protocols.mcp.long_runs import WAIT, Wait
+from aip.results.runs import GateView, RunView, TaskView
 from aip.settings import DEFAULT_LIMITS, Home
 
+from .clients.orchestrator import OrchestratorClient
+from .clients.run import RunClient
 from .ipc.peers import Peers
 from .records.run_spec import RunSpec, Submitter, read_spec, renamed
 from .records.running import find, sockets_of
 from .runs.sub_run import outputs_of, views
 
-ROOT = "orchestrator"
 CLIENT = "client/"  # Senders that are no agents.
 REASON_S = 0.2  # Of the caller's time, kept to tell it which run goes on.
 PROGRESS_EVERY_S = 0.25  # A person reads it.
@@ -131,7 +133,8 @@ class PublishedPlan(Agent):
         except asyncio.CancelledError:
             if not self._is_leaving and ctx.remaining_s > 0:  # A deadline cancels the turn, and not the run.
                 with contextlib.suppress(AIPError):  # The run was refused, or has ended.
-                    await self._act(await submitted, "cancel", ctx, reason="its caller no longer waits")
+                    run = await self._revived(await submitted, "cancel")
+                    await run.act("cancel", ctx.principal.id, reason="its caller no longer waits")
             raise
 
     async def _outcome_in_time(self, run: str, wait_s: float, ctx: Context) -> Any:
@@ -164,10 +167,7 @@ class PublishedPlan(Agent):
 
     async def _submit(self, arguments: Mapping[str, Any], ctx: Context) -> str:
         spec = await asyncio.to_thread(self._spec, arguments, ctx)
-        request = {"spec": msgspec.to_builtins(spec, builtin_types=(bytes,)), "is_bound": True}
-        run: str = msgspec.msgpack.decode(
-            await self._peers.request_with_retry(ROOT, "submit", _encode(request))
-        )
+        run = await OrchestratorClient(self._peers).submit(spec, is_bound=True)
         if run != spec.run and (await asyncio.to_thread(read_spec, self._home, run)).inputs != spec.inputs:
             raise UsageError(
                 f"this idempotency key belongs to run {run}, which has other arguments",
@@ -198,11 +198,9 @@ class PublishedPlan(Agent):
 
     async def _outcome(self, run: str, ctx: Context) -> Any:
         """The run's outputs. Raises the error that made it fail, and `InputNeeded` with what a gate asks."""
-        last: dict[str, Any] = {}
         told: tuple[float, str] | None = None
         left_open: set[str] = set()  # Gates that the caller did not decide.
         async for view in views(self._peers, self._home, run):
-            last = view
             if told != (told := progress(view)):
                 await ctx.progress(*told)
             for gate in view["gates"]:
@@ -211,9 +209,9 @@ class PublishedPlan(Agent):
                     left_open.add(name)
             if view["state"] not in ENDED:
                 await asyncio.sleep(PROGRESS_EVERY_S)
-        return outputs_of(last, run)
+        return outputs_of(view, run)
 
-    async def _decide(self, run: str, gate: Mapping[str, Any], name: str, ctx: Context) -> bool:
+    async def _decide(self, run: str, gate: GateView, name: str, ctx: Context) -> bool:
         """Ask the caller what a gate asks, and answer it. False if they may not, or do not want to."""
         person = ctx.principal
         may = {person.id, *(f"role:{role}" for role in person.roles)}
@@ -224,19 +222,20 @@ class PublishedPlan(Agent):
             return False  # An end user approves only where the gate says so.
         try:
             answer = await ctx.question(gate["question"], gate["schema"] if of_agent else DECISION, name=name)
-            decision = {"approve": True, "answer": answer} if of_agent else {"approve": answer == APPROVE}
-            await self._act(run, "decide", ctx, task=gate["task"], role=str(_role(ctx)), **decision)
+            approve, answer = (True, answer) if of_agent else (answer == APPROVE, None)
+            act = (await self._revived(run, "decide")).act
+            await act(
+                "decide", person.id, task=gate["task"], role=str(_role(ctx)), approve=approve, answer=answer
+            )
         except (InputDeclined, Refused, UserError) as error:
             await ctx.progress(None, error.message)
             return False
         return True
 
-    async def _act(self, run: str, verb: str, ctx: Context, **details: Any) -> None:
-        """Act on a run for the caller. One that rests has no process before it is revived."""
-        revive = _encode({"run": run, "verb": verb, "is_bound": True})
-        await self._peers.request_with_retry(ROOT, "revive", revive, ACT_S)
-        act = _encode({"verb": verb, "by": ctx.principal.id, **details})
-        await self._peers.request_with_retry(f"run-{run}", "act", act, ACT_S)
+    async def _revived(self, run: str, verb: str) -> RunClient:
+        """The client of a run that can take this command. One that rests has no process before it is revived."""
+        await OrchestratorClient(self._peers, timeout_s=ACT_S).revive(run, verb, is_bound=True)
+        return RunClient(self._peers, run, timeout_s=ACT_S)
 
 
 def _wait_in(given: Any) -> Wait:
@@ -252,12 +251,12 @@ def _role(ctx: Context) -> Role:
     return max((Role.named(role) for role in ctx.principal.roles), default=Role.VIEWER)
 
 
-def gate_name(view: Mapping[str, Any], task: str) -> str:
+def gate_name(view: RunView, task: str) -> str:
     """The name of what a gate asks, which no other question has: an answer must not count for a second gate."""
     return f"{view['run']}.{list(view['tasks']).index(task)}.{view['tasks'][task]['generation']}"
 
 
-def progress(view: Mapping[str, Any]) -> tuple[float, str]:
+def progress(view: RunView) -> tuple[float, str]:
     """How far a run is, and its progress in words."""
     tasks = view["tasks"]
     ended = [task["finished_at_s"] is not None for task in tasks.values()]
@@ -275,8 +274,8 @@ def progress(view: Mapping[str, Any]) -> tuple[float, str]:
     return (sum(ended) + sum(map(_share, running.values()))) / max(1, len(tasks)), text
 
 
-def _share(task: Mapping[str, Any]) -> float:
+def _share(task: TaskView) -> float:
     """The part of a running task that is done, as far as it is known."""
     if items := task.get("items"):
-        return float(items["done"] / max(1, items["total"]))
+        return items["done"] / max(1, items["total"])
     return (task.get("progress") or {}).get("fraction") or 0.0

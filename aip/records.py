@@ -58,7 +58,7 @@ class Records(Agent):
             raise UsageError("no run is named, and this call is not part of one", hint="name one: run=r-…")
         if ownership(home, run).project != project_of(ctx.agent):
             raise unknown_run(run)
-        shown = stored_run(home, run)
+        shown: dict[str, Any] = {**stored_run(home, run)}
         shown.pop("outputs", None)
         shown["error"] = _short(shown.get("error"))
         tasks = [(name, {**task, "error": _short(task["error"])}) for name, task in shown["tasks"].items()]
@@ -77,7 +77,7 @@ class Records(Agent):
         for run in runs:
             try:
                 if ownership(home, run).project == project_of(ctx.agent):
-                    found[run] = str(stored_run(home, run)["state"])
+                    found[run] = stored_run(home, run)["state"]
             except NotFound:
                 continue
         return found

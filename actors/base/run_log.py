@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from aip.at_rest.lines import LineWriter
+from aip.results.runs import LogLine
 from aip.runtime.context_propagation import OutputStream, callers_of, catch_programs, inherit
 from aip.runtime.conversations import conversation_owner
 from aip.runtime.ports import Clock
@@ -105,7 +106,7 @@ class RunLogs:
 
     def append(self, run: str, agent: str, task: str, level: str, text: str, callers: Iterable[str]) -> None:
         """Write one line to the log of a run. `callers` are the agents for which the work is done."""
-        entry = {
+        entry: LogLine = {
             "at": round(self._clock(), 3),
             "agent": agent,
             "task": task,
@@ -117,9 +118,8 @@ class RunLogs:
         try:
             self._append(run, json.dumps(entry, ensure_ascii=False).encode("utf-8", "replace") + b"\n")
         except OSError as error:
-            if (
-                error.errno not in NO_ROOM
-            ):  # On a full disk the line is dropped: `print` must not fail the work.
+            # On a full disk the line is dropped: `print` must not fail the work.
+            if error.errno not in NO_ROOM:
                 raise
 
     def _append(self, run: str, line: bytes) -> None:

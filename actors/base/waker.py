@@ -5,15 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-import msgspec
-
 from aip.errors import NotFound, Refused
 from aip.runtime.cell import Cell
 
+from ..clients.orchestrator import OrchestratorClient
 from .process import Process
-
-ROOT = "orchestrator"
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Waker:
@@ -33,7 +29,7 @@ class Waker:
 
     async def _wake(self, address: str) -> None:
         try:
-            await self._process.peers.request_with_retry(ROOT, "wake", _encode({"address": address}))
+            await OrchestratorClient(self._process.peers).wake(address)
             await asyncio.sleep(self.PAUSE_S)
         except (Refused, NotFound) as refusal:
             self._cell().router.give_up(address, refusal)

@@ -11,16 +11,15 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from aip.errors import AIPError
-from aip.identity.reputation import Bounds
 from aip.ids import is_well_known, project_of_pool
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, BreakerState
 from aip.orchestration.budget import BudgetCheck
+from aip.results.agents import AgentView, BreakerView
 from aip.runtime.activation import AgentType
 from aip.runtime.cell import Cell
 from aip.runtime.context_propagation import contain
@@ -34,32 +33,33 @@ from aip.runtime.trial import Tally
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
-from ..base.process import Process, rpc
+from ..base.process import Process
 from ..base.run_log import capture
 from ..base.waker import Waker
-from ..clients.cell import PeerTransport
-from ..clients.checkpoints import SHARD, ShardCheckpoints
+from ..clients.cell import CellClient, PeerTransport
+from ..clients.checkpoints import ShardCheckpoints
 from ..clients.effects import StampedEffects
 from ..clients.ledger import LedgerClient
+from ..clients.node import NodeClient
+from ..clients.orchestrator import OrchestratorClient
 from ..clients.quota import AgentQuota
-from ..clients.resolver import REGISTRY, RegistryResolver
+from ..clients.registry import RegistryClient
+from ..clients.resolver import RegistryResolver
+from ..clients.shard import ShardClient
 from ..clients.steps import ShardSteps
+from ..clients.worker import WorkerClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
+from ..ipc.request import handles
 from ..records.membership import adopt
 from ..records.pool import PoolSpec, is_sandboxed
 from .watchdog import Watchdog
 
-ROOT = "orchestrator"
 REPORT_EVERY_S = 1.0
 REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a cell 15 s to end.
-FLUSH_S = (
-    4.0  # For the last answers and hand-overs: a first frame to another node can take more than a second.
-)
+# For the last answers and hand-overs: a first frame to another node can take more than a second.
+FLUSH_S = 4.0
 LISTED_MAX = 10_000
-
-_encode = msgspec.msgpack.Encoder().encode
-_beaten = msgspec.msgpack.Decoder(tuple[bool, Bounds | None])
 
 
 def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:
@@ -152,35 +152,21 @@ class CellProcess(Process):
             ),
             credentials=self.policy.credentials,
             labels=self.policy,
-            steps=ShardSteps(self.peers, SHARD),
+            steps=ShardSteps(self.peers, ShardClient.process),
             holds=_holds,
             quota=self.quota,
             wake=self.waker.wake,
             limits=limits,
         )
         loop = asyncio.get_running_loop()
-        loop.set_default_executor(
-            executor_of(limits)
-        )  # Of `asyncio.to_thread`, whose calls may be given up as well.
+        # Of `asyncio.to_thread`, whose calls may be given up as well.
+        loop.set_default_executor(executor_of(limits))
         contain(loop)
         self.cell.start()
         self._cell_drain = CellDrain(self.cell)
         capture(self.site.home.runs, self.clock)
         self.watchdog = Watchdog(self.page, limits.loop_warn_s, limits.loop_fatal_s, self._blocked)
-        self.methods.update(
-            deliver=self._deliver,
-            membership=self._membership,
-            agents=rpc(self._agents),
-            agent=rpc(self._agent),
-            release_run=rpc(self._release_run),
-            forget_plan=rpc(resolver.forget_plan),
-            retire=rpc(self._retire),
-            count=rpc(self._count),
-            types=rpc(self._types),
-            breakers=rpc(self._open_circuits),
-            overrun=rpc(self._overrun),
-            drain=rpc(self._drain),
-        )
+        self.methods |= CellClient.forget_plan.by(resolver.forget_plan)
         self.task(self._report())
         self.task(self.policy.follow())
         if self.quota is not None:
@@ -209,50 +195,45 @@ class CellProcess(Process):
     def measures(self) -> Iterable[Measure]:
         return cell_measures(self.cell, self.breakers)
 
+    @handles(CellClient.deliver)
     async def _deliver(self, frame: bytes) -> bytes:
         if not self._joined.is_set():
             await self._joined.wait()  # Without a membership this cell would not know what it owns.
         return await self.cell.receive(frame)
 
-    async def _membership(self, payload: bytes) -> bytes:
-        if adopt(self.placement, self.cell, payload):
+    @handles(CellClient.membership)
+    async def _adopt(self, membership: Membership | bytes) -> None:
+        if adopt(self.placement, self.cell, membership):
             self._joined.set()
-        return b""
 
     def _blocked(self, agent: str, where: str, silent_s: float) -> None:
         self.feed.note("agent.blocked_loop", agent, {"where": where, "seconds": round(silent_s, 2)})
 
     async def _report(self) -> None:
         """The heartbeat: renews this cell's leases in the registry, and reports its load to the orchestrator."""
+        registry, orchestrator = RegistryClient(self.peers), OrchestratorClient(self.peers)
         known: set[str] = set()
         reputation = 0  # The revision of the reputations that the policy uses.
         while True:
             live = set(self.cell.host.agents)
-            beat = {
-                "cell": self.name,
-                "generation": self.generation,
-                "types": sorted(self.pool.types),
-                "started": sorted(live - known)[:LISTED_MAX],
-                "stopped": sorted(known - live)[:LISTED_MAX],
-                "whole": not known,
-                "reputation": reputation,
-            }
+            started, stopped = sorted(live - known)[:LISTED_MAX], sorted(known - live)[:LISTED_MAX]
             try:
-                is_known, bounds = _beaten.decode(await self.peers.request(REGISTRY, "beat", _encode(beat)))
+                is_known, bounds = await registry.beat.once(
+                    self.name, self.generation, started, stopped, whole=not known, reputation=reputation
+                )
                 known = live if is_known else set()
                 if bounds is not None:
                     reputation = bounds.revision
                     self.placement.rate(bounds.table)
-                load = {"cell": self.name, "agents": len(live), "turns": len(self.cell.host.turns)}
-                epoch = msgspec.msgpack.decode(await self.peers.request(ROOT, "load", _encode(load)))
+                epoch = await orchestrator.load.once(self.name, len(live), len(self.cell.host.turns))
                 if epoch > self.placement.epoch:
-                    await self._membership(await self.peers.request(ROOT, "membership"))
+                    await self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):
                 known = set()  # Its successor knows nothing: report everything again.
             await asyncio.sleep(REPORT_EVERY_S)
 
-    async def _types(self, types: dict[str, str], configs: dict[str, dict[str, Any]]) -> None:
-        """Add agent types of the code that this cell hosts."""
+    @handles(CellClient.types)
+    async def _types(self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]) -> None:
         for name, kind in (await self._made(types, configs)).items():
             self.cell.host.types.setdefault(name, kind)
 
@@ -272,71 +253,63 @@ class CellProcess(Process):
         if not code_root:
             return ""
         if self.site.is_control:
-            copied = (
-                self.site.home.code / Path(code_root).name
-            )  # The home may lie elsewhere since the pool was stored.
+            # The home may lie elsewhere since the pool was stored.
+            copied = self.site.home.code / Path(code_root).name
             return str(copied) if copied.is_dir() else code_root
-        digest = _encode({"digest": Path(code_root).name})
-        place: str = msgspec.msgpack.decode(
-            await self.peers.request_with_retry(self.site.node, "code", digest)
-        )
-        return place
+        return await NodeClient(self.peers, self.site.node).code(Path(code_root).name)
 
+    @handles(CellClient.release_run)
     async def _release_run(self, run: str) -> None:
-        """Stop the agents of a run that has ended, with `on_stop`."""
         for activation in list(self.cell.host.agents.values()):
             # A memory takes a while to start, and other runs need it soon.
             if activation.run == run and not is_well_known(activation.address):
                 self.cell.tasks.start(self.cell.host.stop(activation))
 
+    @handles(CellClient.retire)
     async def _retire(self, agents: list[str]) -> list[str]:
-        """Stop those of these agents that are idle: their newer versions wait for them. Returns the agents that are not here."""
         host = self.cell.host
         for address in agents:
             if (activation := host.agents.get(address)) is not None and host.is_idle(activation):
                 self.cell.tasks.start(host.stop(activation))
         return [address for address in agents if address not in host.agents]
 
+    @handles(CellClient.count)
     async def _count(self, kind: str, since_s: float) -> Tally | None:
         return self.cell.host.count(kind, since_s)
 
-    async def _agents(self, run: str = "", limit: int = LISTED_MAX) -> list[dict[str, Any]]:
-        found = []
-        for activation in self.cell.host.agents.values():
-            if not run or activation.run == run:
-                found.append(activation.describe(self.name))
-                if len(found) >= limit:
-                    break
-        return found
+    @handles(CellClient.agents)
+    async def _agents(self, run: str = "", limit: int = LISTED_MAX) -> list[AgentView]:
+        found = (one for one in self.cell.host.agents.values() if not run or one.run == run)
+        return [one.describe(self.name) for one in islice(found, limit)]
 
-    async def _agent(self, address: str) -> dict[str, Any] | None:
+    @handles(CellClient.agent)
+    async def _agent(self, address: str) -> AgentView | None:
         activation = self.cell.host.agents.get(address)
         return None if activation is None else activation.describe(self.name)
 
+    @handles(CellClient.overrun)
     async def _overrun(self) -> list[str]:
         return self.cell.host.overrun(self.clock())
 
-    async def _open_circuits(self) -> list[dict[str, Any]]:
-        """The circuit breakers of this cell that are not closed."""
+    @handles(CellClient.breakers)
+    async def _open_circuits(self) -> list[BreakerView]:
         now = self.clock()
-        found = []
-        for breaker in self.breakers:
-            shown = breaker.snapshot(now)
-            if shown.state is not BreakerState.CLOSED:
-                found.append(
-                    {
-                        "name": shown.name,
-                        "state": str(shown.state),
-                        "cell": self.name,
-                        "failure_percent": shown.failure_percent,
-                        "refused": shown.refused,
-                        "due_in_s": None if shown.due_at is None else max(0.0, shown.due_at - now),
-                    }
-                )
-        return found
+        return [
+            {
+                "name": shown.name,
+                "state": str(shown.state),
+                "cell": self.name,
+                "failure_percent": shown.failure_percent,
+                "refused": shown.refused,
+                "due_in_s": None if shown.due_at is None else max(0.0, shown.due_at - now),
+            }
+            for breaker in self.breakers
+            if (shown := breaker.snapshot(now)).state is not BreakerState.CLOSED
+        ]
 
-    async def _drain(self, step: int) -> Work:
-        work = await self._cell_drain.take(Step(step))
+    @handles(WorkerClient.drain)
+    async def _drain(self, step: Step) -> Work:
+        work = await self._cell_drain.take(step)
         if step == Step.FLUSH:
             await asyncio.gather(self._report_trials(), self.feed.flush())
         return work
@@ -349,6 +322,6 @@ class CellProcess(Process):
 
     async def _report_trials(self) -> None:
         if on_trial := self.cell.host.on_trial:
-            report = {"cell": self.name, "generation": self.generation, "tallies": on_trial}
+            shard = ShardClient(self.peers, timeout_s=REPORTED_WITHIN_S)
             with contextlib.suppress(AIPError):  # Then it counts as a crash.
-                await self.peers.request_with_retry(SHARD, "counted", _encode(report), REPORTED_WITHIN_S)
+                await shard.counted(self.name, self.generation, on_trial)

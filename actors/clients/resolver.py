@@ -7,8 +7,6 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from aip.errors import NotFound
 from aip.identity.reputation import Beta
 from aip.runtime import codec
@@ -16,15 +14,12 @@ from aip.runtime.new_message import NewMessage
 
 from ..ipc.peers import Peers
 from .broker import BrokerClient
-from .run import ask_run
+from .registry import RegistryClient
+from .run import RunClient
 
-REGISTRY = "registry"
 RESOLVED_FOR_S = 5.0
 RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
 PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
-_candidates = msgspec.msgpack.Decoder(list[tuple[str, Beta]])
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str]:
@@ -40,6 +35,7 @@ class RegistryResolver:
     def __init__(self, peers: Peers, rng: random.Random) -> None:
         self._peers = peers
         self._rng = rng
+        self._registry = RegistryClient(peers)
         self._broker = BrokerClient(peers)
         # By capability and person: until when, and the candidates' addresses by the evidence on them.
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
@@ -50,11 +46,8 @@ class RegistryResolver:
     async def resolve(self, capability: str, person: str = "") -> str:
         known = self._known.get((capability, person))
         if known is None or known[0] < time.monotonic():
-            request = _encode({"capability": capability, "person": person})
             candidates: dict[Beta, list[str]] = {}
-            for address, evidence in _candidates.decode(
-                await self._peers.request_with_retry(REGISTRY, "find", request)
-            ):
+            for address, evidence in await self._registry.find(capability, person):
                 candidates.setdefault(evidence, []).append(address)
             if len(self._known) >= RESOLVED_MAX:
                 self._known.clear()
@@ -64,8 +57,7 @@ class RegistryResolver:
     async def named(self, run: str, name: str) -> str:
         plan = self._plans.get(run)
         if plan is None or name not in plan:  # An update may have added it just now.
-            answer = await ask_run(self._peers, run, "addresses")
-            plan = msgspec.msgpack.decode(answer, type=dict[str, list[str]])
+            plan = await RunClient(self._peers, run, brings_back=True).addresses()
             while len(self._plans) >= PLANS_MAX:
                 del self._plans[next(iter(self._plans))]
             self._plans[run] = plan
@@ -80,10 +72,12 @@ class RegistryResolver:
         self._plans.pop(run, None)
 
     async def resource_updated(self, uri: str) -> None:
-        await self._peers.request_with_retry(REGISTRY, "resource_updated", _encode({"uri": uri}))
+        await self._registry.resource_updated(uri)
 
     async def send(self, message: NewMessage) -> str:
         return await self._broker.submit(message)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
-        await ask_run(self._peers, run, "add_tasks", codec.encode({"attempt": attempt, "tasks": tasks}))
+        # They are an agent's values, with the types and limits of a payload.
+        plain = codec.decode(codec.encode({"tasks": tasks}))["tasks"]
+        await RunClient(self._peers, run, brings_back=True).add_tasks(attempt, plain)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Protocol
-
-import msgspec
+from typing import TYPE_CHECKING, Any
 
 from aip.errors import PlatformUnavailable
 
 from ..ipc.request import TIMEOUT_S, Client, Encoded, Request, idempotent
+from .orchestrator import OrchestratorClient
 
 if TYPE_CHECKING:
     from aip.results.runs import RunView
 
     from ..ipc.peers import Peers
 
-ROOT = "orchestrator"
 AWAKE_S = 0.5  # A process that is there answers within it, unless it is being restarted.
 
 
@@ -40,9 +38,7 @@ class RunClient(Client):
             try:
                 return await super().retrying(request, payload, AWAKE_S)
             except PlatformUnavailable:
-                await self.peers.request_with_retry(
-                    ROOT, "bring_back", msgspec.msgpack.encode({"run": self._run})
-                )
+                await OrchestratorClient(self.peers).bring_back(self._run)
         return await super().retrying(request, payload, timeout_s)
 
     @idempotent
@@ -97,18 +93,5 @@ class RunClient(Client):
         """Take a council's `Decision` durably. One for which no gate waits changes nothing. Raises `NotProven`."""
 
 
-class Requests(Protocol):
-    """How other processes are reached: `Peers`, or a ledger in the same process."""
-
-    async def request_with_retry(
-        self, name: str, method: str, payload: bytes = b"", timeout_s: float = 30.0
-    ) -> bytes: ...
-
-
-async def ask_run(peers: Requests, run: str, method: str, payload: bytes = b"") -> bytes:
-    """Send an idempotent request to a run. The orchestrator brings one back that rests. Raises `NotFound` if it has ended."""
-    try:
-        return await peers.request_with_retry(f"run-{run}", method, payload, AWAKE_S)
-    except PlatformUnavailable:
-        await peers.request_with_retry(ROOT, "bring_back", msgspec.msgpack.encode({"run": run}))
-        return await peers.request_with_retry(f"run-{run}", method, payload)
+async def ask_run(peers: Peers, run: str, method: str, payload: bytes = b"") -> None:
+    await RunClient(peers, run, brings_back=True).council_decided(payload)

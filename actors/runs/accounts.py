@@ -8,13 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
-
-import msgspec
 
 from aip.errors import ErrorRecord, NotFound
 from aip.orchestration import run_messages as msg
-from aip.orchestration.budget import MESSAGE_COST, account_of, task_of
+from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_state import Run
@@ -22,6 +19,8 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import CellRecord
 
+from ..clients.ledger import Grant, PayerClient
+from ..ipc.request import handles
 from .budget import RunLedger, cell_of
 
 
@@ -72,11 +71,14 @@ class RunAccounts:
                 spent.update(self._ledger.newly_spent(account))
         return dict(spent)
 
-    async def draw(self, **draw: Any) -> dict[str, Any]:
-        self._admit(draw["account"], draw["holder"])
-        granted: dict[str, Any] = msgspec.to_builtins(self._ledger.draw(**draw))
-        return granted
+    @handles(PayerClient.draw)
+    async def draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
+        self._admit(account, holder)
+        return self._ledger.draw(account, holder, spent, wanted, at_least)
 
+    @handles(PayerClient.settle)
     async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
         _check_holder(holder)
         if (
@@ -88,6 +90,7 @@ class RunAccounts:
             self._journal(account, self._ledger.unreported(self._account(account), spent))
             await self._driver.written()
 
+    @handles(PayerClient.hold)
     async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
         self._driver.flush()
         if self._has_ended:
@@ -99,6 +102,7 @@ class RunAccounts:
             await self._driver.written()
         return refusal
 
+    @handles(PayerClient.unhold)
     async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         _check_holder(cell_of(name))
         self._unhold(name, account, spent)
@@ -111,6 +115,7 @@ class RunAccounts:
             if cell_of(name) not in living and (hold := self._ledger.holds.get(name)) is not None:
                 self._unhold(name, hold.account, dict(hold.amounts))
 
+    @handles(PayerClient.split)
     async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
         name = task_of(account)
         task = self._run.tasks.get(name)

@@ -23,16 +23,8 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import NamedTuple
 
-import msgspec
-
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound, UsageError, to_record
-from aip.orchestration.budget import (
-    Amounts,
-    LeaseRequest,
-    Ledger,
-    check_amounts,
-    parent_of,
-)
+from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts, parent_of
 
 from ..clients.ledger import Grant
 
@@ -245,6 +237,3 @@ class RunLedger:
         self._drawn_on.add(above)
         known = self._own.get(above)
         return self._plan if known is None else known[0]
-
-
-_encode = msgspec.msgpack.Encoder().encode

@@ -8,7 +8,7 @@ import time
 import msgspec
 
 from aip.council.agenda import Question
-from aip.council.messages import decode, encode
+from aip.council.messages import decode
 from aip.council.proofs import Decision
 from aip.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
@@ -19,7 +19,9 @@ from aip.orchestration.run_lifecycle import TaskState
 from aip.projects import DEFAULT
 
 from ..base.process import Process
-from ..clients.run import ROOT
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import RunClient
+from ..ipc.request import handles
 
 ASK_AGAIN_S = 1.0
 
@@ -29,10 +31,8 @@ class CouncilGates:
         self._process = process
         self._driver = driver
         self._project = tenant or DEFAULT
-        self.asking: set[asyncio.Task[None]] = (
-            set()
-        )  # The run must not rest before the council has these questions.
-        process.methods["council_decided"] = self._decided
+        # The run must not rest before the council has these questions.
+        self.asking: set[asyncio.Task[None]] = set()
 
     def open(self, gate: msg.OpenGate) -> None:
         """Put the question of a gate to its council, if it has one. After a restart the council knows it already."""
@@ -53,10 +53,9 @@ class CouncilGates:
 
     async def _ask(self, council: str, question: Question) -> None:
         await self._driver.durable()  # A power cut must not leave a question without its gate.
-        request = encode({"council": council, "question": question})
         while self._question(council, question.task) == question:
             try:
-                await self._process.peers.request_with_retry(ROOT, "council_ask", request)
+                await OrchestratorClient(self._process.peers).council_ask(council, question)
             except AIPError as error:
                 if error.retryable:
                     await asyncio.sleep(ASK_AGAIN_S)
@@ -64,8 +63,8 @@ class CouncilGates:
                 self._decide(council, question, "deny", "aip", f"{error.message}; {error.hint}")
             return
 
-    async def _decided(self, payload: bytes) -> bytes:
-        """Take a decision durably. One for which no gate waits changes nothing. Raises `NotProven`."""
+    @handles(RunClient.council_decided)
+    async def _decided(self, payload: bytes) -> None:
         decision = decode(payload, Decision)
         decision.verify(CouncilStore(self._process.site.home).council(decision.council))
         council, outcome, by = decision.council, decision.outcome, f"{COUNCIL}{decision.council}"
@@ -84,7 +83,6 @@ class CouncilGates:
                 council, question, outcome.decision, by, f"question {outcome.number}: {', '.join(votes)}"
             )
         await self._driver.durable()
-        return b""
 
     def _decide(self, council: str, question: Question, decision: str, by: str, note: str) -> None:
         if self._question(council, question.task) == question:

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from math import inf
@@ -54,6 +54,7 @@ from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import RunState
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_view import short_view, view
+from aip.results.runs import RunView
 from aip.runtime import codec
 from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
@@ -72,19 +73,23 @@ from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
 from aip.telemetry.metrics import Measure
 
-from ..base.process import Process, rpc
+from ..base.process import Process
 from ..base.run_log import RunLogs, begin_new_log, log_path
 from ..base.waker import Waker
-from ..clients.cell import PeerTransport
-from ..clients.checkpoints import SHARD
+from ..clients.cell import CellClient, PeerTransport
+from ..clients.kill import KillClient
+from ..clients.orchestrator import OrchestratorClient
 from ..clients.ready_gate import ReadyGate
-from ..clients.registry import CHANGE_EVERY_S
-from ..clients.resolver import REGISTRY, RegistryResolver
-from ..clients.run import ROOT
+from ..clients.registry import CHANGE_EVERY_S, RegistryClient
+from ..clients.resolver import RegistryResolver
+from ..clients.run import RunClient
+from ..clients.shard import ShardClient
+from ..clients.worker import WorkerClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.paths import NodePaths
-from ..records.membership import adopt, decode
+from ..ipc.request import handlers_of, handles
+from ..records.membership import adopt
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
 from .council_gates import CouncilGates
@@ -94,8 +99,8 @@ from .people import RunPeople
 from .room import across_full_disk
 from .service import NoCheckpoints, passed_labels, service_types
 from .service_update import successions
-from .spending import KILL_SWITCH, SpendReporter, WatchedUnits
-from .sub_run import LentBudgets, answer, child_id, child_spec, outcome, within_budget
+from .spending import SpendReporter, WatchedUnits
+from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of, within_budget
 
 FENCE_EVERY_S = 0.2
 REFRESH_EVERY_S = 2.0
@@ -109,8 +114,7 @@ VIEW_PAUSE_TIMES = 20
 # Parts of a service's budget (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
 PARTS_KEPT_MAX = 10_000
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
-
-_encode = msgspec.msgpack.Encoder().encode
+_STOPS: dict[str, type[msg.Cancel | msg.Pause]] = {"cancel": msg.Cancel, "pause": msg.Pause}
 
 
 class RunProcess(Process):
@@ -123,6 +127,7 @@ class RunProcess(Process):
 
     async def opened(self) -> None:
         home = self.site.home
+        self._orchestrator, self._registry = OrchestratorClient(self.peers), RegistryClient(self.peers)
         self._spec_version = spec_version(home, self.run)
         self._updating = asyncio.Lock()
         self._spec = await asyncio.to_thread(read_spec, home, self.run)
@@ -151,29 +156,14 @@ class RunProcess(Process):
         self._sequence = self.generation << 32
         self._changed = asyncio.Event()
         self._version = 0
-        self._journaled: tuple[int, dict[str, Any]] = (-1, {})  # The view of the journal up to a record.
+        self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
         self._next_view_s = 0.0
         await self._read_history()
         await self._open_cell()
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
         if weighs_reputation(self._plan):
             await self._read_reputation()
-        self.methods.update(
-            membership=self._membership,
-            view=rpc(self._view),
-            short=rpc(self._short_view),
-            act=rpc(self._act),
-            addresses=rpc(self._addresses),
-            draw=rpc(self._accounts.draw),
-            settle=rpc(self._accounts.settle),
-            hold=rpc(self._accounts.hold),
-            unhold=rpc(self._accounts.unhold),
-            split=rpc(self._accounts.split),
-            approved=rpc(self._approved),
-            add_tasks=rpc(self._add_tasks),
-            drain=rpc(self._drain),
-            update=rpc(self._update),
-        )
+        self.methods |= handlers_of(self._accounts, self._council_gates)
 
     async def _read_history(self) -> None:
         """Read how long tasks took in earlier runs, which decides the order of ready tasks.
@@ -202,7 +192,7 @@ class RunProcess(Process):
             level=self.kill_check.level,
         )
         await self.policy.open()
-        self.placement.offer(decode(await self.peers.request_with_retry(ROOT, "membership")))
+        self.placement.offer(await self._orchestrator.membership())
         credentials = self.policy.credentials
         self.people = self._people_of(self._spec)
         checks: list[Check] = [PrincipalCheck(credentials, self.kill_check.credential), self.policy.check]
@@ -225,7 +215,7 @@ class RunProcess(Process):
         self._cell_drain = CellDrain(self.cell)
         await self._succeed(self._spec)
         self._resolver = RegistryResolver(self.peers, self.rng)
-        self.methods["deliver"] = self.cell.receive
+        self.methods |= CellClient.deliver.by(self.cell.receive)
 
     def _people_of(self, spec: RunSpec) -> RunPeople:
         policy = self.policy
@@ -233,8 +223,8 @@ class RunProcess(Process):
 
     async def _succeed(self, spec: RunSpec) -> None:
         """Let the run's agents continue those of its older code."""
-        requests = (_encode({"successor": new, "predecessors": older}) for new, older in successions(spec))
-        await asyncio.gather(*(self.peers.request_with_retry(SHARD, "succeed", one) for one in requests))
+        shard = ShardClient(self.peers)
+        await asyncio.gather(*(shard.succeed(new, older) for new, older in successions(spec)))
 
     def begin(self) -> None:
         """Accept a new run, or continue one that has a journal."""
@@ -246,10 +236,7 @@ class RunProcess(Process):
         if self._reputation:
             self.task(self._follow_reputation())
         step = self._driver.recover(
-            load=self._load,
-            rng=self.rng,
-            weights=self._weights,
-            reputation=self._reputation,
+            load=self._load, rng=self.rng, weights=self._weights, reputation=self._reputation
         )
         self.machine = self._driver.machine
         if step is None:
@@ -364,11 +351,10 @@ class RunProcess(Process):
         await asyncio.gather(asyncio.sleep(LINGER_S), self._report_evidence())
         if not self._driver.over:
             return  # A person has continued the run in the meantime.
-        ended = {"run": self.run, "state": str(command.state), "wake_at": self.machine.next_expiry_s() or 0.0}
-        await self._report_end(ended)
+        await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
 
-    async def _report_end(self, report: dict[str, Any]) -> None:
-        await with_room(lambda: self.peers.request_with_retry(ROOT, "run_ended", _encode(report)))
+    async def _report_end(self, state: str, wake_at: float) -> None:
+        await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at))
         self.depart()
 
     # Reputation
@@ -380,17 +366,14 @@ class RunProcess(Process):
                 evidence_of, self.site.home, self.run, self.policy.credentials.owner
             )
             if found is not None:
-                report = _encode({"evidence": found})
-                await self.peers.request_with_retry(REGISTRY, "report", report, REPORT_S)
+                await self._registry.report.within(REPORT_S)(found)
         except (AIPError, OSError) as error:  # `aip reputation rebuild` reads it from the journal.
             self.feed.note("run.evidence_lost", self.run, {"error": str(error)[:1_000]})
 
     async def _read_reputation(self) -> None:
         """Look up the weights of the plan's agents. The machine sees the new ones when it counts votes or bids."""
         agents = {name: record_name(self._agents.of(name)) for name in self._spec.types}
-        request = _encode({"agents": agents, "person": self.people.person})
-        answer = await self.peers.request_with_retry(REGISTRY, "lower_bounds", request)
-        self._reputation.update(msgspec.msgpack.decode(answer, type=dict[str, int]))
+        self._reputation.update(await self._registry.lower_bounds(agents, self.people.person))
 
     async def _follow_reputation(self) -> None:
         while True:
@@ -426,8 +409,7 @@ class RunProcess(Process):
                     remove_file(self._view_path())
                     continue
                 due_s = 0.0 if self._driver.due_s == inf else self._driver.due_s
-                rests = {"run": self.run, "state": str(self.machine.run.state), "wake_at": due_s}
-                await self._report_end(rests)
+                await self._report_end(str(self.machine.run.state), due_s)
 
     def _view_path(self) -> Path:
         return folder(self.site.home, self.run) / VIEW_FILE
@@ -478,13 +460,12 @@ class RunProcess(Process):
                 asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
                 lent = self._lent.lend(account, child, start.budget, asked)
             spec = child_spec(self._spec, start.plan, key, start.arguments, lent)
-            request = {"spec": msgspec.to_builtins(spec, builtin_types=(bytes,))}
 
             async def submit() -> None:
                 await self._gate.until_open()
                 # Kill orders on this run include the child.
                 self.fence.record_spawn(f"run/{self.run}", f"run/{child}")
-                await self.peers.request_with_retry(ROOT, "submit", _encode(request))
+                await self._orchestrator.submit(spec)
 
             await with_room(submit)
             self._driver.submit(msg.Progress(name, lease, f"run {child}", None))
@@ -499,13 +480,13 @@ class RunProcess(Process):
             if self._accounts.has_budget:
                 self._ledger.charge(account, child, spent)
                 spent = self._ledger.newly_spent(account)
-            value = await self._stored(answer(view, child))
+            value = await self._stored(codec.encode(outputs_of(view, child)))
         except asyncio.CancelledError:
             # If this process is leaving, its successor finds the child again. A kill order includes the child anyway.
             if not self._driver.closed and self._kill_order() is None:
-                act = _encode({"verb": "cancel", "by": f"run/{self.run}", "reason": f"{name} was cancelled"})
+                act = RunClient(self.peers, child, timeout_s=1.0).act
                 with contextlib.suppress(AIPError):  # It has ended.
-                    await self.peers.request_with_retry(f"run-{child}", "act", act, timeout_s=1.0)
+                    await act("cancel", f"run/{self.run}", reason=f"{name} was cancelled")
             self._driver.submit(
                 msg.Failed(name, lease, to_record(Cancelled(f"attempt {name} was cancelled")), {})
             )
@@ -529,13 +510,11 @@ class RunProcess(Process):
             if dispatch.deadline_s is None
             else dispatch.deadline_s - time.time()
         )
+        task = self.machine.run.tasks[dispatch.task]
         account = dispatch.budget_account if self._accounts.has_budget else ""
         if account:
-            generation = self.machine.run.tasks[dispatch.task].generation
-            self._ledger.begin(account, generation, dispatch.budget)
-        fields: dict[str, Any] = {}
-        if dispatch.answers:
-            fields["answers"] = encode_answers(dispatch.answers)
+            self._ledger.begin(account, task.generation, dispatch.budget)
+        fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
         envelope = self.cell.request(
             f"run/{self.run}",
             self._sequence,
@@ -547,7 +526,7 @@ class RunProcess(Process):
             budget=account,
             conversation=self.run,
             tenant=self._spec.project,
-            credential=self.people.credential(time.time() + timeout_s, self._may(dispatch.task)),
+            credential=self.people.credential(time.time() + timeout_s, task.spec.may),
             idempotency_key=dispatch.idempotency_key,
             labels=(
                 *dispatch.labels.items(),
@@ -571,17 +550,13 @@ class RunProcess(Process):
             again = msgspec.structs.replace(dispatch, answers={**dispatch.answers, **declined})
         return await self._send(again)
 
-    def _may(self, task: str) -> tuple[str, ...]:
-        """The capabilities that agents may call while they work on a task; empty: all that the policy allows."""
-        return self.machine.run.tasks[task].spec.may
-
     async def _address(self, dispatch: msg.Dispatch, capability: str) -> str:
         if dispatch.agent is None:
             return dispatch.found or await self._resolver.resolve(capability, self.people.person)
         return self._agents.of(dispatch.agent, dispatch.replica)
 
+    @handles(RunClient.addresses)
     async def _addresses(self) -> dict[str, list[str]]:
-        """The addresses of the run's agents, by their names in the plan."""
         return {
             name: [self._agents.of(name, replica) for replica in range(self._plan.agents[name].replicas_max)]
             for name in self._spec.types
@@ -639,8 +614,8 @@ class RunProcess(Process):
 
     # Updates of a service (`service_update.py`)
 
+    @handles(RunClient.update)
     async def _update(self) -> None:
-        """Go on with the specification that is on disk, if it is another one. Raises `UsageError` if the run is ending."""
         async with self._updating:
             home = self.site.home
             version = spec_version(home, self.run)
@@ -697,14 +672,12 @@ class RunProcess(Process):
     # Budget
 
     async def _report_spending(self) -> None:
-        async def send(event: bytes) -> bytes:
-            return await self.peers.request(KILL_SWITCH, "observe", event)
-
         if self._accounts.has_budget:
-            await SpendReporter(self.run, WatchedUnits(self.site.home), self._ledger.spent, send).keep()
+            units = WatchedUnits(self.site.home)
+            await SpendReporter(self.run, units, self._ledger.spent, KillClient(self.peers)).keep()
 
+    @handles(RunClient.approved)
     async def _approved(self, attempt: str, digest: str) -> list[str]:
-        """The persons who approved the action with this digest for a running attempt. The effect gateway asks before it acts."""
         run = self.machine.run
         one = next((one for one in run.in_flight.values() if one.id == attempt), None)
         return (
@@ -713,8 +686,8 @@ class RunProcess(Process):
             else [grant.by for grant in run.grants(one.task, one.unit) if grant.digest == digest]
         )
 
+    @handles(RunClient.add_tasks)
     async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
-        """Add tasks for an agent, durably. A refusal names all reasons."""
         source = added_source(tasks)
         check_added_tasks(self.machine.run, self._spec, attempt, source)
         step = self.machine.handle(msg.AddTasks(attempt, source), time.time())
@@ -726,7 +699,7 @@ class RunProcess(Process):
 
     # Requests of people and programs
 
-    def _current_view(self) -> dict[str, Any]:
+    def _current_view(self) -> RunView:
         if self._driver.is_ahead:
             return self._journaled_view()
         shown = view(self.machine)
@@ -740,17 +713,14 @@ class RunProcess(Process):
             "fsyncs": self._driver.journal.syncs,
         }
 
-    def _journaled_view(self) -> dict[str, Any]:
+    def _journaled_view(self) -> RunView:
         index = self._driver.journal.journal.last_index
-        if self._journaled[0] != index:
+        if self._journaled is None or self._journaled[0] != index:
             self._journaled = index, stored_run(self.site.home, self.run)
         return {**self._journaled[1], "plan_file": self._spec.plan_file, "version": self._version}
 
-    async def _view(self, after: int = -1, wait_s: float = 0.0) -> dict[str, Any]:
-        """The view, once it is newer than version `after` and due, or after `wait_s` at the latest.
-
-        A run that has stopped running has its view at once.
-        """
+    @handles(RunClient.view)
+    async def _view(self, after: int = -1, wait_s: float = 0.0) -> RunView:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
@@ -766,21 +736,42 @@ class RunProcess(Process):
         self._next_view_s = time.monotonic() + VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
         return shown
 
-    async def _short_view(self) -> dict[str, Any]:
+    @handles(RunClient.short)
+    async def _short_view(self) -> RunView:
         return self._journaled_view() if self._driver.is_ahead else short_view(self.machine.run)
 
-    async def _act(self, verb: str, by: str, role: str = "", **details: Any) -> dict[str, Any]:
-        """Perform a person's command durably: cancel, pause, resume, decide or retry. A refusal has a reason.
-
-        `role` is the role of their access key at a gateway; without one their roles are looked up.
-        """
+    @handles(RunClient.act)
+    async def _act(
+        self,
+        verb: str,
+        by: str,
+        *,
+        reason: str = "",
+        budget: Mapping[str, int] | None = None,
+        task: str = "",
+        all: bool = False,
+        approve: bool = True,
+        comment: str = "",
+        answer: Any = None,
+        role: str = "",
+    ) -> RunView:
         if self._driver.is_ahead:
             raise DiskFull(f"the disk has no room for the journal of run {self.run}")
-        input = _ACTS[verb](by, details)
-        if isinstance(input, msg.Decide):
-            asked = self.machine.run.asked_by(input.task)
-            of_call = asked.approvers if asked is not None and asked.agent else ()
-            input = msgspec.structs.replace(input, roles=self.people.roles_of(by, role, of_call))
+        input: msg.Input
+        if verb == "decide":
+            asked = self.machine.run.asked_by(task)
+            roles = self.people.roles_of(
+                by, role, asked.approvers if asked is not None and asked.agent else ()
+            )
+            input = msg.Decide(
+                task, "approve" if approve else "deny", by, comment, answer=answer, roles=roles
+            )
+        elif verb == "retry":
+            input = msg.RetryFrom(task, by, only_failed=not all)
+        elif verb == "resume":
+            input = msg.Resume(by, dict(budget or {}))
+        else:
+            input = _STOPS[verb](by, reason)
         step = self.machine.handle(input, time.time())
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
             self._ledger.set_limits(input.budget)
@@ -790,7 +781,9 @@ class RunProcess(Process):
             remove_file(self._view_path())
         self._driver.apply(step)
         # An answer to an agent may be personal, and the log keeps what it has.
-        detail = {"by": by, **{name: value for name, value in details.items() if value and name != "answer"}}
+        details = {"reason": reason, "budget": budget, "task": task, "all": all}
+        details |= {"approve": verb == "decide" and approve, "comment": comment}
+        detail = {"by": by, **{name: value for name, value in details.items() if value}}
         if step.refusals:
             error = step.refusals[0].error
             self.feed.note("run.refused", self.run, {"act": verb, "code": error.code, **detail})
@@ -803,12 +796,11 @@ class RunProcess(Process):
         """Request memberships that this process missed. The orchestrator pushes each only once."""
         while True:
             with contextlib.suppress(AIPError):
-                held = list(
-                    self._ledger.holds
-                )  # Their cells are in every membership that is asked for after this.
-                newest = msgspec.msgpack.decode(await self.peers.request_with_retry(ROOT, "epoch"))
+                # Their cells are in every membership that is asked for after this.
+                held = list(self._ledger.holds)
+                newest = await self._orchestrator.epoch()
                 if newest > self.placement.epoch:
-                    await self._membership(await self.peers.request_with_retry(ROOT, "membership"))
+                    adopt(self.placement, self.cell, await self._orchestrator.membership())
                 if self._spec.serves and not self._driver.over:
                     await self._update()  # The orchestrator may have ended before it told of one.
                 if held and newest == self.placement.epoch:
@@ -816,15 +808,16 @@ class RunProcess(Process):
             begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
             await asyncio.sleep(REFRESH_EVERY_S)
 
-    async def _membership(self, payload: bytes) -> bytes:
-        adopt(self.placement, self.cell, payload)
-        return b""
+    @handles(CellClient.membership)
+    async def _membership(self, membership: bytes) -> None:
+        adopt(self.placement, self.cell, membership)
 
-    async def _drain(self, step: int) -> Work:
+    @handles(WorkerClient.drain)
+    async def _drain(self, step: Step) -> Work:
         self._driver.hold()
         if step >= Step.CUT:
             self._driver.cut()
-        work = await self._cell_drain.take(Step(step))
+        work = await self._cell_drain.take(step)
         if step == Step.FLUSH:
             await asyncio.gather(self._driver.journal.durable(), self.feed.flush())
         return work
@@ -850,20 +843,6 @@ def weighs_reputation(plan: Plan) -> bool:
     """Whether votes or auctions of the plan may depend on reputation. Tasks that agents add may do so."""
     hows = [how for task in plan.tasks.values() for how in (task.vote, task.market) if how is not None]
     return plan.limits.dynamic_tasks > 0 or any(how.by_reputation for how in hows)
-
-
-def _decide(by: str, details: dict[str, Any]) -> msg.Input:
-    decision = "approve" if details.get("approve", True) else "deny"
-    return msg.Decide(details["task"], decision, by, details.get("comment", ""), answer=details.get("answer"))
-
-
-_ACTS: dict[str, Any] = {
-    "cancel": lambda by, details: msg.Cancel(by, details.get("reason", "")),
-    "pause": lambda by, details: msg.Pause(by, details.get("reason", "")),
-    "resume": lambda by, details: msg.Resume(by, details.get("budget") or {}),
-    "decide": _decide,
-    "retry": lambda by, details: msg.RetryFrom(details["task"], by, only_failed=not details.get("all")),
-}
 
 
 def check_added_tasks(run: Run, spec: RunSpec, attempt: str, source: bytes) -> None:

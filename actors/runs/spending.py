@@ -7,9 +7,7 @@ reported that the trigger watches.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-
-import msgspec
+from collections.abc import Callable, Mapping
 
 from aip.errors import AIPError
 from aip.governance.kill import settings as kill_settings
@@ -19,11 +17,10 @@ from aip.settings import Home
 from aip.settings.current import last_good, stamp
 from aip.settings.file import FILE, SettingsInvalid
 
-KILL_SWITCH = "kill"
+from ..clients.kill import KillClient
+
 TELL_EVERY_S = 1.0
 TELL_TIMEOUT_S = 1.0
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class WatchedUnits:
@@ -51,19 +48,19 @@ class WatchedUnits:
 
 
 class SpendReporter:
-    """`units` are those to report, `spent` returns the run's totals by unit, and `send` calls `observe` of the kill switch."""
+    """`units` are those to report, and `spent` returns the run's totals by unit."""
 
     def __init__(
         self,
         run: str,
         units: Callable[[], frozenset[str]],
         spent: Callable[[], Mapping[str, int]],
-        send: Callable[[bytes], Awaitable[bytes]],
+        kill: KillClient,
     ) -> None:
         self._run = run
         self._units = units
         self._spent = spent
-        self._send = send
+        self._kill = kill
         self._reported: dict[str, int] = {}
 
     async def keep(self) -> None:
@@ -80,10 +77,9 @@ class SpendReporter:
             amount = total - self._reported.get(unit, 0)
             if amount <= 0:
                 continue
-            event = {"kind": "spent", "run": self._run, "unit": unit, "amount": amount}
             try:
                 async with asyncio.timeout(TELL_TIMEOUT_S):
-                    await self._send(_encode(event))
+                    await self._kill.observe.once("spent", run=self._run, unit=unit, amount=amount)
             except (TimeoutError, AIPError, NotSent, CellLost):
                 return  # The kill switch is away, and receives the sum later.
             self._reported[unit] = total

@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
 import msgspec
 
-from aip.at_rest import read_file
 from aip.errors import (
     AgentFailed,
     AIPError,
@@ -36,15 +34,15 @@ from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import Demand
 from aip.projects.quota import USD
 from aip.projects.slot_market import most
-from aip.runtime import codec
+from aip.results.runs import RunView
 from aip.runtime.ports import CellLost, NotSent
 from aip.settings import DEFAULT_LIMITS, Home
-from aip.stored_runs import VIEW_FILE
+from aip.stored_runs import last_view
 
+from ..clients.run import RunClient
 from ..ipc.peers import Peers
-from ..records.run_spec import RunSpec, folder, renamed
+from ..records.run_spec import RunSpec, renamed
 
-ROOT = "orchestrator"
 LOOK_S = 10.0  # Per request to a child, which answers at once after a change.
 AWAY_S = 0.5  # Between requests to a child without a process, which is being restarted or rests.
 _BASE32 = "0123456789abcdefghjkmnpqrstvwxyz"
@@ -128,22 +126,25 @@ class LentBudgets:
 
 async def outcome(
     peers: Peers, home: Home, child: str, on_waiting: Callable[[bool, str], None] = lambda *_: None
-) -> dict[str, Any]:
+) -> RunView:
     """The last view of a child, once it has ended. `on_waiting` is told whether it waits for approvals or sleeps, and why."""
-    last: dict[str, Any] = {}
+    was_waiting = False
     async for view in views(peers, home, child):
-        if view.get("is_waiting") or last.get("is_waiting"):
-            on_waiting(bool(view.get("is_waiting")), view["reason"])
-        last = view
-    return last
+        is_waiting = view.get("is_waiting", False)
+        if is_waiting or was_waiting:
+            on_waiting(is_waiting, view["reason"])
+        was_waiting = is_waiting
+    return view
 
 
-async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[dict[str, Any]]:
+async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[RunView]:
     """The views of a run: one after each change, the last when it has ended."""
     version = -1
+    view: RunView | None
     while True:
-        view = await _look(peers, run, version)
-        if view is None:
+        try:
+            view = await RunClient(peers, run).view.once(version, LOOK_S)
+        except (NotSent, CellLost, AIPError):
             view = await asyncio.to_thread(_stored, home, run)
             await asyncio.sleep(AWAY_S)
         if view is not None:
@@ -154,35 +155,21 @@ async def views(peers: Peers, home: Home, run: str) -> AsyncIterator[dict[str, A
             version = view["version"]
 
 
-async def _look(peers: Peers, child: str, version: int) -> dict[str, Any] | None:
-    request = _encode({"after": version, "wait_s": LOOK_S})
+def _stored(home: Home, run: str) -> RunView | None:
     try:
-        answer = await peers.request(f"run-{child}", "view", request)
-    except (NotSent, CellLost, AIPError):
+        return last_view(home, run)
+    except NotFound:
         return None
-    view: dict[str, Any] = msgspec.msgpack.decode(answer)
-    return view
 
 
-def _stored(home: Home, child: str) -> dict[str, Any] | None:
-    try:
-        view: dict[str, Any] = json.loads(read_file(folder(home, child) / VIEW_FILE))
-    except FileNotFoundError:
-        return None
-    return view
-
-
-def answer(view: dict[str, Any], child: str) -> bytes:
-    """The encoded outputs of a child that succeeded. Raises the error of any other end."""
-    return codec.encode(outputs_of(view, child))
-
-
-def outputs_of(view: dict[str, Any], child: str) -> Any:
+def outputs_of(view: RunView, child: str) -> Any:
     """The outputs of a run that succeeded. Raises the error of any other end."""
     if view["state"] == "succeeded":
         return view["outputs"]
-    if view.get("error"):
-        known = {name: view["error"][name] for name in ErrorRecord.__struct_fields__ if name in view["error"]}
+    if shown := view.get("error"):
+        known: dict[str, Any] = {
+            key: one for key, one in shown.items() if key in ErrorRecord.__struct_fields__
+        }
         error = from_record(ErrorRecord(**known))
         error.details["run"] = child
         raise error

@@ -28,9 +28,9 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 from typing import Any, ClassVar
 
-import msgspec
 import psutil
 
 from aip.agent import Agent, Context
@@ -38,8 +38,9 @@ from aip.errors import AIPError, BudgetExceeded, PlatformUnavailable
 from aip.governance.audit import Batch
 from aip.governance.audit.feed import AuditFeed
 from aip.governance.kill import Fence, KillCheck
-from aip.orchestration.budget import BudgetCheck
+from aip.orchestration.budget import Amounts, BudgetCheck
 from aip.protocols.mcp.guard import FREE, Call
+from aip.results.agents import AgentView, BreakerView
 from aip.runtime.activation import AgentType
 from aip.runtime.cell import Cell
 from aip.runtime.checkpoint import MemoryCheckpoints
@@ -49,30 +50,29 @@ from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.placement import CellRecord, Membership, Placement
 from aip.settings import Home, Limits
 
-from ..clients.cell import PeerTransport
-from ..clients.ledger import LedgerClient
+from ..clients.audit import APPEND_WITHIN_S, AuditClient
+from ..clients.cell import CellClient, PeerTransport
+from ..clients.ledger import Grant, LedgerClient, PayerClient
+from ..clients.orchestrator import OrchestratorClient
 from ..clients.ready_gate import ReadyGate
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
 from ..ipc.paths import CONTROL
 from ..ipc.peers import Peers
+from ..ipc.request import handlers_of, handles
 from ..launch.detached import start_detached
 from ..records.membership import decode
 from ..records.platform import PlatformRecord, check_client_version
 from ..records.running import find, sockets_of
 from ..runs.budget import RunLedger
 
-ROOT = "orchestrator"
 RENEW_EVERY_S = 5.0
 JOIN_TIMEOUT_S = 10.0  # An orchestrator that was killed is back within some seconds.
 LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
-CALL_TIMEOUT_S = (
-    86_400.0  # The client decides how long it waits, and cancels. This only bounds what nobody cancelled.
-)
+# The client decides how long it waits, and cancels. This only bounds what nobody cancelled.
+CALL_TIMEOUT_S = 86_400.0
 COST: Mapping[str, int] = {"tool_calls": 1}
-
-_encode = msgspec.msgpack.Encoder().encode
 
 Exchange = Callable[[Call], Awaitable[None]]
 
@@ -209,7 +209,11 @@ class GuardCell:
 
     async def joined(self) -> None:
         """Return while the platform answers. Raises `PlatformUnavailable` where it cannot be started."""
-        if self._cell is not None and self._peers is not None and self._peers.is_connected(ROOT):
+        if (
+            self._cell is not None
+            and self._peers is not None
+            and self._peers.is_connected(OrchestratorClient.process)
+        ):
             return
         if self._reaching is None or self._reaching.done():
             self._reaching = asyncio.create_task(self._join_or_start())
@@ -252,25 +256,19 @@ class GuardCell:
         sockets, peers = sockets_of(record), self._peers
         if peers is None or peers.socket(self._name).parent != sockets:  # Another platform than before.
             peers = Peers(sockets)
-        request = _encode({"name": self._name, "agents": 1})
-        joined = await peers.request_with_retry(ROOT, "join", request, JOIN_TIMEOUT_S)
-        await self._take_membership(msgspec.msgpack.decode(joined))
+        self._membership = decode(
+            await OrchestratorClient(peers).join.within(JOIN_TIMEOUT_S)(self._name, agents=1)
+        )
         if peers is not self._peers:
-            handlers = {
-                "membership": self._take_membership,
-                "agents": self._list_agents,
-                "agent": self._show_agent,
-                "breakers": _none,
-            }
-            endpoint = Endpoint(handlers)
+            endpoint = Endpoint(handlers_of(self))
             await endpoint.open(peers.socket(self._name))
             await self._leave_platform()
             self._peers, self._endpoint = peers, endpoint
             self._gate = ReadyGate(peers, lambda: self._membership)
 
-    async def _take_membership(self, payload: bytes) -> bytes:
-        self._membership = decode(payload)
-        return b""
+    @handles(CellClient.membership)
+    async def _take_membership(self, membership: bytes) -> None:
+        self._membership = decode(membership)
 
     async def _start_agent(self) -> None:
         """Have the agent listed before its first call. A refusal is the first call's, too."""
@@ -282,17 +280,22 @@ class GuardCell:
     async def _send_audit(self, batch: Batch) -> None:
         if self._peers is None:
             raise PlatformUnavailable("no platform has been reached yet")
-        await self._peers.request_with_retry("audit", "append", _encode(batch), timeout_s=5.0)
+        await AuditClient(self._peers, timeout_s=APPEND_WITHIN_S).append(batch)
 
-    async def _list_agents(self, payload: bytes) -> bytes:
-        run = msgspec.msgpack.decode(payload).get("run", "")
+    @handles(CellClient.agents)
+    async def _agents(self, run: str = "", limit: int = 1) -> list[AgentView]:
         agents = [] if self._cell is None or run else self._cell.host.agents.values()
-        return _encode([activation.describe(self._name) for activation in agents])
+        return [activation.describe(self._name) for activation in agents][:limit]
 
-    async def _show_agent(self, payload: bytes) -> bytes:
-        address = msgspec.msgpack.decode(payload)["address"]
+    @handles(CellClient.agent)
+    async def _agent(self, address: str) -> AgentView | None:
         found = None if self._cell is None else self._cell.host.agents.get(address)
-        return _encode(None if found is None else found.describe(self._name))
+        return None if found is None else found.describe(self._name)
+
+    @handles(CellClient.breakers)
+    async def _breakers(self) -> list[BreakerView]:
+        """This cell has none, since the model sees at once that a server fails."""
+        return []
 
     async def leave(self) -> None:
         for task in self._tasks:
@@ -300,8 +303,8 @@ class GuardCell:
         with contextlib.suppress(AIPError, TimeoutError):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await self._feed.flush()
-                if self._peers is not None and self._peers.is_connected(ROOT):
-                    await self._peers.request(ROOT, "part", _encode({"name": self._name}))
+                if self._peers is not None and self._peers.is_connected(OrchestratorClient.process):
+                    await OrchestratorClient(self._peers).part.once(self._name)
         await self._leave_platform()
 
     async def _leave_platform(self) -> None:
@@ -311,22 +314,27 @@ class GuardCell:
             self._peers.close()
 
 
-class _OwnLedger:
+class _OwnLedger(Peers):
     """The ledger of this one connection, in the place of a run's process."""
 
     def __init__(self, name: str, limits: Mapping[str, int]) -> None:
+        super().__init__(Path())
+        self._methods = handlers_of(self)
         self._ledger = RunLedger(name, 1, limits, {})
         self._ledger.begin(f"{name}/calls", 0, {})
 
-    async def request_with_retry(
-        self, name: str, method: str, payload: bytes = b"", timeout_s: float = 0.0
-    ) -> bytes:
-        return _encode(getattr(self._ledger, method)(**msgspec.msgpack.decode(payload)))
+    async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
+        return await self._methods[method](payload)
 
+    @handles(PayerClient.draw)
+    async def _draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
+        return self._ledger.draw(account, holder, spent, wanted, at_least)
 
-async def _none(payload: bytes) -> bytes:
-    """Circuit breakers: this cell has none, since the model sees at once that a server fails."""
-    return _encode([])
+    @handles(PayerClient.settle)
+    async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
+        self._ledger.settle(account, holder, reservation, spent)
 
 
 def _client_program() -> str:

@@ -26,9 +26,8 @@ from .run_state import BY_EXPIRY, Run
 from .run_tasks import Attempt, TaskRun
 
 APPROVALS_MAX = 256  # In one run: no person answers more, and every attempt may have to carry them.
-CALLS_CHARS_MAX = (
-    2 * 2**20
-)  # Of the arguments of all calls that wait at one time: each view of the run has them.
+# Of the arguments of all calls that wait at one time: each view of the run has them.
+CALLS_CHARS_MAX = 2 * 2**20
 ANSWER_BYTES_MAX = 64 * 2**10  # To one question: the journal and every message of the attempt carry it.
 
 

@@ -135,9 +135,8 @@ def as_dot(plan: Plan) -> str:
 
 def _ranks(needs: Edges, weights: Mapping[str, float]) -> dict[str, float]:
     ranks = dict.fromkeys(needs, 0.0)
-    for name in reversed(
-        order(needs)
-    ):  # Until its turn `ranks` has the heaviest rank of those that wait for it.
+    # Until its turn `ranks` has the heaviest rank of those that wait for it.
+    for name in reversed(order(needs)):
         rank = ranks[name] = ranks[name] + weights.get(name, 1.0)
         for need in needs[name]:
             if rank > ranks[need]:

@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ..errors import ErrorRecord
+from ..results import ErrorView
+from ..results.runs import GateView, RunView, TaskView
 from . import graph, vote
 from .plan import Role, TaskSpec, Vote
 from .run import RunMachine
@@ -21,32 +23,30 @@ from .run_tasks import TaskRun, Units, Votes
 DECISIONS_SHOWN_MAX = 20  # The most frequent ones; the others are only counted.
 
 
-def view(machine: RunMachine) -> dict[str, Any]:
+def view(machine: RunMachine) -> RunView:
     """The view of a run: its whole state except payloads."""
     run = machine.run
-    serves = run.plan.serves
     tasks = {task.name: _task(task, machine) for task in run.order}
     for number, until_s in run.sleepers().items():
         tasks[run.order[number].name]["sleeps_until_s"] = until_s
-    return {
-        **_overview(run, tasks),
-        **({"is_waiting": True} if run.is_waiting else {}),
-        "critical_path": critical_path(run),
-        "efficiency": efficiency(run),
-        **({"serves": [f"{run.plan.name}.{one}" for one in serves]} if serves else {}),
-        "stale_reports": machine.stale_reports,
-    }
+    shown = _overview(run, tasks)
+    if run.is_waiting:
+        shown["is_waiting"] = True
+    shown |= {"critical_path": critical_path(run), "efficiency": efficiency(run)}
+    if run.plan.serves:
+        shown["serves"] = [f"{run.plan.name}.{one}" for one in run.plan.serves]
+    return {**shown, "stale_reports": machine.stale_reports}
 
 
-def short_view(run: Run) -> dict[str, Any]:
+def short_view(run: Run) -> RunView:
     """The part of the view that a list of runs needs, for a fraction of its cost."""
     tasks = {task.name: {"state": str(task.state), "error": _error(task.error)} for task in run.order}
     return _overview(run, tasks)
 
 
-def _overview(run: Run, tasks: dict[str, Any]) -> dict[str, Any]:
+def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
     root = run.ledger.statement(run.id) if run.id else None
-    return {
+    shown: RunView = {
         "run": run.id,
         "plan": run.plan.name,
         "state": str(run.state),
@@ -59,23 +59,17 @@ def _overview(run: Run, tasks: dict[str, Any]) -> dict[str, Any]:
         "in_flight": len(run.in_flight),
         "tasks": tasks,
         "gates": [_gate(task, run) for task in run.order if task.state is TaskState.WAITING],
-        **_sleep(run),
         "spend": {
             "spent": dict(run.spent),
             "reserved": dict(root.reserved) if root else {},
             "limits": dict(root.limits) if root else {},
         },
     }
-
-
-def _sleep(run: Run) -> dict[str, Any]:
-    """The time and the reason for which a run without attempts in flight waits."""
-    at_s = run.wakes_at_s
-    if at_s is None:
-        return {}
-    first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
-    until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    return {"wakes_at_s": at_s, "reason": f"{run.order[first].name} sleeps until {until}"}
+    if (at_s := run.wakes_at_s) is not None:  # It has no attempts in flight, and waits for this time.
+        first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
+        until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+        shown |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} sleeps until {until}"}
+    return shown
 
 
 def critical_path(run: Run) -> list[dict[str, Any]]:
@@ -97,10 +91,10 @@ def efficiency(run: Run) -> float | None:
     return float(min(max(chain_s, work_s) / makespan_s, 1.0))
 
 
-def _task(task: TaskRun, machine: RunMachine) -> dict[str, Any]:
+def _task(task: TaskRun, machine: RunMachine) -> TaskView:
     units = task.units
     progress = machine.progress.get(task.name) if not task.state.terminal else None
-    shown: dict[str, Any] = {
+    shown: TaskView = {
         "state": str(task.state),
         "generation": task.generation,
         "agent": task.spec.agent,
@@ -120,7 +114,7 @@ def _task(task: TaskRun, machine: RunMachine) -> dict[str, Any]:
     if units is not None and (task.spec.for_each or task.spec.vote):
         shown["items"] = _items(task, units, machine.run)
     if task.spec.vote is not None and task.votes is not None:
-        shown |= _votes(task.spec, task.votes, task.spec.vote)
+        _add_votes(shown, task.spec, task.votes, task.spec.vote)
     if task.gate is not None and task.gate.decision is not None:
         shown["gate"] = {"decision": task.gate.decision, "by": task.gate.by, "note": task.gate.note}
     if progress is not None:
@@ -154,52 +148,42 @@ def _items(task: TaskRun, units: Units, run: Run) -> dict[str, int]:
     return shown
 
 
-def _votes(spec: TaskSpec, votes: Votes, rule: Vote) -> dict[str, Any]:
+def _add_votes(shown: TaskView, spec: TaskSpec, votes: Votes, rule: Vote) -> None:
     """`vote`: the tally. With `for_each` instead `votes`: the number of items for each decision."""
     voters = list(vote.voter_names(rule))
-    if spec.for_each is None:
-        tally = votes.tallies[0]
-        if tally is None:
-            return {}
-        return {"vote": {"decision": tally.decision, "counts": tally.counts, "voters": voters}}
-    shown = votes.decisions.most_common(DECISIONS_SHOWN_MAX)
-    return {
-        "votes": {
-            "decisions": dict(shown),
-            "others": votes.decided - sum(count for _, count in shown),
+    if spec.for_each is not None:
+        common = votes.decisions.most_common(DECISIONS_SHOWN_MAX)
+        shown["votes"] = {
+            "decisions": dict(common),
+            "others": votes.decided - sum(count for _, count in common),
             "undecided": votes.undecided,
             "voters": voters,
         }
-    }
+    elif (tally := votes.tallies[0]) is not None:
+        shown["vote"] = {"decision": tally.decision, "counts": tally.counts, "voters": voters}
 
 
-def _gate(task: TaskRun, run: Run) -> dict[str, Any]:
+def _gate(task: TaskRun, run: Run) -> GateView:
     assert task.gate is not None
     assert task.spec.gate is not None
-    schema = task.spec.gate.schema
-    return {
+    shown: GateView = {
         "task": task.name,
         "question": task.gate.question,
         "approvers": list(task.spec.gate.approvers),
         "expires_at_s": task.gate.expires_at_s,
         "default": task.spec.gate.default,
-        **({} if schema is None else {"schema": schema}),  # The question of an agent, which gets the answer.
-        **_approval(task, run),
     }
-
-
-def _approval(gate: TaskRun, run: Run) -> dict[str, Any]:
-    """Of a gate that asks for an approval: the task that waits, and the call where a capability demands it itself."""
-    asked = run.asked_by(gate.name)
-    if asked is None or asked.schema is not None or gate.adder is None:
-        return {}
-    shown: dict[str, Any] = {"for_task": gate.adder.name, "goes_on": asked.goes_on}
-    if asked.agent:
-        shown |= {"agent": asked.agent, "capability": asked.capability, "arguments": asked.arguments}
+    if task.spec.gate.schema is not None:  # The question of an agent, which gets the answer.
+        shown["schema"] = task.spec.gate.schema
+    asked = run.asked_by(task.name)
+    if asked is not None and asked.schema is None and task.adder is not None:  # An approval.
+        shown |= {"for_task": task.adder.name, "goes_on": asked.goes_on}
+        if asked.agent:  # A capability demands it itself.
+            shown |= {"agent": asked.agent, "capability": asked.capability, "arguments": asked.arguments}
     return shown
 
 
-def _error(error: ErrorRecord | None) -> dict[str, Any] | None:
+def _error(error: ErrorRecord | None) -> ErrorView | None:
     if error is None:
         return None
     return {

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import AIPError, NotFound
+from ..results.runs import RunEvent, RunView, TaskDetail
 from ..runtime import codec
 from ..runtime.journal import open_copy
 from ..settings import DEFAULT_LIMITS
@@ -27,13 +28,13 @@ from .task_detail import TaskValues, task_detail, task_of, task_values
 PLANS_MAX = 4  # Kept for who looks at one run again and again. One of 20,000 tasks takes tens of megabytes.
 
 
-def journaled_events(folder: Path, after: int = 0) -> Iterator[dict[str, Any]]:
+def journaled_events(folder: Path, after: int = 0) -> Iterator[RunEvent]:
     """All events of a run as JSON values, with their index in the journal."""
     for index, event in ev.recorded(open_copy(folder / "journal", ev.FORM), after):
         yield {"index": index, **ev.to_json(event)}
 
 
-def journaled_view(folder: Path, artifacts: Path) -> dict[str, Any] | None:
+def journaled_view(folder: Path, artifacts: Path) -> RunView | None:
     """The view of the run in this folder, with its outputs if it has succeeded; None before it was accepted."""
     machine = _machine(folder, artifacts)
     if machine is None:
@@ -57,7 +58,7 @@ def journaled_drawing(folder: Path, artifacts: Path) -> dict[str, Any]:
     return {"boxes": [], "lines": [], "tasks": 0} if machine is None else drawing(machine.run)
 
 
-def journaled_task(folder: Path, artifacts: Path, task: str, unit: int | None = None) -> dict[str, Any]:
+def journaled_task(folder: Path, artifacts: Path, task: str, unit: int | None = None) -> TaskDetail:
     """One task of the run in detail. Raises `NotFound`."""
     events = _events(folder)
     machine = _replayed(folder, artifacts, events)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..errors import AIPError, ErrorRecord, NotFound
+from ..results.runs import AttemptView, TaskDetail
 from ..runtime import codec
 from ..settings import DEFAULT_LIMITS
 from . import run_events as ev
@@ -36,9 +37,9 @@ class TaskValues:
     output: Any = None
 
 
-def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[Json]:
+def attempts(run: Run, events: Iterable[ev.AnyEvent], name: str) -> list[AttemptView]:
     """The attempts of the task since it last began, by their events."""
-    found: dict[int, Json] = {}
+    found: dict[int, AttemptView] = {}
     for event in events:
         if isinstance(event, ev.TaskReady | ev.MapExpanded) and event.task == name:
             found.clear()
@@ -77,7 +78,7 @@ def _short_error(error: ErrorRecord) -> Json:
 
 def task_detail(
     machine: RunMachine, events: Iterable[ev.AnyEvent], load: Load, name: str, unit: int | None = None
-) -> Json:
+) -> TaskDetail:
     """The task's attempts, and the values of one unit: by default of the first that failed. Raises `NotFound`."""
     task = task_of(machine.run, name)
     made = attempts(machine.run, events, name)
@@ -113,9 +114,8 @@ def task_values(run: Run, load: Load, task: TaskRun, unit: int) -> TaskValues:
     if task.spec.gate is not None:
         values.input = task.gate and {"question": task.gate.question}
     elif units is not None and units.count and (units.attempts[unit] or unit in units.delays):
-        number = (
-            units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
-        )  # A wait gives the number back.
+        # A wait gives the number back.
+        number = units.attempts[unit] + ((task.number, unit) in run.repeats) or 1
         values.input = _value(lambda: task.spec.arguments.evaluate(scopes.unit(task, unit, number)))
     if task.spec.for_each is None:
         values.output = _value(lambda: scopes.output(task))

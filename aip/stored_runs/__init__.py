@@ -17,13 +17,16 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import msgspec
 
 from ..at_rest import read_file
 from ..errors import InvalidPayload, NotFound
 from ..settings import Home
+
+if TYPE_CHECKING:
+    from ..results.runs import LogLine, RunEvent, RunRow, RunView
 
 SPEC_FILE = "spec.msgpack"  # Of a run (`aip.actors.records.run_spec`).
 VIEW_FILE = "view.json"
@@ -34,8 +37,6 @@ ERROR_CHARS_MAX = 300  # Of the line that a list shows.
 
 # All files are returned at once. A result has at most 8 MiB, but a run has many.
 FILES_CHARS_MAX = 64 * 2**20
-
-Json = dict[str, Any]
 
 
 class LogPlace(NamedTuple):
@@ -70,11 +71,11 @@ class ShortView(msgspec.Struct):
     finished_at_s: float | None = None
     tasks: dict[str, _Task] = {}
     error: _Error | None = None
-    gates: list[Json] = []
+    gates: list[Any] = []
     spend: _Spend = _Spend()
     moved_by: str = ""
 
-    def row(self, run: str) -> Json:
+    def row(self, run: str, project: str | None) -> RunRow:
         states = Counter(task.state for task in self.tasks.values())
         return {
             "run": run,
@@ -92,6 +93,7 @@ class ShortView(msgspec.Struct):
             "usd_micro_max": self.spend.limits.get(USD),
             "gates": self.gates,
             "out_of_budget": self.state == "paused" and self.moved_by == "budget",
+            "project": project,
         }
 
     def _first_line(self) -> str:
@@ -115,14 +117,14 @@ def unknown_run(run: str) -> NotFound:
     return NotFound(f"there is no run {run!r}", hint="see `aip run list`")
 
 
-def stored_events(home: Home, run: str, after: int = 0) -> Iterator[Json]:
+def stored_events(home: Home, run: str, after: int = 0) -> Iterator[RunEvent]:
     """All events of a run as JSON values, with their index in the journal."""
     from ..orchestration.stored_journal import journaled_events
 
     yield from journaled_events(_folder(home, run), after)
 
 
-def stored_run(home: Home, run: str) -> Json:
+def stored_run(home: Home, run: str) -> RunView:
     """The view of a run: the stored one of an ended run, otherwise computed from the journal."""
     if (last := last_view(home, run)) is not None:
         return last
@@ -147,10 +149,10 @@ def stored_run(home: Home, run: str) -> Json:
     return {**view, "version": -1}
 
 
-def last_view(home: Home, run: str) -> Json | None:
+def last_view(home: Home, run: str) -> RunView | None:
     """The view that the run's process left when it ended, because the run had ended or waits for a person; else None."""
     try:
-        shown: Json = json.loads(read_file(_folder(home, run) / VIEW_FILE))
+        shown: RunView = json.loads(read_file(_folder(home, run) / VIEW_FILE))
     except FileNotFoundError:
         return None
     return shown
@@ -200,7 +202,7 @@ def _open_logs(folder: Path) -> list[BinaryIO]:
     return found
 
 
-def log_lines(home: Home, run: str, after: LogPlace | None = None) -> Iterator[tuple[LogPlace, Json]]:
+def log_lines(home: Home, run: str, after: LogPlace | None = None) -> Iterator[tuple[LogPlace, LogLine]]:
     """Whole lines of a run's log, each with its place, behind which a later call goes on."""
     from ..at_rest.lines import line_opener  # Few commands read logs.
 
@@ -220,19 +222,18 @@ def log_lines(home: Home, run: str, after: LogPlace | None = None) -> Iterator[t
                 yield LogPlace(number, offset), json.loads(opened(line))
 
 
-def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[Json]:
+def stored_logs(home: Home, run: str, task: str | None = None) -> Iterator[LogLine]:
     for _, line in log_lines(home, run):
         if task is None or line["task"] == task:
             yield line
 
 
-def last_logs(home: Home, run: str, task: str | None, most: int) -> list[Json]:
+def last_logs(home: Home, run: str, task: str | None, most: int) -> list[LogLine]:
     """The last lines of a run's log, or of one task. Only these are decoded: a log may have 64 MiB."""
     from ..at_rest.lines import line_opener
 
-    wanted = (
-        b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
-    )  # In a text, quotation marks are escaped.
+    # In a text, quotation marks are escaped.
+    wanted = b'"task": ' + json.dumps(task, ensure_ascii=False).encode() if task else b""
     folder = _folder(home, run)
     with ExitStack() as stack:
         files = [stack.enter_context(file) for file in _open_logs(folder)]

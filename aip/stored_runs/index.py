@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -21,14 +21,14 @@ from ..errors import AIPError, Corrupt
 from ..settings import Home
 from . import SPEC_FILE, VIEW_FILE, ShortView, decode_short, stored_run
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from ..results.runs import RunRow, RunView
 
 INDEX_FILE = "runs.index"
 FORMAT = 1  # Changes with the keys of a row.
 RECENT_MAX = 20_000  # Rows of pages and of open runs that stay in memory, with about a kilobyte each.
-KEPT_EVERY = (
-    100  # New entries until the file is written again: reading so many views takes some milliseconds.
-)
+# New entries until the file is written again: reading so many views takes some milliseconds.
+KEPT_EVERY = 100
 
 
 class RunFilter(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class RunFilter(msgspec.Struct, frozen=True):
 class _Entry(msgspec.Struct, array_like=True):
     mtime_ns: int
     size_bytes: int
-    row: Json
+    row: Any  # A `RunRow`. Its keys follow from `FORMAT`, and are not checked.
 
 
 class _File(msgspec.Struct, array_like=True):
@@ -85,8 +85,8 @@ class RunIndex:
     def rows(
         self,
         only: Callable[[str], bool] = lambda run: True,
-        live: Callable[[str], Json | None] = lambda run: None,
-    ) -> list[Json]:
+        live: Callable[[str], RunView | None] = lambda run: None,
+    ) -> list[RunRow]:
         """Short views of all runs, newest first. An unreadable run is listed with the reason.
 
         `live` gives the view of a run that has a process, and None for all others. A row has the run's `project`: "" for the
@@ -108,8 +108,8 @@ class RunIndex:
         return rows
 
     def rows_of(
-        self, names: Sequence[str], live: Callable[[str], Json | None] = lambda run: None
-    ) -> list[Json]:
+        self, names: Sequence[str], live: Callable[[str], RunView | None] = lambda run: None
+    ) -> list[RunRow]:
         """The rows of some runs, without the file of the index. Those that were removed meanwhile are left out."""
         if len(self._recent) > RECENT_MAX:
             self._recent = {}
@@ -117,19 +117,20 @@ class RunIndex:
         there = (run for run in names if os.path.lexists(f"{runs}/{run}"))
         return [self._row(self._recent, runs, run, live(run)) for run in there]
 
-    def _row(self, entries: dict[str, _Entry], runs: str, run: str, live: Json | None) -> Json:
+    def _row(self, entries: dict[str, _Entry], runs: str, run: str, live: RunView | None) -> RunRow:
         if live is not None:
-            return {**msgspec.convert(live, ShortView).row(run), "project": project_of_run(self._home, run)}
+            return msgspec.convert(live, ShortView).row(run, project_of_run(self._home, run))
         try:
             found = os.stat(f"{runs}/{run}/{VIEW_FILE}")  # A `Path` takes five times as long.
         except OSError:  # It has no last view, or is no run.
-            return {**self._short(run).row(run), "project": project_of_run(self._home, run)}
+            return self._short(run).row(run, project_of_run(self._home, run))
         known = entries.get(run)
         if known is None or (known.mtime_ns, known.size_bytes) != (found.st_mtime_ns, found.st_size):
-            row = {**self._short(run).row(run), "project": project_of_run(self._home, run)}
+            row = self._short(run).row(run, project_of_run(self._home, run))
             known = entries[run] = _Entry(found.st_mtime_ns, found.st_size, row)
             self._new += entries is self._entries
-        return known.row
+        kept: RunRow = known.row
+        return kept
 
     def _short(self, run: str) -> ShortView:
         try:

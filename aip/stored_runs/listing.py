@@ -11,23 +11,22 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from ..ids import LAST, RUN, run_named
 from ..orchestration.run_lifecycle import ENDED
 
 if TYPE_CHECKING:
+    from ..results.runs import RunRow
     from ..settings import Home
     from .catalog import RunCatalog
     from .index import RunFilter
-
-Json = dict[str, Any]
 
 NAMED_MAX = 10_000  # Runs that an error counts for the beginning of an id.
 
 
 class ListsRuns(Protocol):
-    def runs(self) -> list[Json]: ...
+    def runs(self) -> list[RunRow]: ...
 
 
 class RunList:
@@ -38,9 +37,9 @@ class RunList:
 
     def __init__(
         self,
-        every: Callable[[], list[Json]],
+        every: Callable[[], list[RunRow]],
         home: Home | None = None,
-        some: Callable[[list[str]], list[Json]] = lambda runs: [],
+        some: Callable[[list[str]], list[RunRow]] = lambda runs: [],
     ) -> None:
         self._every = every
         self._home = home
@@ -56,13 +55,13 @@ class RunList:
         with reading(self._home) as catalog:
             yield catalog
 
-    def _all(self, project: str | None) -> list[Json]:
+    def _all(self, project: str | None) -> list[RunRow]:
         rows = (row for row in self._every() if project is None or row["project"] == project)
         return sorted(rows, key=_id, reverse=True)
 
     def page(
         self, wanted: RunFilter, limit: int, before: str = "", project: str | None = None
-    ) -> tuple[list[Json], int]:
+    ) -> tuple[list[RunRow], int]:
         """The newest runs that fit and whose ids sort `before`, and the number of all that fit."""
         states = (
             [] if wanted.waits else [str(one) for one in ENDED if not wanted.states or one in wanted.states]
@@ -78,7 +77,7 @@ class RunList:
         page = [row for row in (*rows, *self._some(ended)) if not before or row["run"] < before]
         return sorted(page, key=_id, reverse=True)[:limit], len(rows) + count
 
-    def unfinished(self, project: str | None = None) -> list[Json]:
+    def unfinished(self, project: str | None = None) -> list[RunRow]:
         """The runs that have not ended, newest first."""
         with self._catalog() as catalog:
             opened = None if catalog is None else catalog.open_runs(project)
@@ -94,7 +93,7 @@ class RunList:
         ended = Counter({state: runs for state, (runs, _) in totals.items()})
         return dict(Counter(row["state"] for row in rows) + ended)
 
-    def beginning_with(self, beginning: str, limit: int) -> list[Json]:
+    def beginning_with(self, beginning: str, limit: int) -> list[RunRow]:
         """The newest runs whose ids begin so."""
         with self._catalog() as catalog:
             if catalog is not None:
@@ -141,5 +140,5 @@ def _ended(
     return catalog.ended_runs(project, states, before, limit), count
 
 
-def _id(row: Json) -> str:
-    return str(row["run"])
+def _id(row: RunRow) -> str:
+    return row["run"]

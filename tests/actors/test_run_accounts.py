@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from aip.actors.base.process import rpc
 from aip.actors.clients.ledger import LedgerClient
+from aip.actors.ipc.request import handlers_of
 from aip.actors.runs.accounts import RunAccounts
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound
 from aip.orchestration import run_events as ev
@@ -82,7 +82,7 @@ class Run:
 
     async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float = 0) -> bytes:
         self.requests += 1
-        return await rpc(getattr(self.accounts, method))(payload)
+        return await handlers_of(self.accounts)[method](payload)
 
     async def call(self, held: int, spent: int) -> None:
         await self.cell.hold(ACCOUNT, tokens(held))

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 import aip
-from aip.actors.clients.run import ask_run
+from aip.actors.clients.run import RunClient
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter
 from aip.actors.runs.people import RunPeople
@@ -129,19 +129,23 @@ class Processes:
         self.asked.append(f"{name}.{method}")
         if name == "orchestrator" and self._ended:
             raise NotFound("run has ended")
-        if name != "orchestrator" and "orchestrator.bring_back" not in self.asked:
+        if name == "orchestrator":
+            return b""
+        if "orchestrator.bring_back" not in self.asked:
             raise PlatformUnavailable(f"{name} did not answer")
-        return b"answer"
+        return msgspec.msgpack.encode({"helper": []})
 
 
 async def test_who_needs_a_run_that_rests_has_the_root_bring_it_back() -> None:
     processes = Processes()
-    assert await ask_run(processes, RUN, "draw") == b"answer"
-    assert await ask_run(processes, RUN, "draw") == b"answer"
-    first = [f"run-{RUN}.draw", "orchestrator.bring_back", f"run-{RUN}.draw"]
-    assert processes.asked == [*first, f"run-{RUN}.draw"]
+    assert await RunClient(processes, RUN, brings_back=True).addresses() == {"helper": []}
+    assert await RunClient(processes, RUN, brings_back=True).addresses() == {"helper": []}
+    first = [f"run-{RUN}.addresses", "orchestrator.bring_back", f"run-{RUN}.addresses"]
+    assert processes.asked == [*first, f"run-{RUN}.addresses"]
     with pytest.raises(NotFound):
-        await ask_run(Processes(ended=True), RUN, "draw")
+        await RunClient(Processes(ended=True), RUN, brings_back=True).addresses()
+    with pytest.raises(PlatformUnavailable):
+        await RunClient(Processes(), RUN).addresses()
 
 
 class Clerk(aip.Agent):
