@@ -2,19 +2,15 @@
 
 The cell of the *sender* has one breaker for each (recipient type, capability). `CircuitBreaker` counts the answers in a sliding
 window and decides whether the next call may be made; `Breakers` holds those of one cell; `BreakerCheck` is their permit of the
-guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests).
+guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events and its states
+for operators.
 
     state          lets through            may become         when
     CLOSED         all                     OPEN               a rate reaches its threshold
-    OPEN           none                    HALF_OPEN          its time is up: at the next call, or by itself
+    OPEN           none                    HALF_OPEN          its time is up: at the next call
     HALF_OPEN      `half_open_calls`       CLOSED, OPEN       the probes have been answered, or `half_open_max_s` ends
-    DISABLED       all, counts nothing     any                by an operator only
-    FORCED_OPEN    none, counts nothing    any                by an operator only
-    METRICS_ONLY   all, never opens        all but OPEN,      by an operator only
-                                           HALF_OPEN
 
-`TRANSITIONS` is the full table; any other transition is a `UsageError`. Every state but OPEN starts a new window. OPEN keeps the
-window that opened it, so that people can see why.
+Every state but OPEN starts a new window. OPEN keeps the window that opened it, so that people can see why.
 
 Guarantees. `try_acquire` and `record` take constant time and allocate nothing while CLOSED. At most `half_open_calls` probes are
 in flight; a permit becomes free if its call was not made (`give_back`) or if its error says nothing about the recipient
@@ -22,16 +18,14 @@ in flight; a permit becomes free if its call was not made (`give_back`) or if it
 straggler: it is no evidence of recovery, so it neither counts nor frees a permit. (In resilience4j it counts: one old failure can
 open the circuit again, and one old ignored call allows one probe too many.)
 
-Not guaranteed. Breakers of different cells share nothing. A breaker notices that time has passed only when it is called: to see
-`automatic_half_open` without a call, call `advance(now)` at `due_at`. `duration_s` must count from the moment when the permit was
-taken. An exception of a listener goes to the caller, at a moment when the breaker is consistent. Nothing is locked: one event
-loop owns a breaker.
+Not guaranteed. Breakers of different cells share nothing. A breaker notices that time has passed only when it is called.
+`duration_s` must count from the moment when the permit was taken. Nothing is locked: one event loop owns a breaker.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random
@@ -45,12 +39,10 @@ WINDOW_CALLS_MAX = 10_000  # One byte for each call; a larger window would react
 WINDOW_S_MAX = 3_600  # Four numbers for each second, which the first call after a long silence has to clear.
 
 GROWTH_MAX = 10.0
-HISTORY_MAX = 32  # State changes that one breaker keeps for people to read.
 STRAGGLER_SLACK_S = 0.001  # `now - duration_s` is the start of a call up to rounding errors.
 
 
 BREAKERS_MAX = 4_096  # (type, capability) pairs in one cell; about 1 KB each.
-ORDERS_MAX = 1_024  # Operators' orders in one cell; they outlive the breakers that they concern.
 EVICT_SCAN_MAX = 16  # How many circuits an eviction looks at to find a closed one.
 CALL = 0  # `Envelope.kind` of a call, the only kind whose answer can be counted.
 
@@ -63,51 +55,10 @@ class BreakerState(StrEnum):
     CLOSED = "closed"
     OPEN = "open"
     HALF_OPEN = "half_open"
-    DISABLED = "disabled"
-    FORCED_OPEN = "forced_open"
-    METRICS_ONLY = "metrics_only"
 
 
 _S = BreakerState
 _CLOSED = _S.CLOSED
-TRANSITIONS: dict[BreakerState, frozenset[BreakerState]] = {
-    _S.CLOSED: frozenset(_S) - {_S.HALF_OPEN},
-    _S.OPEN: frozenset(_S),
-    _S.HALF_OPEN: frozenset(_S),
-    _S.DISABLED: frozenset(_S),
-    _S.FORCED_OPEN: frozenset(_S),
-    _S.METRICS_ONLY: frozenset({_S.METRICS_ONLY, _S.CLOSED, _S.DISABLED, _S.FORCED_OPEN}),
-}
-ORDERS = frozenset({_S.DISABLED, _S.FORCED_OPEN, _S.METRICS_ONLY})  # States that only an operator can set.
-_SILENT = frozenset({_S.DISABLED, _S.FORCED_OPEN})  # States that report only their own beginning and end.
-
-
-class EventKind(StrEnum):
-    STATE = "state"
-    RESET = "reset"
-    FAILURE_RATE = "failure_rate_exceeded"
-    SLOW_RATE = "slow_rate_exceeded"
-    ERROR = "error"
-    SLOW = "slow"
-    IGNORED = "ignored_error"
-    NOT_PERMITTED = "not_permitted"
-
-
-_LASTING = frozenset({EventKind.STATE, EventKind.RESET, EventKind.FAILURE_RATE, EventKind.SLOW_RATE})
-
-
-@dataclass(frozen=True, slots=True)
-class BreakerEvent:
-    """An event of one circuit. `old` and `new` differ only for `STATE`."""
-
-    kind: EventKind
-    name: str
-    at: float
-    old: BreakerState
-    new: BreakerState
-    duration_s: float = 0.0
-    rate_percent: float = 0.0
-    error: AIPError | None = None
 
 
 class Judgement(StrEnum):
@@ -141,7 +92,6 @@ class BreakerConfig:
     half_open_calls: int = 3
     half_open_max_s: float = 120.0  # Twice the default deadline of a call. 0: no limit.
     half_open_then: BreakerState = _S.OPEN  # or CLOSED
-    automatic_half_open: bool = False
     record: tuple[str, ...] = ("agent.failed", "undelivered")
     ignore: tuple[str, ...] = ("refused", "user", "undelivered.cancelled", "effect", "state")
 
@@ -214,44 +164,32 @@ class CircuitBreaker:
 
     __slots__ = (
         "_config",
-        "_listener",
         "_minimum",
         "_outstanding",
         "_permits",
         "_rng",
-        "_seen",
         "_since",
         "_slow_s",
         "_until",
         "_window",
         "attempts",
-        "history",
         "name",
         "refused",
         "state",
     )
 
-    def __init__(
-        self,
-        name: str,
-        config: BreakerConfig,
-        rng: Random,
-        listener: Callable[[BreakerEvent], None] | None = None,
-    ) -> None:
+    def __init__(self, name: str, config: BreakerConfig, rng: Random) -> None:
         self.name = name
         self.state = _CLOSED
         self.attempts = 0  # How often it has opened since it was last closed.
         self.refused = 0
-        self.history: deque[BreakerEvent] = deque(maxlen=HISTORY_MAX)
         self._config = config
         self._rng = rng
-        self._listener = listener
         self._slow_s = config.slow_s
         self._since = 0.0
         self._until: float | None = None  # When OPEN or HALF_OPEN ends by itself.
         self._permits = 0  # Probes that may still be sent.
         self._outstanding = 0  # Probes that are not answered yet.
-        self._seen: set[EventKind] = set()  # Rates that were reported while METRICS_ONLY.
         self._window = self._fresh_window()
         self._minimum = self._minimum_of(_CLOSED)
 
@@ -262,14 +200,13 @@ class CircuitBreaker:
         if self.state is _CLOSED:
             return True
         self._pass_time(now, asked=True)
-        if self.state is _S.HALF_OPEN:
-            if self._permits:
-                self._permits -= 1
-                self._outstanding += 1
-                return True
-        elif self.state is not _S.OPEN and self.state is not _S.FORCED_OPEN:
+        if self.state is _S.HALF_OPEN and self._permits:
+            self._permits -= 1
+            self._outstanding += 1
             return True
-        self.refuse(now)
+        if self.state is _CLOSED:
+            return True
+        self.refused += 1
         return False
 
     def would_permit(self, now: float) -> bool:
@@ -279,13 +216,7 @@ class CircuitBreaker:
         due = self._until is not None and now >= self._until
         if self.state is _S.HALF_OPEN:
             return self._config.half_open_then is _CLOSED if due else self._permits > 0
-        return due if self.state is _S.OPEN else self.state is not _S.FORCED_OPEN
-
-    def refuse(self, now: float) -> None:
-        """Count a call that was refused, by `try_acquire` or after `would_permit`."""
-        self.refused += 1
-        if self._listener:
-            self._emit(EventKind.NOT_PERMITTED, now)
+        return due
 
     # After it
 
@@ -295,52 +226,31 @@ class CircuitBreaker:
             self._outstanding -= 1
             self._permits += 1
 
-    def record(self, now: float, duration_s: float, ok: bool, error: AIPError | None = None) -> None:
+    def record(self, now: float, duration_s: float, ok: bool) -> None:
         """Count an answer as a success or a failure, and as slow or not."""
         outcome = (0 if ok else FAILED) if duration_s <= self._slow_s else (SLOW if ok else FAILED | SLOW)
         if outcome or self.state is not _CLOSED:
-            self._record_rest(now, duration_s, outcome, error)
+            self._record_rest(now, duration_s, outcome)
             return
         window = self._window
         window.record(now, 0)
         if window.failures or window.slow:
             self._judge_rates(now)
 
-    def ignore(self, now: float, duration_s: float, error: AIPError | None = None) -> None:
+    def ignore(self, now: float, duration_s: float) -> None:
         """Handle an answer that says nothing about the recipient: a probe's permit becomes free."""
         if not self._is_straggler(now, duration_s):
             self.give_back()
-        if self._listener:
-            self._emit(EventKind.IGNORED, now, duration_s=duration_s, error=error)
 
     def settle(self, now: float, duration_s: float, error: AIPError | None) -> None:
         """Record or ignore an answer, as the configured families of errors say."""
         judgement = Judgement.SUCCESS if error is None else self._config.judge(error)
         if judgement is Judgement.IGNORED:
-            self.ignore(now, duration_s, error)
+            self.ignore(now, duration_s)
         else:
-            self.record(now, duration_s, judgement is Judgement.SUCCESS, error)
+            self.record(now, duration_s, judgement is Judgement.SUCCESS)
 
-    # Operators and time
-
-    def to(self, state: BreakerState, now: float, *, open_s: float | None = None) -> None:
-        """Set the state. `open_s`: how long the circuit stays open, if a server has said it."""
-        if state not in TRANSITIONS[self.state]:
-            raise UsageError(
-                f"circuit {self.name} cannot go from {self.state} to {state}",
-                hint=f"from {self.state} it may become {', '.join(sorted(TRANSITIONS[self.state]))}",
-            )
-        self._enter(state, now, open_s)
-
-    def reset(self, now: float) -> None:
-        """Close the circuit from any state, and forget all counts."""
-        self._enter(_CLOSED, now)
-        self._emit(EventKind.RESET, now)
-
-    def advance(self, now: float) -> BreakerState:
-        """Apply the changes that time alone makes. The next call does the same."""
-        self._pass_time(now, asked=self._config.automatic_half_open)
-        return self.state
+    # For people
 
     @property
     def due_at(self) -> float | None:
@@ -367,22 +277,15 @@ class CircuitBreaker:
 
     # Inside
 
-    def _record_rest(self, now: float, duration_s: float, outcome: int, error: AIPError | None) -> None:
+    def _record_rest(self, now: float, duration_s: float, outcome: int) -> None:
         """Record anything but a fast success while CLOSED."""
         self._pass_time(now, asked=False)
         state = self.state
-        if state in _SILENT:
-            return
         if self._is_straggler(now, duration_s):
             return
         if state is _S.HALF_OPEN:
             self._outstanding -= 1
         self._window.record(now, outcome)
-        if self._listener:
-            if outcome & FAILED:
-                self._emit(EventKind.ERROR, now, duration_s=duration_s, error=error)
-            if outcome & SLOW:
-                self._emit(EventKind.SLOW, now, duration_s=duration_s)
         if state is not _S.OPEN:  # A late answer is counted, but the circuit is open already.
             self._judge_rates(now)
 
@@ -397,40 +300,24 @@ class CircuitBreaker:
             return
         failing = 100 * window.failures >= config.failure_percent * window.calls
         slow = 100 * window.slow >= config.slow_percent * window.calls
-        if self.state is not _S.HALF_OPEN:
-            if failing:
-                self._report(EventKind.FAILURE_RATE, now, 100 * window.failures / window.calls)
-            if slow:
-                self._report(EventKind.SLOW_RATE, now, 100 * window.slow / window.calls)
-        if self.state is _S.METRICS_ONLY:
-            return
         if failing or slow:
-            self._enter(_S.OPEN, now)
+            self.enter(_S.OPEN, now)
         elif self.state is _S.HALF_OPEN:
-            self._enter(_CLOSED, now)
-
-    def _report(self, kind: EventKind, now: float, rate_percent: float) -> None:
-        """Report a rate once while METRICS_ONLY. In other states the circuit opens with the first report."""
-        if kind not in self._seen:
-            if self.state is _S.METRICS_ONLY:
-                self._seen.add(kind)
-            self._emit(kind, now, rate_percent=rate_percent)
+            self.enter(_CLOSED, now)
 
     def _pass_time(self, now: float, *, asked: bool) -> None:
         if self._until is None or now < self._until:
             return
         if self.state is _S.HALF_OPEN:
-            self._enter(self._config.half_open_then, now)
+            self.enter(self._config.half_open_then, now)
         elif asked:
-            self._enter(_S.HALF_OPEN, now)
+            self.enter(_S.HALF_OPEN, now)
 
-    def _enter(self, state: BreakerState, now: float, open_s: float | None = None) -> None:
-        old, config = self.state, self._config
+    def enter(self, state: BreakerState, now: float) -> None:
+        config = self._config
         if state is _S.OPEN:
-            if open_s is None:
-                self.attempts += 1
-                open_s = config.open_time_s(self.attempts, self._rng)
-            self._until = now + open_s
+            self.attempts += 1
+            self._until = now + config.open_time_s(self.attempts, self._rng)
         elif state is _S.HALF_OPEN:
             self._until = now + config.half_open_max_s if config.half_open_max_s else None
             self._window = CountWindow(config.half_open_calls)
@@ -438,14 +325,11 @@ class CircuitBreaker:
         else:
             self._until = None
             self._window = self._fresh_window()
-            self.attempts = self.attempts + 1 if state is _S.FORCED_OPEN else 0
+            self.attempts = 0
         if state is not _S.OPEN:
             self.refused = 0
             self._minimum = self._minimum_of(state)
-            self._seen.clear()
         self.state, self._since = state, now
-        if old is not state:
-            self._emit(EventKind.STATE, now, old=old)
 
     def _fresh_window(self) -> Window:
         config = self._config
@@ -457,26 +341,6 @@ class CircuitBreaker:
         if state is _S.HALF_OPEN:
             return min(config.calls_min, config.half_open_calls)
         return config.calls_min if config.window_s else min(config.calls_min, config.window_calls)
-
-    def _emit(
-        self,
-        kind: EventKind,
-        now: float,
-        *,
-        old: BreakerState | None = None,
-        duration_s: float = 0.0,
-        rate_percent: float = 0.0,
-        error: AIPError | None = None,
-    ) -> None:
-        if kind not in _LASTING and self.state in _SILENT:
-            return
-        event = BreakerEvent(
-            kind, self.name, now, old or self.state, self.state, duration_s, rate_percent, error
-        )
-        if kind in _LASTING:
-            self.history.append(event)
-        if self._listener:
-            self._listener(event)
 
 
 class Window(Protocol):
@@ -582,25 +446,15 @@ Key = tuple[str, str]  # (recipient type, capability)
 class Breakers:
     """The circuits of one cell by (recipient type, capability), at most `limit`.
 
-    The least recently used ones are evicted, closed ones first. Orders of operators are stored separately and applied again when
-    a circuit is created again, so eviction never lifts an order.
+    The least recently used ones are evicted, closed ones first.
     """
 
-    def __init__(
-        self,
-        config: BreakerConfig,
-        rng: Random,
-        *,
-        limit: int = BREAKERS_MAX,
-        listener: Callable[[BreakerEvent], None] | None = None,
-    ) -> None:
+    def __init__(self, config: BreakerConfig, rng: Random, *, limit: int = BREAKERS_MAX) -> None:
         within("limit", limit, 1, BREAKERS_MAX)
         self._config = config
         self._rng = rng
         self._limit = limit
-        self._listener = listener
         self._breakers: OrderedDict[Key, CircuitBreaker] = OrderedDict()
-        self._orders: dict[Key, BreakerState] = {}
 
     def __len__(self) -> int:
         return len(self._breakers)
@@ -611,52 +465,20 @@ class Breakers:
     def find(self, key: Key) -> CircuitBreaker | None:
         return self._breakers.get(key)
 
-    def of(self, key: Key, now: float) -> CircuitBreaker:
+    def of(self, key: Key) -> CircuitBreaker:
         """The circuit of `key`, created if there is none. It becomes the most recently used one."""
         breaker = self._breakers.get(key)
         if breaker is None:
-            return self._make(key, now)
+            if len(self._breakers) >= self._limit:
+                self._evict()
+            breaker = self._breakers[key] = CircuitBreaker("/".join(key), self._config, self._rng)
         self._breakers.move_to_end(key)
-        return breaker
-
-    def order(self, key: Key, state: BreakerState | None, now: float) -> CircuitBreaker:
-        """Set the state of a circuit by an operator's order. None lifts the order and closes the circuit."""
-        if state is None:
-            self._orders.pop(key, None)
-            breaker = self.of(key, now)
-            breaker.reset(now)
-            return breaker
-        if state not in ORDERS:
-            raise UsageError(
-                f"a circuit cannot be set to {state}", hint=f"choose one of {', '.join(sorted(ORDERS))}"
-            )
-        if key not in self._orders and len(self._orders) >= ORDERS_MAX:
-            raise UsageError(
-                f"{ORDERS_MAX} circuits are under orders, the limit", hint="revoke an order first"
-            )
-        breaker = self.of(key, now)
-        breaker.to(state, now)
-        self._orders[key] = state
-        return breaker
-
-    def advance(self, now: float) -> None:
-        for breaker in self._breakers.values():
-            breaker.advance(now)
-
-    def _make(self, key: Key, now: float) -> CircuitBreaker:
-        if len(self._breakers) >= self._limit:
-            self._evict()
-        breaker = CircuitBreaker("/".join(key), self._config, self._rng, self._listener)
-        self._breakers[key] = breaker
-        ordered = self._orders.get(key)
-        if ordered is not None:
-            breaker.to(ordered, now)
         return breaker
 
     def _evict(self) -> None:
         oldest = next(iter(self._breakers))
         for _, (key, breaker) in zip(range(EVICT_SCAN_MAX), self._breakers.items(), strict=False):
-            if breaker.state is BreakerState.CLOSED or key in self._orders:
+            if breaker.state is BreakerState.CLOSED:
                 oldest = key
                 break
         del self._breakers[oldest]
@@ -687,13 +509,13 @@ class BreakerCheck:
         breaker = self.breakers.find((type_of(envelope.recipient), envelope.capability))
         if breaker is None or breaker.state is _CLOSED or breaker.would_permit(now):
             return None
-        breaker.refuse(now)  # A count for people; no decision depends on it.
+        breaker.refused += 1  # A count for people; no decision depends on it.
         return refusal(breaker, now)
 
     def take(self, envelope: Routed, now: float) -> AIPError | None:
         if envelope.kind != CALL:
             return None
-        breaker = self.breakers.of((type_of(envelope.recipient), envelope.capability), now)
+        breaker = self.breakers.of((type_of(envelope.recipient), envelope.capability))
         return None if breaker.state is _CLOSED or breaker.try_acquire(now) else refusal(breaker, now)
 
     def give_back(self, envelope: Routed, now: float) -> None:
@@ -705,18 +527,11 @@ class BreakerCheck:
     def settle(self, envelope: Routed, now: float, duration_s: float, error: AIPError | None) -> None:
         if envelope.kind == CALL:
             key = (type_of(envelope.recipient), envelope.capability)
-            (self.breakers.find(key) or self.breakers.of(key, now)).settle(now, duration_s, error)
+            (self.breakers.find(key) or self.breakers.of(key)).settle(now, duration_s, error)
 
 
 def refusal(breaker: CircuitBreaker, now: float) -> CircuitOpen:
     """Why this circuit refuses calls, and when to try again."""
-    if breaker.state is BreakerState.FORCED_OPEN:
-        return CircuitOpen(
-            f"circuit {breaker.name} is forced open",
-            hint="an operator has stopped these calls, and has to revoke the order",
-            circuit=breaker.name,
-            state=str(breaker.state),
-        )
     wait_s = round(max(0.0, (breaker.due_at or now) - now), 3) if breaker.state is BreakerState.OPEN else None
     return CircuitOpen(
         f"circuit {breaker.name} is {breaker.state}",

@@ -20,7 +20,7 @@ For every account and unit, after every operation (`check` verifies it):
 Guarantees. `reserve` and `draw` look at the whole path before they change anything: they grant all or nothing, and never more
 than a limit allows. What was really spent is always charged in full. An account above its limit in one unit grants nothing below
 it, in any unit, until the limit is raised. Reports name the total spent so far, so a repeated or late one changes nothing. The
-same operations give the same ledger; `to_state` and `from_state` convert it to plain data for a journal and back.
+same operations give the same ledger; `to_state` converts it to plain data, to compare two.
 
 Not guaranteed. The ledger does not notice that a holder is gone: its owner calls `lost`. Reserved and unused budget is missing
 elsewhere, so beyond what it needs at once no draw gets more than a quarter of what is left, and leases shrink as the budget runs
@@ -365,7 +365,7 @@ class Ledger:
     # State
 
     def to_state(self) -> dict[str, Any]:
-        """Plain data for `from_state`, without sums."""
+        """Plain data, without sums."""
         return {
             "version": STATE_VERSION,
             "number": self._number,
@@ -378,34 +378,6 @@ class Ledger:
                 for id, hold in self._holds.items()
             ],
         }
-
-    @classmethod
-    def from_state(cls, state: Mapping[str, Any]) -> Ledger:
-        """The ledger, with its sums computed again. Raises `Corrupt` if its invariants do not hold."""
-        if state.get("version") != STATE_VERSION:
-            raise Corrupt(f"the ledger has version {state.get('version')!r}, not {STATE_VERSION}")
-        ledger = cls()
-        try:
-            for name, limits, own, overrun in state["accounts"]:
-                ledger.open(name, limits)
-                ledger._admit(own)
-                ledger._admit(overrun)
-                ledger._accounts[name].overrun = dict(overrun)
-                ledger._accounts[name].own = dict(own)
-                for _, node in ledger._path(name):
-                    add(node.spent, own)
-            for id, account, holder, granted, spent in state["reservations"]:
-                ledger._admit(granted)
-                ledger._admit(spent)
-                hold = _Hold(account, holder, dict(granted), dict(spent))
-                ledger._add_hold(id, hold)
-                for _, node in ledger._path(account):
-                    add(node.reserved, {unit: hold.outstanding(unit) for unit in granted})
-            ledger._number = int(state["number"])
-        except (AttributeError, KeyError, TypeError, ValueError, NotFound, UsageError) as error:
-            raise Corrupt(f"the ledger cannot be read: {error}") from error
-        ledger.check()
-        return ledger
 
     def check(self) -> None:
         """Verify every invariant. Raises `Corrupt`."""

@@ -70,7 +70,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "The clock of {{ $labels.node }} is {{ $value | humanizeDuration }} off the control node's."}
       - alert: AipCircuitOpen
-        expr: sum(aip_circuits{state=~"open|forced_open"}) > 0
+        expr: sum(aip_circuits{state="open"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations: {summary: "{{ $value }} circuits stay open; what they lead to keeps failing."}

@@ -1,4 +1,4 @@
-"""The cost of breaker, bulkhead and budget for each message: medians of repeated loops, in nanoseconds.
+"""The cost of breaker and budget for each message: medians of repeated loops, in nanoseconds.
 
 The floor of each row is the same number of empty method calls on a slotted object: what Python asks for the
 call alone. The goal of the circuits is the product's: asking and recording together take 1 µs at most.
@@ -15,7 +15,6 @@ from typing import Any
 from aip.errors import BudgetExceeded
 from aip.orchestration.breaker import BreakerCheck, BreakerConfig, Breakers, CircuitBreaker
 from aip.orchestration.budget import BudgetLease, Ledger
-from aip.orchestration.bulkhead import BulkheadCheck
 from aip.runtime.envelope import Envelope, Kind
 
 REPEATS = 15
@@ -53,7 +52,6 @@ def rows() -> list[dict[str, Any]]:
             "closed circuit with failures in its window: ask and record", _failing_circuit(), floor_ns, 1_000
         ),
         _row("breaker as the guard meets it: peek, take, settle", _breaker_check(), floor_ns, None),
-        _row("bulkhead as the guard meets it: peek, take, settle", _bulkhead_check(), floor_ns, None),
         _row("budget lease: spend", _budget_lease(), floor_ns, None),
         _row("ledger, three accounts deep, 200 agents: reserve and settle", _ledger(), floor_ns, None),
     ]
@@ -84,20 +82,6 @@ def _failing_circuit() -> Callable[[], object]:
 
 def _breaker_check() -> Callable[[], object]:
     check = BreakerCheck(Breakers(BreakerConfig(), random.Random(1)))
-
-    def call() -> None:
-        check.peek(ENVELOPE, 5.0)
-        check.take(ENVELOPE, 5.0)
-        check.settle(ENVELOPE, 5.0, 0.01, None)
-
-    return call
-
-
-def _bulkhead_check() -> Callable[[], object]:
-    check = BulkheadCheck()
-    check.take(
-        ENVELOPE, 5.0
-    )  # One call stays in flight, as under load: the bulkhead is not made anew each time.
 
     def call() -> None:
         check.peek(ENVELOPE, 5.0)

@@ -107,8 +107,8 @@ async def test_a_task_or_a_client_that_calls_the_model_gets_the_fallback_too() -
 
 
 async def test_an_open_circuit_sends_the_call_on_without_asking_the_first_model() -> None:
-    breakers = Breakers(BreakerConfig(), random.Random(0))
-    breakers.order(("models.writer", "chat"), BreakerState.FORCED_OPEN, time.time())
+    breakers = Breakers(BreakerConfig(open_s=300.0), random.Random(0))
+    breakers.of(("models.writer", "chat")).enter(BreakerState.OPEN, time.time())
     with scripted(Say("no")) as first, scripted(Say("Hi")) as second:
         async with platform(Asker, *two(first, second), checks=[BreakerCheck(breakers)]) as p:
             answer = await p.call("asker/a", "chat_with")

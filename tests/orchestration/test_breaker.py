@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import random
-from itertools import pairwise
 
 import pytest
 from hypothesis import given
@@ -15,23 +14,14 @@ from hypothesis import strategies as st
 
 from aip.errors import UsageError
 from aip.orchestration.breaker import (
-    HISTORY_MAX,
-    TRANSITIONS,
     BreakerConfig,
-    BreakerEvent,
     BreakerState,
     CircuitBreaker,
     CountWindow,
-    EventKind,
     TimeWindow,
 )
 
 CLOSED, OPEN, HALF_OPEN = BreakerState.CLOSED, BreakerState.OPEN, BreakerState.HALF_OPEN
-DISABLED, FORCED_OPEN, METRICS_ONLY = (
-    BreakerState.DISABLED,
-    BreakerState.FORCED_OPEN,
-    BreakerState.METRICS_ONLY,
-)
 
 FAST_S, SLOW_S = 0.1, 5.0
 
@@ -51,12 +41,11 @@ REFERENCE = BreakerConfig(
 
 
 class Circuit:
-    """A breaker with a clock of its own and everything it reported."""
+    """A breaker with a clock of its own."""
 
     def __init__(self, config: BreakerConfig = REFERENCE, seed: int = 1) -> None:
         self.now = 1_000.0
-        self.events: list[BreakerEvent] = []
-        self.breaker = CircuitBreaker("worker/run", config, random.Random(seed), self.events.append)
+        self.breaker = CircuitBreaker("worker/run", config, random.Random(seed))
 
     def acquire(self) -> bool:
         return self.breaker.try_acquire(self.now)
@@ -77,11 +66,8 @@ class Circuit:
 
     def to(self, *states: BreakerState) -> Circuit:
         for state in states:
-            self.breaker.to(state, self.now)
+            self.breaker.enter(state, self.now)
         return self
-
-    def kinds(self) -> list[EventKind]:
-        return [event.kind for event in self.events]
 
     @property
     def state(self) -> BreakerState:
@@ -137,7 +123,6 @@ def test_the_counts_of_a_circuit_that_opens_can_be_followed_call_by_call_and_sta
         circuit.call(letter)
         assert circuit.counts == counts
     assert circuit.state is OPEN
-    assert circuit.kinds().count(EventKind.FAILURE_RATE) == 1
     assert not circuit.acquire()
     assert circuit.counts == (60.0, 2, 5, 3, 1)
 
@@ -189,18 +174,6 @@ def test_an_open_circuit_refuses_until_its_time_is_up_and_then_half_opens_with_t
     assert circuit.counts == NOTHING_COUNTED
 
 
-def test_a_circuit_can_be_opened_for_a_given_time() -> None:
-    """CircuitBreakerStateMachineTest.shouldTransitionToHalfOpenAfterPassedWaitDuration"""
-    circuit = Circuit()
-    circuit.breaker.to(OPEN, circuit.now, open_s=7200.0)
-    circuit.now += 3600
-    assert not circuit.acquire()
-    circuit.now += 3601
-    assert circuit.acquire()
-    assert circuit.state is HALF_OPEN
-    assert circuit.breaker.attempts == 0  # A time given from outside is no failed attempt of ours.
-
-
 def test_the_open_time_grows_with_every_failed_attempt_and_starts_anew_after_closing() -> None:
     """CircuitBreakerStateMachineTest.shouldTransitionToHalfOpenAfterWaitInterval"""
     circuit = Circuit(
@@ -235,17 +208,6 @@ def test_two_cells_do_not_probe_in_step() -> None:
     config = BreakerConfig(open_jitter=0.2)
     times_s = {round(config.open_time_s(1, random.Random(seed)), 9) for seed in range(20)}
     assert len(times_s) == 20
-
-
-def test_an_automatic_circuit_half_opens_when_its_time_is_up_without_any_call() -> None:
-    """CircuitBreakerAutoTransitionStateMachineTest.testAutoTransition"""
-    circuit = Circuit(BreakerConfig(open_s=2.0, open_jitter=0.0, automatic_half_open=True)).to(OPEN)
-    due_at = circuit.breaker.due_at
-    assert due_at == circuit.now + 2.0
-    assert circuit.breaker.advance(due_at - 0.001) is OPEN
-    assert circuit.breaker.advance(due_at) is HALF_OPEN
-    by_hand = Circuit(BreakerConfig(open_s=2.0, open_jitter=0.0)).to(OPEN)
-    assert by_hand.breaker.advance(due_at + 100.0) is OPEN
 
 
 def test_a_half_open_circuit_hands_out_so_many_probes_and_no_more() -> None:
@@ -305,7 +267,9 @@ def test_a_half_open_circuit_whose_probes_never_answer_moves_on(then: BreakerSta
 def test_without_a_maximum_a_half_open_circuit_waits_for_its_probes_for_ever() -> None:
     """CircuitBreakerConfig: a maxWaitDurationInHalfOpenState of 0 means no end"""
     circuit = Circuit(BreakerConfig(half_open_max_s=0.0)).to(OPEN, HALF_OPEN)
-    assert circuit.breaker.advance(circuit.now + 1e9) is HALF_OPEN
+    circuit.now += 1e9
+    assert circuit.acquire()
+    assert circuit.state is HALF_OPEN
 
 
 # Answers that come late
@@ -372,124 +336,6 @@ def test_probes_that_were_all_ignored_leave_the_verdict_to_the_next_ones() -> No
     assert circuit.counts == NOTHING_COUNTED
     circuit.call("ssss")
     assert circuit.state is CLOSED
-
-
-# Orders
-
-
-def test_a_disabled_circuit_lets_everything_through_and_counts_nothing() -> None:
-    """CircuitBreakerStateMachineTest.shouldDisableCircuitBreaker"""
-    circuit = Circuit().to(DISABLED)
-    circuit.call("sffff")
-    assert circuit.state is DISABLED
-    assert circuit.counts == NOTHING_COUNTED
-    assert circuit.kinds() == [EventKind.STATE]
-
-
-def test_a_circuit_forced_open_stays_open_however_long() -> None:
-    """CircuitBreakerStateMachineTest.shouldForceOpenCircuitBreaker"""
-    circuit = Circuit().to(FORCED_OPEN)
-    assert not circuit.acquire()
-    circuit.now += 1e6
-    assert not circuit.acquire()
-    circuit.answer("ssss")
-    assert circuit.state is FORCED_OPEN
-    assert circuit.counts == (None, 0, 0, 0, 2)
-    assert circuit.kinds() == [EventKind.STATE]
-
-
-def test_a_circuit_for_metrics_only_counts_and_reports_once_but_never_opens() -> None:
-    """CircuitBreakerStateMachineTest: shouldRecordMetricsInMetricsOnlyState, shouldPublishEachEventOnce…"""
-    circuit = Circuit()
-    circuit.answer("ss")
-    circuit.to(METRICS_ONLY)
-    assert circuit.counts == NOTHING_COUNTED
-    circuit.call("fffss")
-    assert circuit.counts == (60.0, 2, 5, 3, 0)
-    circuit.answer("FFFFF")
-    assert circuit.state is METRICS_ONLY
-    kinds = circuit.kinds()
-    assert kinds.count(EventKind.FAILURE_RATE) == kinds.count(EventKind.SLOW_RATE) == 1
-    assert (kinds.count(EventKind.ERROR), kinds.count(EventKind.SLOW)) == (8, 5)
-
-
-def test_reset_closes_a_circuit_and_forgets_what_it_counted() -> None:
-    """CircuitBreakerStateMachineTest: shouldResetToClosedState, shouldResetClosedState"""
-    circuit = Circuit()
-    circuit.answer("sf")
-    circuit.breaker.reset(circuit.now)
-    assert circuit.counts == NOTHING_COUNTED
-    circuit.to(METRICS_ONLY)
-    circuit.breaker.reset(circuit.now)
-    assert circuit.state is CLOSED
-    assert circuit.kinds()[-2:] == [EventKind.STATE, EventKind.RESET]
-
-
-FORBIDDEN = {(CLOSED, HALF_OPEN), (METRICS_ONLY, OPEN), (METRICS_ONLY, HALF_OPEN)}
-
-
-@pytest.mark.parametrize("old", BreakerState)
-@pytest.mark.parametrize("new", BreakerState)
-def test_the_transition_table_is_resilience4js(old: BreakerState, new: BreakerState) -> None:
-    """CircuitBreaker.StateTransition; CircuitBreakerStateMachineTest.allCircuitBreakerStatesAllow…"""
-    circuit = Circuit()
-    if old is not CLOSED:
-        circuit.to(*((OPEN, HALF_OPEN) if old is HALF_OPEN else (old,)))
-    reported = len(circuit.events)
-    assert (new in TRANSITIONS[old]) is ((old, new) not in FORBIDDEN)
-    if new in TRANSITIONS[old]:
-        circuit.to(new)
-        assert circuit.state is new
-        assert len(circuit.events) - reported == (old is not new)  # A state that stays is no event.
-    else:
-        with pytest.raises(UsageError, match=f"cannot go from {old} to {new}"):
-            circuit.to(new)
-        assert circuit.state is old
-
-
-# Events
-
-
-def test_everything_that_happens_to_a_circuit_is_reported_in_order() -> None:
-    """CircuitBreakerEventPublisherTest"""
-    circuit = Circuit(BreakerConfig(window_calls=2, open_s=1.0, open_jitter=0.0, half_open_calls=1))
-    circuit.call("sF")
-    circuit.acquire()
-    circuit.now += 1.0
-    circuit.acquire()
-    circuit.breaker.ignore(circuit.now, 0.0)
-    circuit.call("s")
-    reported = [(event.kind, event.old, event.new) for event in circuit.events]
-    assert reported == [
-        (EventKind.ERROR, CLOSED, CLOSED),
-        (EventKind.FAILURE_RATE, CLOSED, CLOSED),
-        (EventKind.STATE, CLOSED, OPEN),
-        (EventKind.NOT_PERMITTED, OPEN, OPEN),
-        (EventKind.STATE, OPEN, HALF_OPEN),
-        (EventKind.IGNORED, HALF_OPEN, HALF_OPEN),
-        (EventKind.STATE, HALF_OPEN, CLOSED),
-    ]
-
-
-def test_a_circuit_remembers_its_last_changes_and_no_more() -> None:
-    circuit = Circuit()
-    for _ in range(HISTORY_MAX):
-        circuit.to(DISABLED, CLOSED)
-    assert len(circuit.breaker.history) == HISTORY_MAX
-    assert [event.new for event in circuit.breaker.history][-2:] == [DISABLED, CLOSED]
-
-
-def test_a_listener_that_raises_leaves_the_circuit_as_it_should_be() -> None:
-    def broken(event: BreakerEvent) -> None:
-        raise RuntimeError("no disk")
-
-    breaker = CircuitBreaker("worker/run", BreakerConfig(), random.Random(1), broken)
-    with pytest.raises(RuntimeError, match="no disk"):
-        breaker.to(OPEN, 1.0)
-    assert breaker.state is OPEN
-    with pytest.raises(RuntimeError, match="no disk"):
-        breaker.try_acquire(1.5)
-    assert breaker.refused == 1
 
 
 @pytest.mark.parametrize(
@@ -575,7 +421,7 @@ STEPS = st.lists(
 
 
 @given(steps=STEPS, growth=st.sampled_from([1.0, 2.0]), window_s=st.sampled_from([0, 3]))
-def test_no_history_hands_out_too_many_probes_or_makes_a_forbidden_change(
+def test_no_history_hands_out_too_many_probes(
     steps: list[tuple[str, object]], growth: float, window_s: int
 ) -> None:
     config = BreakerConfig(
@@ -624,6 +470,3 @@ def test_no_history_hands_out_too_many_probes_or_makes_a_forbidden_change(
             <= seen.calls
         )
         assert (seen.state is OPEN or seen.state is HALF_OPEN) is (seen.due_at is not None)
-    states = [event for event in circuit.events if event.kind is EventKind.STATE]
-    assert all(event.new in TRANSITIONS[event.old] for event in states)
-    assert all(earlier.new is later.old for earlier, later in pairwise(states))

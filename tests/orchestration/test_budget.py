@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 
 import pytest
@@ -10,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from aip.errors import BudgetExceeded, Corrupt, NotFound, UsageError
+from aip.errors import BudgetExceeded, NotFound, UsageError
 from aip.orchestration.budget import (
     ACCOUNTS_MAX,
     DEPTH_MAX,
@@ -261,45 +260,6 @@ def test_an_address_can_name_an_account() -> None:
     assert account_of("r-1", "audit", "greeter/ada") == "r-1/audit/greeter:ada"
 
 
-def test_a_ledger_read_from_its_state_goes_on_as_the_one_that_wrote_it() -> None:
-    book = ledger(tokens=100, usd_micro=50)
-    held = granted(book.reserve("plan/read/ada", {"tokens": 30}, holder="cell/1"))
-    book.report(held, {"tokens": 5, "usd_micro": 60})
-    again = Ledger.from_state(json.loads(json.dumps(book.to_state())))
-    assert again.to_state() == book.to_state()
-    assert [again.statement(name) for name in again.accounts()] == [
-        book.statement(name) for name in book.accounts()
-    ]
-    for one in (book, again):
-        one.limit("plan", "usd_micro", 500)
-        one.lost("cell/1")
-        granted(one.reserve("plan/write/bob", {"tokens": 70}))
-    assert again.to_state() == book.to_state()
-
-
-@pytest.mark.parametrize(
-    "damage",
-    [
-        lambda state: state.update(version=99),
-        lambda state: state.pop("accounts"),
-        lambda state: state["accounts"][0][1].update(tokens=3),
-        lambda state: state["accounts"].pop(0),
-        lambda state: state["reservations"][0].__setitem__(1, "plan/gone"),
-        lambda state: state["accounts"][0][2].update(tokens=-4),
-        lambda state: state["reservations"][0][3].update(tokens=1000),
-        lambda state: state["accounts"][0].__setitem__(0, 7),
-        lambda state: state["reservations"].append(state["reservations"][0]),
-    ],
-)
-def test_a_damaged_state_is_never_taken_for_a_ledger(damage) -> None:  # type: ignore[no-untyped-def]
-    book = ledger(tokens=100)
-    granted(book.reserve("plan/read/ada", {"tokens": 30}))
-    state = json.loads(json.dumps(book.to_state()))
-    damage(state)
-    with pytest.raises(Corrupt):
-        Ledger.from_state(state)
-
-
 # Any history
 
 UNITS = ("tokens", "usd_micro")
@@ -394,10 +354,6 @@ class LedgerHistory(RuleBasedStateMachine):
                 self.book.open(name)
         except (UsageError, NotFound):
             return
-
-    @rule()
-    def survive(self) -> None:
-        self.book = Ledger.from_state(json.loads(json.dumps(self.book.to_state())))
 
     def note(self, charged: dict) -> None:  # type: ignore[type-arg]
         for unit, amount in charged.items():
