@@ -91,7 +91,3 @@ class RunClient(Client):
     @idempotent
     async def council_decided(self, decision: Encoded, /) -> None:
         """Take a council's `Decision` durably. One for which no gate waits changes nothing. Raises `NotProven`."""
-
-
-async def ask_run(peers: Peers, run: str, method: str, payload: bytes = b"") -> None:
-    await RunClient(peers, run, brings_back=True).council_decided(payload)

@@ -68,15 +68,6 @@ def critical_path(plan: Plan, weights: Mapping[str, float] | None = None) -> tup
     return path, length
 
 
-def lower_bound(plan: Plan, weights: Mapping[str, float] | None, slots: int) -> float:
-    """The least time that the plan can take on this many slots."""
-    if slots < 1:
-        raise ValueError(f"a plan needs at least one slot, not {slots}")
-    given = weights or {}
-    work = sum(given.get(name, 1.0) for name in plan.tasks)
-    return max(critical_path(plan, given)[1], work / slots)
-
-
 def levels(needs: Edges) -> dict[str, int]:
     """By task: how many tasks have to end one after the other before it can start."""
     found: dict[str, int] = {}

@@ -1057,9 +1057,8 @@ class RunMachine:
             if state is RunState.SUCCEEDED:
                 try:
                     self._outputs()
-                except (
-                    AIPError
-                ) as failed:  # Without its outputs a run has failed, and is undone like any other.
+                except AIPError as failed:
+                    # Without its outputs a run has failed, and is undone like any other.
                     state, error = RunState.FAILED, to_record(failed)
             undo = [] if state is RunState.SUCCEEDED else run.to_compensate()
             if undo:

@@ -128,6 +128,7 @@ class TaskDetail(TypedDict):
     attempts: list[AttemptView]
     attempts_total: int
     files: list[dict[str, Any]]
+    source: NotRequired[dict[str, Any] | None]
 
 
 class LogLine(TypedDict):

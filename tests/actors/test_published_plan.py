@@ -91,12 +91,17 @@ async def test_during_its_submission_a_run_ends_with_its_caller_and_outlasts_a_d
 
     plan = PublishedPlan()
     plan.config = SimpleNamespace(manifest=manifest_of(parse(PLAN, "plan.yaml")))
-    plan._is_leaving, plan._submit, plan._act = False, submit, AsyncMock()
-    ctx = SimpleNamespace(sender="client/ada", remaining_s=remaining_s)
+    plan._is_leaving, plan._submit, plan._revived = False, submit, AsyncMock()
+    ctx = SimpleNamespace(
+        sender="client/ada", remaining_s=remaining_s, principal=SimpleNamespace(id="user:ada")
+    )
     turn = asyncio.ensure_future(plan.handle("ship_it", {"thing": "tea"}, ctx))
     await submitting.wait()
     turn.cancel()
     accepted.set()
     with pytest.raises(asyncio.CancelledError):
         await turn
-    assert [call.args[:2] for call in plan._act.await_args_list] == acts
+    assert [call.args for call in plan._revived.await_args_list] == acts
+    assert [call.args[0] for call in plan._revived.return_value.act.await_args_list] == [
+        verb for _, verb in acts
+    ]

@@ -6,7 +6,6 @@ import random
 from collections.abc import Mapping
 from itertools import pairwise
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -58,8 +57,6 @@ def test_path_ranks_and_bound_agree_with_their_definitions(
         ranks[need] >= ranks[name] + weights[need] for name, wanted in needs.items() for need in wanted
     )
     assert max(ranks.values()) == length
-    assert graph.lower_bound(plan, weights, 1) == sum(weights.values())
-    assert graph.lower_bound(plan, weights, 10**6) == length
     position = {name: n for n, name in enumerate(graph.order(needs))}
     assert all(position[need] < position[name] for name, wanted in needs.items() for need in wanted)
 
@@ -77,11 +74,6 @@ def test_a_cycle_is_found_exactly_if_there_is_one(needs: dict[str, list[str]], d
     assert ring[0] == ring[-1]
     assert len(ring) > 1
     assert all(left in turned[right] for left, right in pairwise(ring))
-
-
-def test_a_schedule_needs_a_slot() -> None:
-    with pytest.raises(ValueError, match="at least one slot"):
-        graph.lower_bound(plan_of(DIAMOND), None, 0)
 
 
 def test_a_chain_of_any_length_is_no_danger(thorough: bool) -> None:
