@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
@@ -269,6 +269,11 @@ class OnDemandClient(Client):
 
     _is_started = False
     _up_by_s = 0.0
+
+    def as_started(self) -> Self:
+        """This client, for a caller that knows that the process has been started."""
+        self._is_started = True
+        return self
 
     async def want(self, orchestrator: OrchestratorClient) -> None:
         raise NotImplementedError

@@ -6,22 +6,15 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Container
 
-import msgspec
-
 from aip.errors import AIPError, ErrorRecord, from_record
-from aip.projects import (
-    QuotaExceeded,
-)
+from aip.projects import QuotaExceeded
 from aip.runtime.batcher import Batcher
 
 from ..ipc.peers import Peers
+from .orchestrator import OrchestratorClient
 
 REPORT_EVERY_S = 1.0
 AGENTS_LEFT_WITHIN_S = 1.5  # By then every cell has reported agents that stopped or moved.
-
-ROOT = "orchestrator"
-_encode = msgspec.msgpack.Encoder().encode
-_answers = msgspec.msgpack.Decoder(list[ErrorRecord | None])
 
 
 class AgentQuota:
@@ -32,7 +25,7 @@ class AgentQuota:
     """
 
     def __init__(self, peers: Peers, cell: str, agents: Callable[[], Container[str]]) -> None:
-        self._peers = peers
+        self._orchestrator = OrchestratorClient(peers)
         self._cell = cell
         self._agents = agents
         self._admitted: dict[str, str] = {}  # Address -> run, of admitted agents.
@@ -42,10 +35,10 @@ class AgentQuota:
     async def admit(self, address: str, run: str) -> None:
         """Return when this agent may start here. Raises `QuotaExceeded`."""
         try:
-            await self._admissions.submit(_encode((address, run)))
+            await self._admissions.submit((address, run))
         except QuotaExceeded:
             await asyncio.sleep(AGENTS_LEFT_WITHIN_S)
-            await self._admissions.submit(_encode((address, run)))
+            await self._admissions.submit((address, run))
 
     async def keep(self) -> None:
         """Report the agents once a second, even without requests."""
@@ -57,8 +50,7 @@ class AgentQuota:
             except AIPError:
                 continue  # The orchestrator is away, and receives the next report.
 
-    async def _ask(self, requests: list[bytes]) -> list[AIPError | None]:
-        wanted = [msgspec.msgpack.decode(request, type=tuple[str, str]) for request in requests]
+    async def _ask(self, wanted: list[tuple[str, str]]) -> list[AIPError | None]:
         async with self._reporting:
             answers = await self._report([run for _, run in wanted])
             for (address, run), answer in zip(wanted, answers, strict=True):
@@ -69,5 +61,4 @@ class AgentQuota:
     async def _report(self, runs: list[str]) -> list[ErrorRecord | None]:
         agents = self._agents()
         self._admitted = {address: run for address, run in self._admitted.items() if address in agents}
-        report = {"cell": self._cell, "inside": Counter(self._admitted.values()), "runs": runs}
-        return _answers.decode(await self._peers.request_with_retry(ROOT, "lodge", _encode(report)))
+        return await self._orchestrator.lodge(self._cell, Counter(self._admitted.values()), runs)

@@ -10,17 +10,16 @@ from aip.errors import AIPError, DeadlineExceeded, from_record, to_record
 from aip.runtime.placement import Membership
 
 from ..ipc.peers import Peers
+from .orchestrator import OrchestratorClient
 
 ASK_AGAIN_S = 1.0
-
-ROOT = "orchestrator"
 
 
 class ReadyGate:
     """Keeps new work from beginning while the membership is closed (`root/readiness.py`). The orchestrator is asked only then."""
 
     def __init__(self, peers: Peers, membership: Callable[[], Membership]) -> None:
-        self._peers = peers
+        self._orchestrator = OrchestratorClient(peers)
         self._membership = membership
         self._asking: asyncio.Future[AIPError | None] | None = None
 
@@ -59,14 +58,14 @@ class ReadyGate:
     async def is_disk_full(self) -> bool:
         """Have the orchestrator look now, after a write that has found no room."""
         try:
-            await self._peers.request_with_retry(ROOT, "ready")
+            await self._orchestrator.ready()
         except AIPError as error:
             return error.code == "journal.disk_full"
         return False
 
     async def _ask(self) -> AIPError | None:
         try:
-            await self._peers.request_with_retry(ROOT, "admit")
+            await self._orchestrator.admit()
         except AIPError as error:
             return error
         finally:

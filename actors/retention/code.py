@@ -27,17 +27,14 @@ import msgspec
 from aip.at_rest import held
 from aip.governance.kill.fence import Lineage
 from aip.ids import base_type, is_standing, is_well_known, pool_of, project_of, type_of
-from aip.runtime.succession import Upgrade
 from aip.settings import Home
 from aip.system.private_file import sync_folder
 
 from ..records.declarations import Kind
-from ..records.deployed_types import TypeRecord
 from ..records.pool import PoolSpec, run_of
 from .catalog import CatalogKeeper, bundles_of, code_of_run, size_of
-from .removal import SHARD, Root, used_by_messages
+from .removal import Root, used_by_messages
 
-REGISTRY = "registry"
 GRACE_S = 600.0  # From the packing of a bundle to the run, the schedule or the pool that names it.
 TEMPLATES = ("schedules", "published")  # Folders of `state` with specifications of runs.
 ASIDE = ".gone-"
@@ -130,16 +127,15 @@ class CodeRemover:
         return found | {type_of(one) for one in spawned if is_standing(one) or run_of(one) in opened}
 
     async def _needed_types(self, before_s: float) -> set[str]:
-        ask = self._root.ask
-        records = msgspec.convert(await ask(REGISTRY, "manifests"), list[TypeRecord])
-        upgrades = msgspec.convert(await ask(SHARD, "upgrades"), dict[str, Upgrade])
+        registry, shard = self._root.registry, self._root.shard
+        records, upgrades = await registry.manifests(), await shard.upgrades()
         alone = sorted((one for one in records if not one.in_plans_only), key=lambda one: one.at)
-        standing = list(await ask(SHARD, "standing"))
-        successors = [await ask(SHARD, "successor", agent=f"{kind}/any") for kind in standing]
+        standing = list(await shard.standing())
+        successors = [await shard.successor(f"{kind}/any") for kind in standing]
         return {
             *(one.name for one in records if one.at >= before_s),
             *{(project_of(one.name), base_type(one.name)): one.name for one in alone}.values(),
-            *(one["type"] for one in await ask(REGISTRY, "types") if one["live"]),
+            *(one["type"] for one in await registry.types() if one["live"]),
             *standing,
             *map(type_of, filter(None, successors)),
             *map(type_of, upgrades),
@@ -154,7 +150,7 @@ class CodeRemover:
         root.note("code.removed", "retention", {"by": by, "bundles": len(found.bundles), **counts})
         await root.flush_notes()
         for kind in found.types:
-            await root.ask(REGISTRY, "retract", name=kind)
+            await root.registry.retract(kind)
         pools = [name for name in found.pools if not self._has_cells(name)]
         root.write(Kind.CODE_REMOVED, _encode((found.types, pools)))
         self._changed()

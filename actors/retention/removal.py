@@ -20,7 +20,7 @@ import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -32,22 +32,19 @@ from aip.stored_runs import SPEC_FILE, VIEW_FILE, has_begun, stored_run, unknown
 from aip.stored_runs.index import INDEX_FILE
 from aip.system.private_file import sync_folder
 
+from ..clients.audit import AuditClient
+from ..clients.broker import BrokerClient
+from ..clients.registry import RegistryClient
+from ..clients.shard import ShardClient
 from ..records.declarations import Declarations, Kind, Removal
 from ..records.run_spec import folder
 from .catalog import BATCH_RUNS, UNREADABLE, CatalogKeeper, end_of, today_s
 
-SHARD, BROKER = "checkpoint-0", "broker"
 LEAVES_WITHIN_S = 10.0  # The process of a run and its agents stay for a moment after its end.
 LOOK_AGAIN_S = 0.2
 CONVERSATIONS_MAX = 1_000  # Of one removal.
 
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class Ask(Protocol):
-    """Sends an idempotent request to another process. Raises `AIPError`."""
-
-    async def __call__(self, name: str, method: str, /, **arguments: Any) -> Any: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,18 +55,20 @@ class Root:
     declarations: Declarations
     write: Callable[[int, bytes], None]  # Journals a record, and applies it to `declarations`.
     durable: Callable[[], Awaitable[None]]
-    ask: Ask
+    audit: AuditClient
+    broker: BrokerClient
+    registry: RegistryClient
+    shard: ShardClient
     note: Callable[[str, str, Mapping[str, Any]], None]
     flush_notes: Callable[[], Awaitable[None]]
     has_process: Callable[[str], bool]  # Of a run.
-    has_agents: Callable[
-        [str], Awaitable[bool]
-    ]  # Of a run, in memory. Their `on_stop` may still save a state.
+    # Of a run, in memory. Their `on_stop` may still save a state.
+    has_agents: Callable[[str], Awaitable[bool]]
     clock: Callable[[], float]
 
     @property
     def has_broker(self) -> bool:
-        return (self.home.state / BROKER).exists()
+        return (self.home.state / BrokerClient.process).exists()
 
 
 class InUse(msgspec.Struct, frozen=True):
@@ -82,7 +81,7 @@ class InUse(msgspec.Struct, frozen=True):
 
 
 async def used_by_messages(root: Root) -> InUse:
-    return msgspec.convert(await root.ask(BROKER, "in_use"), InUse) if root.has_broker else InUse()
+    return msgspec.convert(await root.broker.in_use(), InUse) if root.has_broker else InUse()
 
 
 class Remover:
@@ -199,7 +198,7 @@ class Remover:
         while self._root.has_broker:
             async with self._lock:
                 await self._complete()
-                idle = await self._root.ask(BROKER, "idle_chats", before_s=before_s)
+                idle = await self._root.broker.idle_chats(before_s)
                 if not idle:
                     break
                 removal = Removal(by, before_s, conversations=tuple(idle[:CONVERSATIONS_MAX]))
@@ -229,11 +228,9 @@ class Remover:
         await root.flush_notes()
         gone = await self._delete_conversations(removal) if removal.conversations else 0
         for start in range(0, len(removal.runs), BATCH_RUNS):
-            runs = removal.runs[start : start + BATCH_RUNS]
-            await root.ask(SHARD, "forget", runs=runs)
-            await root.ask(
-                SHARD, "forget_transcripts", runs=runs, whatever_plans_say=removal.before_s is None
-            )
+            runs = list(removal.runs[start : start + BATCH_RUNS])
+            await root.shard.forget(runs)
+            await root.shard.forget_transcripts(runs, whatever_plans_say=removal.before_s is None)
             async with self._keeper.entering:
                 await self._keeper.call(self._delete_files, runs)
         root.write(Kind.REMOVED, b"")
@@ -241,9 +238,9 @@ class Remover:
         return gone
 
     async def _delete_conversations(self, removal: Removal) -> int:
-        asked = {"marks": removal.conversations, "before_s": removal.before_s}
-        gone = await self._root.ask(BROKER, "expire_chats", **asked)
-        if held := (await self._root.ask(SHARD, "forget", conversations=gone))["held"]:
+        assert removal.before_s is not None
+        gone = await self._root.broker.expire_chats(list(removal.conversations), removal.before_s)
+        if held := (await self._root.shard.forget(conversations=gone))["held"]:
             self._root.write(Kind.TO_FORGET, _encode(held))
         return len(gone)
 
@@ -281,9 +278,7 @@ class Remover:
         pending = messages.runs | messages.recipients
         free = [run for run in stopped if run not in pending and not self._is_at_work(run)]
         runs = [run for run in free if await asyncio.to_thread(_is_over, root.home, run)]
-        held = (
-            (await root.ask(SHARD, "forget", runs=runs, conversations=marks))["held"] if runs or marks else []
-        )
+        held = (await root.shard.forget(runs, marks))["held"] if runs or marks else []
         for run in runs:
             root.note("run.agents_forgotten", run, {})
         if done := [one for one in (*free, *marks) if one not in held]:

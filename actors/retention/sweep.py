@@ -6,8 +6,6 @@ import asyncio
 from contextlib import closing, suppress
 from typing import Any
 
-import msgspec
-
 from aip.errors import AIPError
 from aip.governance.session_labels import SessionLabels
 from aip.ids import RUN
@@ -15,6 +13,7 @@ from aip.orchestration.artifact import ArtifactStore, Collected
 from aip.settings.retention import RetentionSettings, load
 from aip.stored_runs.catalog import Ended
 
+from ..clients.orchestrator import Amount, OrchestratorClient, SweepReport
 from .artifacts import sweep_artifacts
 from .catalog import BATCH_RUNS, DAY_S, CatalogKeeper
 from .code import CodeRemover
@@ -25,26 +24,6 @@ EVERY_S = 3_600.0
 EVERY_S_MIN = 5.0
 SWEEPS_PER_PERIOD = 10  # Data stays a tenth of its time longer at most.
 NAMED_MAX = 1_000  # Runs in a report, of each list.
-
-
-class Amount(msgspec.Struct):
-    count: int = 0
-    size_bytes: int = 0
-
-
-class Report(msgspec.Struct):
-    """The data that a sweep has removed, or would remove. The bytes of runs include their artifacts."""
-
-    dry_run: bool
-    retention: dict[str, float | None]
-    runs: Amount = msgspec.field(default_factory=Amount)
-    conversations: int = 0
-    code: Amount = msgspec.field(default_factory=Amount)
-    artifacts: Amount = msgspec.field(default_factory=Amount)
-    audit: Amount = msgspec.field(default_factory=Amount)  # Segments that move to the archive.
-    run_ids: list[str] = []
-    kept: dict[str, str] = {}  # Runs that are due and still needed, with the reason.
-    problems: dict[str, str] = {}  # By kind of data: the error that has stopped its removal.
 
 
 class Sweeper:
@@ -62,7 +41,9 @@ class Sweeper:
             times = [*(await asyncio.to_thread(load, self._root.home)).model_dump(exclude_none=True).values()]
         return max(EVERY_S_MIN, min([EVERY_S, *(days * DAY_S / SWEEPS_PER_PERIOD for days in times)]))
 
-    async def sweep(self, by: str = BY, dry_run: bool = False, older_than_s: float | None = None) -> Report:
+    async def sweep(
+        self, by: str = BY, dry_run: bool = False, older_than_s: float | None = None
+    ) -> SweepReport:
         """Raises `SettingsInvalid`. `older_than_s` takes the place of the times for runs, conversations and code."""
         async with self._lock:
             wanted = await asyncio.to_thread(load, self._root.home)
@@ -75,15 +56,15 @@ class Sweeper:
             await self._remover.complete()
             return await self._sweep(wanted, by, dry_run)
 
-    async def _sweep(self, wanted: RetentionSettings, by: str, dry_run: bool) -> Report:
-        report, now = Report(dry_run, wanted.model_dump()), self._root.clock()
+    async def _sweep(self, wanted: RetentionSettings, by: str, dry_run: bool) -> SweepReport:
+        report, now = SweepReport(dry_run, wanted.model_dump()), self._root.clock()
         going: set[str] = set()
         steps: dict[str, tuple[float | None, Any]] = {
             "runs": (wanted.runs_days, lambda before_s: self._runs(report, before_s, by, going)),
             "conversations": (wanted.conversations_days, lambda before_s: self._chats(report, before_s, by)),
             "code": (wanted.code_days, lambda before_s: self._bundles(report, before_s, by, going)),
             "artifacts": (0.0, lambda _: self._artifacts(report, by, going)),
-            "audit": (wanted.audit_days, lambda _: self._audit(report, wanted.audit_days, by)),
+            "audit": (wanted.audit_days, lambda _: self._audit(report, wanted.audit_days or 0.0, by)),
         }
         for kind, (days, step) in steps.items():
             try:
@@ -93,7 +74,7 @@ class Sweeper:
                 report.problems[kind] = str(error)[:1_000]
         return report
 
-    async def _runs(self, report: Report, before_s: float, by: str, going: set[str]) -> None:
+    async def _runs(self, report: SweepReport, before_s: float, by: str, going: set[str]) -> None:
         last: Ended | None = None
         while due := await self._keeper.call(self._keeper.catalog.ended_before, before_s, last, BATCH_RUNS):
             last, runs = due[-1], [one.run for one in due]
@@ -116,17 +97,17 @@ class Sweeper:
             if is_asked or labels.has_doubled():
                 labels.forget(lambda session: bool(RUN.match(session)) and not (home.runs / session).exists())
 
-    async def _chats(self, report: Report, before_s: float, by: str) -> None:
+    async def _chats(self, report: SweepReport, before_s: float, by: str) -> None:
         if not report.dry_run:
             report.conversations = await self._remover.remove_conversations(before_s, by)
         elif self._root.has_broker:
-            report.conversations = len(await self._root.ask("broker", "idle_chats", before_s=before_s))
+            report.conversations = len(await self._root.broker.idle_chats(before_s))
 
-    async def _bundles(self, report: Report, before_s: float, by: str, going: set[str]) -> None:
+    async def _bundles(self, report: SweepReport, before_s: float, by: str, going: set[str]) -> None:
         unused = await self._code.sweep(before_s, by, going if report.dry_run else None)
         report.code = Amount(len(unused.bundles), unused.size_bytes)
 
-    async def _artifacts(self, report: Report, by: str, going: set[str]) -> None:
+    async def _artifacts(self, report: SweepReport, by: str, going: set[str]) -> None:
         root, now = self._root, self._root.clock()
         await self._keeper.catch_up()
         asked = root.home, self._keeper.catalog, now, going if report.dry_run else None
@@ -136,24 +117,20 @@ class Sweeper:
             gone = Collected(gone.objects + more.objects, gone.size_bytes + more.size_bytes)
         report.artifacts = Amount(gone.objects, gone.size_bytes)
         if gone.objects and not report.dry_run:
-            root.note(
-                "artifacts.swept", "orchestrator", {"objects": gone.objects, "size_bytes": gone.size_bytes}
-            )
+            detail = {"objects": gone.objects, "size_bytes": gone.size_bytes}
+            root.note("artifacts.swept", OrchestratorClient.process, detail)
 
-    async def _audit(self, report: Report, keep_days: float | None, by: str) -> None:
+    async def _audit(self, report: SweepReport, keep_days: float, by: str) -> None:
         while True:
-            moved = await self._root.ask(
-                "audit", "archive", keep_days=keep_days, by=by, dry_run=report.dry_run
-            )
+            moved = await self._root.audit.archive(keep_days, by, report.dry_run)
             report.audit.count += moved["segments"]
             report.audit.size_bytes += moved["size_bytes"]
             if report.dry_run or not moved["segments"]:
                 return
 
     async def remove_run(self, run: str, by: str) -> list[str]:
-        """Remove a run and the runs that it has started, with the artifacts that no other run has."""
         async with self._lock:
             await self._keeper.catch_up()
             removed = await self._remover.remove_family(run, by)
-            await self._artifacts(Report(dry_run=False, retention={}), BY, set())
+            await self._artifacts(SweepReport(dry_run=False, retention={}), BY, set())
             return removed

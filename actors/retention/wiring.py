@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
@@ -19,13 +18,20 @@ from aip.settings.retention import write_defaults
 
 from ..base.process import Process, only_clients
 from ..base.supervisor import Branch
+from ..clients.audit import AuditClient
+from ..clients.broker import BrokerClient
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient, SweepReport
+from ..clients.registry import RegistryClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind
 from ..records.pool import Pool
 from .background_sealing import seal_earlier_files
 from .catalog import CatalogKeeper
 from .code import CodeRemover
 from .removal import Remover, Root
-from .sweep import Report, Sweeper
+from .sweep import Sweeper
 
 LOOK_EVERY_S = 5.0
 FORGET_AFTER_S = 1.0  # The agents of a service have mostly stopped by then.
@@ -57,7 +63,10 @@ class Retention:
             declarations,
             write,
             durable,
-            self._ask,
+            AuditClient(process.peers),
+            BrokerClient(process.peers).as_started(),
+            RegistryClient(process.peers),
+            ShardClient(process.peers),
             process.feed.note,
             self._flush_notes,
             has_process,
@@ -72,11 +81,6 @@ class Retention:
         self._has_work = asyncio.Event()
         self._swept_s: float | None = None
         self._problems: dict[str, str] = {}  # The last of each kind, which the audit log has.
-        self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
-            "gc": self._gc,
-            "remove_run": self._remove_run,
-            "run_with_key": self.keeper.run_with_key,
-        }
 
     def service_ended(self, run: str) -> None:
         """Have the shard forget the agents of a service, once they have stopped."""
@@ -134,13 +138,15 @@ class Retention:
 
     # Requests
 
-    async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> Report:
+    @handles(OrchestratorClient.gc)
+    async def _gc(self, by: str, dry_run: bool = False, older_than_s: float | None = None) -> SweepReport:
         only_clients("remove data")
         # A platform that was started for a dry run must not do a minute later what that has only shown.
         self._swept_s = self._swept_s or time.monotonic()
         await self._prepare_removal()
         return await self._sweeper.sweep(by, dry_run, older_than_s)
 
+    @handles(OrchestratorClient.remove_run)
     async def _remove_run(self, run: str, by: str) -> list[str]:
         only_clients("remove runs")
         await self._prepare_removal()
@@ -152,10 +158,6 @@ class Retention:
 
     # Other processes, and pools
 
-    async def _ask(self, name: str, method: str, /, **arguments: Any) -> Any:
-        answer = await self._process.peers.request_with_retry(name, method, _encode(arguments))
-        return msgspec.msgpack.decode(answer) if answer else None
-
     async def _flush_notes(self) -> None:
         if not await self._process.feed.flush(durable=True):
             raise PlatformUnavailable(
@@ -163,14 +165,13 @@ class Retention:
             )
 
     async def _has_agents(self, run: str) -> bool:
-        for cell in [
-            cell for pool in self._pools.values() for cell in pool.members if cell.startswith("cell-")
-        ]:
+        cells = [cell for pool in self._pools.values() for cell in pool.members if cell.startswith("cell-")]
+        for cell in cells:
             try:
-                answer = await self._process.peers.request(cell, "agents", _encode({"run": run}))
+                agents = await CellClient(self._process.peers, cell).agents.once(run)
             except (NotSent, CellLost):
                 continue  # A cell that has ended has no agents.
-            if any(f"/{run}." in one["address"] for one in msgspec.msgpack.decode(answer)):
+            if any(f"/{run}." in one["address"] for one in agents):
                 return True
         return False
 
@@ -190,10 +191,6 @@ class Retention:
 
 def give_defaults_if_new(home: Home, declarations: Declarations) -> None:
     """A home is new if no orchestrator has run in it, or in the one that it was restored from, and it has no runs or messages."""
-    if (
-        declarations.term
-        or (home.state / "broker").exists()
-        or (home.runs.is_dir() and os.listdir(home.runs))
-    ):
-        return
-    write_defaults(home)
+    has_messages = (home.state / BrokerClient.process).exists()
+    if not (declarations.term or has_messages or (home.runs.is_dir() and os.listdir(home.runs))):
+        write_defaults(home)

@@ -14,7 +14,11 @@ from aip.ids import pool_of
 from aip.runtime.placement import CellRecord, Membership
 from aip.runtime.ports import CellLost, NotSent
 
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import run_process
 from ..ipc.peers import Peers
+from ..ipc.request import handles
 from ..records.pool import Pool
 
 CLIENT_LEASE_S = 15.0
@@ -56,15 +60,19 @@ class MembershipPublisher:
         record = None if pool is None else pool.members.get(cell)
         return None if record is None else record.node
 
-    async def newest(self) -> bytes:
+    @handles(OrchestratorClient.membership)
+    async def newest(self) -> Membership:
         await self.is_complete.wait()
         made = membership(self.epoch, self._pools, self._predecessors)
-        return _encode(msgspec.structs.replace(made, is_closed=self.is_closed))
+        return msgspec.structs.replace(made, is_closed=self.is_closed)
 
     async def join(self, name: str, agents: int = 0) -> bytes:
-        """Push memberships to a client, which renews its lease by joining again. It may host `agents` of its own."""
         self.clients[name] = ClientLease(time.monotonic() + CLIENT_LEASE_S, agents)
-        return await self.newest()
+        return _encode(await self.newest())
+
+    @handles(OrchestratorClient.epoch)
+    async def _epoch(self) -> int:
+        return self.epoch
 
     def adopt_clients(self) -> None:
         """Give a lease to the clients of the last orchestrator, found by their sockets.
@@ -74,12 +82,12 @@ class MembershipPublisher:
         for name in self._peers.clients():
             self.clients.setdefault(name, ClientLease(time.monotonic() + CLIENT_LEASE_S, 0))
 
+    @handles(OrchestratorClient.part)
     async def part(self, name: str) -> None:
-        """End the lease of a client that leaves."""
         self.clients.pop(name, None)
 
+    @handles(OrchestratorClient.client_cells)
     async def client_cells(self) -> list[str]:
-        """The clients that host agents of their own, which no membership has."""
         return [name for name, lease in self.clients.items() if lease.agents]
 
     def end_leases(self, now: float) -> None:
@@ -90,14 +98,14 @@ class MembershipPublisher:
     async def publish(self) -> None:
         if self.is_complete.is_set():
             self.epoch += 1
-            payload = await self.newest()
+            payload = _encode(await self.newest())
             cells = [name for pool in self._pools.values() for name in pool.members]
-            runs = [f"run-{run}" for run in self._runs]
+            runs = map(run_process, self._runs)
             await asyncio.gather(*(self._push(name, payload) for name in (*cells, *runs, *self.clients)))
 
     async def _push(self, name: str, payload: bytes) -> None:
         try:
-            await asyncio.wait_for(self._peers.request(name, "membership", payload), PUSH_TIMEOUT_S)
+            await asyncio.wait_for(CellClient(self._peers, name).membership.once(payload), PUSH_TIMEOUT_S)
         except (NotSent, CellLost, TimeoutError, AIPError):
             self.clients.pop(name, None)  # A cell or a run requests the membership when it is back.
 

@@ -23,7 +23,8 @@ import asyncio
 import json
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +45,7 @@ from aip.projects import (
     Quota,
     QuotaExceeded,
 )
-from aip.projects.quota import DAY_S, USD, exceeded
+from aip.projects.quota import DAY_S, USD, Use, exceeded
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import open_copy
@@ -55,7 +56,9 @@ from aip.settings import Home
 from aip.stored_runs import VIEW_FILE
 from aip.stored_runs.catalog import reading
 
-from ..clients.ledger import Grant
+from ..clients.ledger import Grant, PayerClient
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
 from ..records.pool import Pool
 from ..records.run_spec import RunSpec, folder, ownership, read_spec, write_spec
 from ..runs.budget import RunLedger, cell_of
@@ -82,15 +85,6 @@ class ProjectQuotas:
         # By tenant, of projects that have been checked.
         self._usages: dict[str, asyncio.Task[ProjectUsage]] = {}
         self._agents_by_run: dict[str, Counter[str]] = {}  # Cell -> its agents by run, as last reported.
-        self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
-            "draw": self._draw,
-            "settle": self._settle,
-            "hold": self._hold,
-            "unhold": self._unhold,
-            "split": self._split,
-            "lodge": self._report_agents,
-            "project_use": self._use,
-        }
 
     async def close(self) -> None:
         await self._call_ledgers.close()
@@ -217,10 +211,10 @@ class ProjectQuotas:
                 if usage.agents_and_slots(living)[1] < slots:
                     pool.end_if_idle()
 
+    @handles(OrchestratorClient.lodge)
     async def _report_agents(
         self, cell: str, inside: dict[str, int], runs: list[str]
     ) -> list[ErrorRecord | None]:
-        """Take a cell's report of its agents by run, and decide on more agents for these `runs`."""
         peer = PEER.get()
         if peer is not None and peer.name != cell:
             raise SenderNotAllowed(f"{peer} may not ask for agents of {cell}")
@@ -267,27 +261,30 @@ class ProjectQuotas:
 
     # Money of calls
 
-    async def _draw(self, account: str, holder: str, **draw: dict[str, int]) -> dict[str, Any]:
+    @handles(PayerClient.draw)
+    async def _draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
         project, tenant = self._payer(account, holder)
         usage, now = await self._usage(tenant), time.time()
-        granted = self._call_ledgers.draw(
-            project, now, self._left(tenant, usage, now), account, holder, **draw
-        )
-        refusal = self._as_quota(granted.refusal, project, tenant, usage, draw["at_least"])
-        result: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(granted, refusal=refusal))
-        return result
+        with self._call_ledgers.within(project, now, self._left(tenant, usage, now)) as ledger:
+            granted = ledger.draw(account, holder, spent, wanted, at_least)
+        refusal = self._as_quota(granted.refusal, project, tenant, usage, at_least)
+        return msgspec.structs.replace(granted, refusal=refusal)
 
+    @handles(PayerClient.hold)
     async def _hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
         project, tenant = self._payer(account, cell_of(name))
         usage, now = await self._usage(tenant), time.time()
-        refusal = self._call_ledgers.hold(
-            project, now, self._left(tenant, usage, now), name, account, amounts
-        )
+        with self._call_ledgers.within(project, now, self._left(tenant, usage, now)) as ledger:
+            refusal = ledger.hold(name, account, amounts)
         return self._as_quota(refusal, project, tenant, usage, amounts)
 
+    @handles(PayerClient.unhold)
     async def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
         project, _ = self._payer(account, cell_of(name))
-        self._call_ledgers.unhold(project, time.time(), name, account, spent)
+        with self._call_ledgers.changing(project, time.time()) as ledger:
+            ledger.unhold(name, account, spent)
 
     def _left(self, tenant: str, usage: ProjectUsage, now: float) -> int | None:
         """The money that the project's runs leave for calls today; None without a quota."""
@@ -304,13 +301,16 @@ class ProjectQuotas:
         used = usage.usd_micro(now) + self._call_ledgers.taken(project, now)
         return to_record(exceeded(project, "usd_a_day", quota, used, wanted.get(USD, 0)))
 
-    async def _settle(self, account: str, holder: str, **settled: Any) -> None:
+    @handles(PayerClient.settle)
+    async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
         project, _ = self._payer(account, holder)
-        self._call_ledgers.settle(project, time.time(), account, holder, **settled)
+        with self._call_ledgers.changing(project, time.time()) as ledger:
+            ledger.settle(account, holder, reservation, spent)
 
+    @handles(PayerClient.split)
     async def _split(self, account: str, part: str, limits: dict[str, int]) -> None:
         project, _ = self._payer(account, str(PEER.get() or ""))
-        self._call_ledgers.split(project, time.time(), account, part, limits)
+        self._call_ledgers.today(project, time.time()).split(account, part, limits)
 
     def _payer(self, account: str, holder: str) -> tuple[str, str]:
         """The project of this account, and its tenant. Only its own cells may spend from it, each under its own name."""
@@ -321,12 +321,11 @@ class ProjectQuotas:
             raise SenderNotAllowed(f"{peer} may not spend from {account} as {holder}")
         return project, tenant
 
-    async def _use(self, tenant: str) -> dict[str, Any]:
-        """The usage of a project, without its stored data."""
+    @handles(OrchestratorClient.project_use)
+    async def _use(self, tenant: str) -> Use:
         usage, now = await self._usage(tenant), time.time()
         called = self._call_ledgers.taken(tenant or DEFAULT, now)
-        result: dict[str, Any] = msgspec.to_builtins(usage.use(now, self._living(tenant), called))
-        return result
+        return usage.use(now, self._living(tenant), called)
 
 
 def runs_of(home: Home, tenant: str) -> Iterator[str]:
@@ -427,7 +426,9 @@ class CallLedgers:
 
     def __init__(self, home: Home, term: int, is_there: Callable[[str], bool]) -> None:
         known = CallsSpent()
-        self._journal = StateJournal(DiskStorage(calls_folder(home), holder="orchestrator"), known)
+        self._journal = StateJournal(
+            DiskStorage(calls_folder(home), holder=OrchestratorClient.process), known
+        )
         self._known = known.by_project
         self._is_there = is_there
         self._open: dict[str, tuple[int, RunLedger]] = {}
@@ -436,7 +437,7 @@ class CallLedgers:
     async def close(self) -> None:
         await self._journal.close()
 
-    def _today(self, project: str, now: float) -> RunLedger:
+    def today(self, project: str, now: float) -> RunLedger:
         day = int(now // DAY_S)
         known = self._open.get(project)
         if known is None or known[0] != day:
@@ -451,56 +452,27 @@ class CallLedgers:
 
     def taken(self, project: str, now: float) -> int:
         """The amount that calls have spent or leased today."""
-        ledger = self._today(project, now)
-        ledger.lost(self._is_there)
-        self._enter(project, now)
+        with self.changing(project, now) as ledger:
+            ledger.lost(self._is_there)
         return ledger.taken(USD)[0]
 
-    def draw(
-        self,
-        project: str,
-        now: float,
-        limit: int | None,
-        account: str,
-        holder: str,
-        spent: Amounts,
-        wanted: Amounts,
-        at_least: Amounts,
-    ) -> Grant:
-        """Grant a budget lease. `limit` is what the project's runs leave for calls; None without a quota."""
-        granted = self._limited(project, now, limit).draw(account, holder, spent, wanted, at_least)
-        self._enter(project, now)
-        return granted
-
-    def hold(
-        self, project: str, now: float, limit: int | None, name: str, account: str, amounts: Amounts
-    ) -> ErrorRecord | None:
-        refusal = self._limited(project, now, limit).hold(name, account, amounts)
-        self._enter(project, now)
-        return refusal
-
-    def unhold(self, project: str, now: float, name: str, account: str, spent: Amounts) -> None:
-        self._today(project, now).unhold(name, account, spent)
+    @contextmanager
+    def changing(self, project: str, now: float) -> Iterator[RunLedger]:
+        """Today's ledger, for a change that is journaled."""
+        yield self.today(project, now)
         self._enter(project, now)
 
-    def _limited(self, project: str, now: float, limit: int | None) -> RunLedger:
-        ledger = self._today(project, now)
-        ledger.lost(self._is_there)
-        ledger.set_limits({USD: AMOUNT_MAX if limit is None else max(0, limit)})
-        return ledger
-
-    def settle(
-        self, project: str, now: float, account: str, holder: str, reservation: str, spent: Amounts
-    ) -> None:
-        self._today(project, now).settle(account, holder, reservation, spent)
-        self._enter(project, now)
-
-    def split(self, project: str, now: float, account: str, part: str, limits: Amounts) -> None:
-        self._today(project, now).split(account, part, limits)
+    @contextmanager
+    def within(self, project: str, now: float, limit: int | None) -> Iterator[RunLedger]:
+        """`changing`, for a lease or a hold. `limit` is what the project's runs leave for calls; None without a quota."""
+        with self.changing(project, now) as ledger:
+            ledger.lost(self._is_there)
+            ledger.set_limits({USD: AMOUNT_MAX if limit is None else max(0, limit)})
+            yield ledger
 
     def _enter(self, project: str, now: float) -> None:
         """Journal the settled spending together with the open holds, if that has changed."""
-        day, ledger = int(now // DAY_S), self._today(project, now)
+        day, ledger = int(now // DAY_S), self.today(project, now)
         settled = ledger.taken(USD)[1] + sum(hold.amounts.get(USD, 0) for hold in ledger.holds.values())
         before_day, before = self._known.get(project, (0, 0))
         if settled != (before if before_day == day else 0):

@@ -23,9 +23,12 @@ from aip.runtime.disk_space import Reserve, is_no_room, typed
 from aip.runtime.journal import DiskFull, JournalFailed
 from aip.runtime.ports import CellLost, NotSent
 
-from ..base.process import AUDIT_LOG, Process
+from ..base.process import Process
 from ..base.supervisor import Branch
-from ..clients.checkpoints import SHARD
+from ..clients.audit import AuditClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
 
 LOOK_EVERY_S = 1.0
 LOOK_AGAIN_S = 0.05  # While a caller waits for the audit log.
@@ -73,27 +76,27 @@ class Readiness:
 
     # Requests
 
+    @handles(OrchestratorClient.admit)
     async def admit(self) -> None:
-        """Return if new work may begin, after a wait for an audit log that is starting. Raises the reason if not."""
         if self._refusal is not None:
             await self.look()
         if self._refusal is not None:
             raise _copy(self._refusal)
         await self.audited()
 
+    @handles(OrchestratorClient.audited)
     async def audited(self) -> None:
-        """Return when the audit log runs. Raises the error of its start."""
-        if self._is_full and AUDIT_LOG not in self._control.living:
+        if self._is_full and AuditClient.process not in self._control.living:
             await asyncio.to_thread(self._reserve.make_room)  # No cure works without the log.
         until = time.monotonic() + START_S
         while (problem := self._audit_problem()) is not None:
-            failure = self._control.start_errors.get(AUDIT_LOG)
+            failure = self._control.start_errors.get(AuditClient.process)
             if (failure is not None and _is_lasting(failure)) or time.monotonic() > until:
                 raise problem
             await asyncio.sleep(LOOK_AGAIN_S)
 
+    @handles(OrchestratorClient.ready)
     async def ready(self) -> None:
-        """Raise the reason why the platform is not ready now, if there is one."""
         await self.look()
         if (problem := self._refusal or self._audit_problem() or self._delay) is not None:
             raise _copy(problem)
@@ -101,7 +104,9 @@ class Readiness:
     @property
     def refusal(self) -> AIPError | None:
         """The reason why new work is refused, as of the last look."""
-        return self._refusal or (self._audit_problem() if AUDIT_LOG in self._control.start_errors else None)
+        return self._refusal or (
+            self._audit_problem() if AuditClient.process in self._control.start_errors else None
+        )
 
     # Looking
 
@@ -111,7 +116,8 @@ class Readiness:
         if refusal is None:
             try:
                 self._check_journal()
-                await asyncio.gather(*map(self._check, (AUDIT_LOG, SHARD)))
+                peers = self._root.peers
+                await asyncio.gather(self._check(AuditClient(peers)), self._check(ShardClient(peers)))
             except PlatformUnavailable as error:
                 delay = error
             except AIPError as error:
@@ -131,10 +137,11 @@ class Readiness:
             self._root.feed.note("disk.full" if is_full else "disk.freed", self._root.site.node, {})
         return DiskFull("the disk of the data directory is full: no new work begins") if is_full else None
 
-    async def _check(self, name: str) -> None:
+    async def _check(self, client: AuditClient | ShardClient) -> None:
+        name = client.process
         try:
             async with asyncio.timeout(ANSWER_S):
-                await self._root.peers.request(name, "writable")
+                await client.writable.once()
         except (TimeoutError, NotSent, CellLost) as error:
             now_s = time.monotonic()
             silent_s = now_s - self._silent_since_s.setdefault(name, now_s)
@@ -144,9 +151,9 @@ class Readiness:
             self._silent_since_s.pop(name, None)
 
     def _audit_problem(self) -> AIPError | None:
-        if AUDIT_LOG in self._control.living:
+        if AuditClient.process in self._control.living:
             return None
-        failure = self._control.start_errors.get(AUDIT_LOG)
+        failure = self._control.start_errors.get(AuditClient.process)
         if failure is None:
             return PlatformUnavailable("the audit log has not started yet", hint="see `aip status`")
         cause = _cause(failure)
@@ -154,7 +161,7 @@ class Readiness:
         return PlatformUnavailable(f"the audit log cannot start, so no work begins: {cause}", hint=hint)
 
     def _publish(self) -> None:
-        is_closed = self._refusal is not None or AUDIT_LOG not in self._control.living
+        is_closed = self._refusal is not None or AuditClient.process not in self._control.living
         if is_closed != self._is_closed:
             self._is_closed = is_closed
             self._on_change(is_closed)

@@ -112,10 +112,5 @@ class RunQueue:
 
     def _scheduling_of(self, known: Ownership) -> tuple[str, int, int, PoolAgents | None]:
         """A run as the scheduler sees it: its project, weight and slots."""
-        demand = known.demand.ordinary()
-        return known.project or DEFAULT, demand.slots, self._weight(known), demand.rooms or None
-
-    def _weight(self, known: Ownership) -> int:
-        page = self._projects.page()
-        name = known.project or DEFAULT
-        return page.project(name).weight if name in page.projects else 1
+        project, demand = known.project or DEFAULT, known.demand.ordinary()
+        return project, demand.slots, self._projects.weight(project), demand.rooms or None

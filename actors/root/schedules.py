@@ -21,7 +21,7 @@ import contextlib
 import json
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any
 
@@ -32,9 +32,12 @@ from aip.errors import AIPError, Corrupt, NotFound, UsageError, UserError
 from aip.orchestration import schedules as core
 from aip.orchestration.run_lifecycle import ENDED
 from aip.orchestration.schedules import Progress, Schedule
+from aip.results.platform import ScheduleView
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE
 
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
 from ..records.declarations import Kind, ScheduleEntry
 from ..records.run_spec import RunSpec, folder, read_spec, renamed, write_spec
 
@@ -43,7 +46,7 @@ UPCOMING_SHOWN = 5
 
 _encode = msgspec.msgpack.Encoder().encode
 
-Submit = Callable[[dict[str, Any]], Awaitable[str]]
+Submit = Callable[[RunSpec], Awaitable[str]]
 Note = Callable[[str, str, dict[str, Any]], None]
 
 
@@ -71,15 +74,6 @@ class Schedules:
         self._resting: set[str] = set()  # Runs without a process that wait for a person.
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
-        self.methods: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {
-            "schedule_create": self._create,
-            "schedules": self._list,
-            "schedule_show": self._show,
-            "schedule_pause": self._pause,
-            "schedule_resume": self._resume,
-            "schedule_remove": self._remove,
-            "schedule_run": self._run,
-        }
 
     @property
     def active(self) -> bool:
@@ -160,8 +154,7 @@ class Schedules:
         schedule = entry.schedule
         try:
             template = await asyncio.to_thread(read_spec, self._templates, schedule.template)
-            spec = made(template, schedule, at, time.time())
-            run = await self._submit(msgspec.to_builtins(spec, builtin_types=(bytes,)))
+            run = await self._submit(made(template, schedule, at, time.time()))
         except (UserError, Corrupt) as error:
             self._keep(entry, core.refused(entry.progress, at, error.message))
             self._note(
@@ -184,9 +177,9 @@ class Schedules:
             raise NotFound(f"there is no schedule {name[:80]!r}", hint="see `aip schedule list`")
         return entry
 
-    async def _create(self, schedule: dict[str, Any], template: dict[str, Any]) -> dict[str, Any]:
-        """Create a schedule, durably. The same request again is the same schedule."""
-        made = core.checked(msgspec.convert(schedule, Schedule))
+    @handles(OrchestratorClient.schedule_create)
+    async def _create(self, schedule: Schedule, template: RunSpec) -> ScheduleView:
+        made = core.checked(schedule)
         async with self._lock:
             known = self._entries.get(made.name)
             if known is None:
@@ -194,7 +187,7 @@ class Schedules:
                     raise UsageError(
                         f"limit of {core.SCHEDULES_MAX} schedules reached", hint="aip schedule rm NAME"
                     )
-                await asyncio.to_thread(write_spec, self._templates, msgspec.convert(template, RunSpec))
+                await asyncio.to_thread(write_spec, self._templates, template)
                 self._write(Kind.SCHEDULE, _encode(made))
                 await self._settled()
             elif known.schedule != made:
@@ -204,28 +197,32 @@ class Schedules:
                 )
         return await self._show(made.name)
 
-    async def _list(self) -> list[dict[str, Any]]:
+    @handles(OrchestratorClient.schedules)
+    async def _list(self) -> list[ScheduleView]:
         now = time.time()
         return [core.view(one.schedule, one.progress, now) for _, one in sorted(self._entries.items())]
 
-    async def _show(self, name: str) -> dict[str, Any]:
+    @handles(OrchestratorClient.schedule_show)
+    async def _show(self, name: str) -> ScheduleView:
         entry = self._entry(name)
         return core.view(entry.schedule, entry.progress, time.time(), UPCOMING_SHOWN)
 
-    async def _pause(self, name: str) -> dict[str, Any]:
+    @handles(OrchestratorClient.schedule_pause)
+    async def _pause(self, name: str) -> ScheduleView:
         async with self._lock:
             entry = self._entry(name)
             await self._change(entry, core.paused(entry.progress))
         return await self._show(name)
 
-    async def _resume(self, name: str) -> dict[str, Any]:
+    @handles(OrchestratorClient.schedule_resume)
+    async def _resume(self, name: str) -> ScheduleView:
         async with self._lock:
             entry = self._entry(name)
             await self._change(entry, core.resumed(entry.progress, time.time()))
         return await self._show(name)
 
-    async def _remove(self, name: str) -> dict[str, Any]:
-        """Remove a schedule. Its running runs continue."""
+    @handles(OrchestratorClient.schedule_remove)
+    async def _remove(self, name: str) -> ScheduleView:
         async with self._lock:
             entry = self._entry(name)
             self._write(Kind.SCHEDULE_REMOVED, name.encode())
@@ -233,8 +230,8 @@ class Schedules:
             await asyncio.to_thread(shutil.rmtree, folder(self._templates, entry.schedule.template), True)
         return core.view(entry.schedule, core.paused(entry.progress), time.time())
 
+    @handles(OrchestratorClient.schedule_run)
     async def _run(self, name: str, at: float) -> str:
-        """Start one run now, whatever `overlap` says. `at` identifies it: the same request again is the same run."""
         async with self._lock:
             entry = self._entry(name)
             if entry.progress.last_run == core.run_of(entry.schedule, at):

@@ -20,6 +20,7 @@ from aip.errors import AIPError
 from aip.projects import ProjectStore, RunQueued
 from aip.projects.project import DEFAULT
 from aip.projects.slot_market import Bidder, SlotMarket, affordable, cost
+from aip.results.platform import SlotBid
 from aip.settings import Home
 
 from ..records.run_spec import Ownership, folder, ownership
@@ -73,7 +74,7 @@ class SlotMarkets:
             for kind in kinds:
                 market = self._markets[kind]
                 if (demand.bid or market.is_open) and not market.holds(run):
-                    market.enqueue(run, project, demand.on(kind), self._weight(project))
+                    market.enqueue(run, project, demand.on(kind), self._projects.weight(project))
                     return
         await self._go(run, known)
 
@@ -84,7 +85,7 @@ class SlotMarkets:
             market, part = self._markets[kind], known.demand.on(kind)
             if part.bid is not None and not market.holds(run):
                 self._going_on[run] = Bidder(run, project, part, 0)
-            market.began(run, project, part, self._weight(project))
+            market.began(run, project, part, self._projects.weight(project))
         await self._start(run)
 
     def refuse_waiting(self, run: str) -> None:
@@ -165,14 +166,14 @@ class SlotMarkets:
             if market.is_open
         }
 
-    def row(self, run: str) -> dict[str, Any] | None:
+    def row(self, run: str) -> SlotBid | None:
         """The kind of node for which a run waits or pays, its bid and its price; None for other runs."""
         for kind, market in self._markets.items():
             if market.waits(run) or run in market.prices:
                 bidder = market.bidders.get(run)
-                return {"kind": kind, "bid": bidder and bidder.limit, "price": market.prices.get(run)}
+                return {
+                    "kind": kind,
+                    "bid": bidder.limit if bidder else None,
+                    "price": market.prices.get(run),
+                }
         return None
-
-    def _weight(self, project: str) -> int:
-        page = self._projects.page()
-        return page.project(project).weight if project in page.projects else 1

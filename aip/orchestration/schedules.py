@@ -38,7 +38,7 @@ from enum import StrEnum
 from functools import lru_cache
 from itertools import islice
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -46,6 +46,9 @@ from cronsim import CronSim, CronSimError
 
 from ..errors import UsageError
 from ..ids import new_id
+
+if TYPE_CHECKING:
+    from ..results.platform import ScheduleView
 
 SCHEDULES_MAX = 1_000  # The orchestrator handles all of them beside everything else.
 NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}\Z")
@@ -355,16 +358,19 @@ def run_of(schedule: Schedule, at: float) -> str:
     return new_id("r", at, random.Random(key_of(schedule, at)))
 
 
-def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) -> dict[str, Any]:
+def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) -> ScheduleView:
     """The schedule and its state as plain JSON."""
     following = [] if progress.paused else list(islice(times(schedule, max(now, progress.upto)), upcoming))
     state = "paused" if progress.paused else "active" if following or progress.owed else "ended"
-    declared = msgspec.to_builtins(schedule)
     return {
         "name": schedule.name,
         "plan": schedule.plan,
         "state": state,
-        **{key: declared[key] for key in ("cron", "timezone", "overlap", "catch_up", "jitter_s")},
+        "cron": schedule.cron,
+        "timezone": schedule.timezone,
+        "overlap": str(schedule.overlap),
+        "catch_up": str(schedule.catch_up),
+        "jitter_s": schedule.jitter_s,
         "created_at_s": schedule.created_at,
         "created_by": schedule.by,
         "starts_at_s": schedule.starts_at,
@@ -374,5 +380,8 @@ def view(schedule: Schedule, progress: Progress, now: float, upcoming: int = 1) 
         "running": list(progress.running),
         "last_run": progress.last_run,
         "last_at_s": progress.last_at,
-        **{key: getattr(progress, key) for key in ("started", "missed", "skipped", "trouble")},
+        "started": progress.started,
+        "missed": progress.missed,
+        "skipped": progress.skipped,
+        "trouble": progress.trouble,
     }

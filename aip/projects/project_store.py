@@ -126,6 +126,11 @@ class ProjectStore:
             self._page, self._seen = self._read(), seen
         return self._page
 
+    def weight(self, name: str) -> int:
+        """A project's share of scarce slots; 1 if there is no such project."""
+        page = self.page()
+        return page.project(name).weight if name in page.projects else 1
+
     def _read(self) -> Page:
         try:
             return _decode_page(self._path.read_bytes())

@@ -17,10 +17,10 @@ import pytest
 from messages_kit import Sender, sending
 from processes_kit import Log, Root
 
+from aip.actors.clients.orchestrator import SweepReport
 from aip.actors.records.declarations import FORM, Declarations, Kind, RunRecord
 from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
-from aip.actors.retention.sweep import Report
 from aip.actors.retention.wiring import Retention
 from aip.actors.shard.process import CheckpointShard
 from aip.at_rest import write_file
@@ -173,14 +173,13 @@ class Aging:
     def keep_for(self, **days: float) -> None:
         (self.home.root / "aip.yaml").write_text(json.dumps({"retention": days}))
 
-    async def gc(self, **options: Any) -> Report:
-        report: Report = await self.retention.methods["gc"](BY, **options)
+    async def gc(self, **options: Any) -> SweepReport:
+        report = await self.retention._gc(BY, **options)
         assert not report.problems
         return report
 
     async def rm(self, run: str) -> list[str]:
-        removed: list[str] = await self.retention.methods["remove_run"](run, BY)
-        return removed
+        return await self.retention._remove_run(run, BY)
 
     def runs(self) -> set[str]:
         return set(os.listdir(self.home.runs))

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.actors.base.process import rpc
 from aip.actors.clients.ledger import LedgerClient
 from aip.actors.clients.quota import AgentQuota
+from aip.actors.ipc.request import handlers_of
 from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import RunSpec, folder
 from aip.actors.root.project_quotas import ProjectQuotas, spent_by_calls
@@ -42,7 +42,7 @@ class Root:
 
     async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         assert name == "orchestrator"
-        return await rpc(self.tenancy.methods[method])(payload)
+        return await handlers_of(self.tenancy)[method](payload)
 
     def ledger_client(self) -> LedgerClient:
         peers: Any = self
@@ -56,11 +56,11 @@ class Root:
     async def tell(self, agents: dict[str, int]) -> None:
         """The cell says whom it has, by their runs."""
         told = msgspec.msgpack.encode({"cell": CELL, "inside": agents, "runs": []})
-        await rpc(self.tenancy.methods["lodge"])(told)
+        await handlers_of(self.tenancy)["lodge"](told)
 
     async def use(self) -> dict[str, int]:
         told: dict[str, int] = msgspec.msgpack.decode(
-            await rpc(self.tenancy.methods["project_use"])(msgspec.msgpack.encode({"tenant": "acme"}))
+            await handlers_of(self.tenancy)["project_use"](msgspec.msgpack.encode({"tenant": "acme"}))
         )
         return told
 

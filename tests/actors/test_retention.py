@@ -367,7 +367,7 @@ async def test_no_code_goes_while_an_open_run_cannot_be_read(old: Aging) -> None
     run = a_run(old.home, state="held", pools=[pool])
     (old.home.runs / run / "spec.msgpack").write_bytes(b"\xc1")
     old.keep_for(code_days=7)
-    report = await old.retention.methods["gc"]("user:ada")
+    report = await old.retention._gc("user:ada")
     assert run in report.problems["code"]
     assert Path(pool.code_root).is_dir()
 

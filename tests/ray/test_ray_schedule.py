@@ -150,7 +150,7 @@ async def life(home: Home, runs: dict[str, str], fate: Fate) -> AsyncIterator[tu
 
     async def submit(spec):
         fate.step()
-        run = runs.setdefault(spec["idempotency_key"], spec["run"])
+        run = runs.setdefault(spec.idempotency_key, spec.run)
         fate.step()
         return run
 
@@ -190,18 +190,16 @@ async def test_a_root_that_dies_at_any_step_runs_every_time_once(tmp_path, death
     template = RunSpec("r-template", b"", "plan.yaml", msgspec.msgpack.encode({}), {}, [], "", 0.0)
     async with life(home, runs, Fate(-1)) as (timetable, keeping):
         keeping.cancel()
-        await timetable.methods["schedule_create"](
-            msgspec.to_builtins(schedule), msgspec.to_builtins(template, builtin_types=(bytes,))
-        )
+        await timetable._create(schedule, template)
     for last in deaths:
         async with life(home, runs, Fate(last)) as (_, keeping):
             with pytest.raises(Death):
                 await asyncio.wait_for(keeping, 10)
     async with life(home, runs, Fate(-1)) as (timetable, _):
         assert timetable.active
-        while not (shown := await timetable.methods["schedule_show"]("poll"))["started"] or shown["waiting"]:
+        while not (shown := await timetable._show("poll"))["started"] or shown["waiting"]:
             await asyncio.sleep(0.001)
-        await timetable.methods["schedule_pause"]("poll")
+        await timetable._pause("poll")
     assert shown["missed"] == shown["skipped"] == 0
     assert len(runs) == len(set(runs.values())) == shown["started"] >= 9
     assert sorted(shown["running"]) == sorted(runs.values())
@@ -209,14 +207,12 @@ async def test_a_root_that_dies_at_any_step_runs_every_time_once(tmp_path, death
 
 async def test_only_a_schedule_with_a_time_to_come_keeps_the_platform_up(tmp_path):
     template = RunSpec("r-template", b"", "plan.yaml", msgspec.msgpack.encode({}), {}, [], "", 0.0)
-    schedule = msgspec.to_builtins(Schedule("poll", "0 0 1 1 *", time.time(), "r-template"))
+    schedule = Schedule("poll", "0 0 1 1 *", time.time(), "r-template")
     async with life(Home(tmp_path), {}, Fate(-1)) as (timetable, _):
         assert not timetable.active
-        await timetable.methods["schedule_create"](
-            schedule, msgspec.to_builtins(template, builtin_types=(bytes,))
-        )
+        await timetable._create(schedule, template)
         for verb, active in (("pause", False), ("resume", True), ("remove", False)):
-            await timetable.methods[f"schedule_{verb}"]("poll")
+            await getattr(timetable, f"_{verb}")("poll")
             for _ in range(20):
                 await asyncio.sleep(0)  # It looks again.
             assert timetable.active is active, verb

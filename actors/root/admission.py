@@ -1,0 +1,245 @@
+"""The admission of runs, and their processes: from a submission through the queues to a start, a rest and an end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from aip.errors import AIPError, NotFound
+from aip.governance.kill.orders import PLAN
+from aip.orchestration.run_lifecycle import ENDED
+from aip.projects import RunQueued
+from aip.runtime.disk_space import is_no_room, with_room
+from aip.runtime.supervision import ChildSpec, ChildState, Restart
+from aip.stored_runs import last_view
+
+from ..base.process import Process
+from ..base.supervisor import Branch, Child
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import run_process
+from ..ipc.request import handles
+from ..records.declarations import Declarations, Kind, RunRecord
+from ..records.run_spec import RunSpec, ownership, plan_name, read_spec
+from ..retention.wiring import Retention
+from ..runs.run import RunProcess
+from ..runs.service import service_pool
+from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
+from .pools import Pools, refuse_in_lockdown
+from .project_quotas import ProjectQuotas
+from .run_queue import RunQueue
+from .slot_markets import Money, SlotMarkets
+
+START_AGAIN_S = 1.0  # On a full disk.
+RESTARTS_MAX = 50  # Of all runs in a minute.
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(eq=False)
+class Runs:
+    process: Process
+    declarations: Declarations
+    write: Callable[[int, bytes], None]
+    durable: Callable[[], Awaitable[None]]
+    new_supervisor: Callable[..., Branch]
+    pools: Pools
+    quotas: ProjectQuotas
+    retention: Retention
+    money: Money
+    is_unpaid: bool  # Whether runs may have ended that have not paid for their slots.
+    admit: Callable[[], Awaitable[None]]  # Returns if new work may begin.
+    on_end: Callable[[str], None]
+    mark_used: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        home, note = self.process.site.home, self.process.feed.note
+        self.supervisor = self.new_supervisor("runs", RESTARTS_MAX)
+        self.slot_markets = SlotMarkets(
+            home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
+        )
+        self.queue = RunQueue(home, self.slot_markets.begin)
+        # The second of two submissions under one key waits for the outcome of the first.
+        self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._home, self._active = home, self.declarations.active
+        self._waking: set[str] = set()  # Resting runs whose timer has fired, until they have started.
+
+    async def keep(self) -> None:
+        await self.queue.resume(list(self._active))
+        await self.slot_markets.keep()
+
+    async def replace_supervisor(self) -> None:
+        self.supervisor = self.new_supervisor("runs", RESTARTS_MAX, after=self.supervisor)
+        self.supervisor.begin()
+        await self.queue.resume(list(self._active))
+
+    def _slots(self, kind: str) -> int:
+        return slots_in_reach(self._home, self.pools.staying_nodes(), kind)
+
+    # New runs
+
+    @handles(OrchestratorClient.submit)
+    async def submit(self, spec: RunSpec, is_bound: bool = False) -> str:
+        self.mark_used()
+        naming = self.pools.naming if spec.serves else contextlib.nullcontext()
+        async with self.accepting.setdefault(spec.idempotency_key or spec.run, asyncio.Lock()), naming:
+            return await self._accept(spec, is_bound)
+
+    async def _accept(self, run: RunSpec, is_bound: bool) -> str:
+        refuse_in_lockdown(self.process.kill_check, f"run/{run.run}", f"{PLAN}{run.plan}")
+        if run.idempotency_key and (known := await self.retention.keeper.run_with_key(run.idempotency_key)):
+            await self.durable()
+            return known
+        await self.admit()
+        await self.refuse_unplaceable(run)
+        if (service := service_pool(run)) is not None:
+            await self.pools.refuse_taken_names(service.spec)
+        await self.quotas.accept(run, is_bound)
+        self.write(Kind.RUN, _encode(RunRecord(run.run, run.idempotency_key, time.time())))
+        if service is not None:
+            await self.pools.declare_service(service)
+        await self.durable()
+        await self.queue.begin(run.run)
+        return run.run
+
+    async def refuse_unplaceable(self, run: RunSpec) -> None:
+        density = self.process.site.limits.density
+        if any(slot_requests(run, density)):
+            nodes = (await self.pools.cluster.now()).values()
+            refuse_unplaceable(run, await asyncio.to_thread(node_capacity, self._home, nodes), density)
+
+    # Runs that continue
+
+    def wake_due(self) -> None:
+        """Continue the resting runs whose timer has fired."""
+        due = {run for run, at in self.declarations.alarms.items() if at <= time.time()}
+        for run in due - self._waking:
+            self._waking.add(run)  # The next look must not wake it again.
+            self.process.task(with_room(partial(self._revive, run)))
+
+    @handles(OrchestratorClient.bring_back)
+    async def bring_back(self, run: str) -> None:
+        if run in self._active or run in self._waking:
+            return
+        last = await asyncio.to_thread(last_view, self._home, run)
+        if last is not None and last["state"] in ENDED:
+            raise NotFound(f"run {run} has ended: {last['state']}", hint="see `aip run list`")
+        self._waking.add(run)  # Others that need it wait for the same start.
+        try:
+            project = await asyncio.to_thread(lambda: ownership(self._home, run).project)
+            await self._revive(run, "call", is_bound=bool(project))
+        except (RunQueued, TimeoutError):
+            return  # It keeps its place in the queue, or goes on starting. The caller asks again.
+        finally:
+            self._waking.discard(run)
+
+    @handles(OrchestratorClient.revive)
+    async def _revive(
+        self, run: str, verb: str = "", is_bound: bool = False, usd_micro: int | None = None
+    ) -> None:
+        with self.retention.remover.continuing(run):
+            self.mark_used()
+            refuse_in_lockdown(self.process.kill_check, f"run/{run}")
+            if verb not in ("", "cancel"):
+                await self.quotas.goes_on(run, is_bound, usd_micro)
+                try:
+                    await self.queue.claim(run)
+                    self.slot_markets.refuse_waiting(run)
+                except RunQueued:
+                    await self.quotas.ended(run)
+                    raise
+            if run not in self._active:
+                self.write(Kind.RUN, _encode(RunRecord(run, "", time.time())))
+                await self.retention.keeper.changed(run)
+            self._waking.discard(run)
+            await self.durable()
+            begin = self.slot_markets.begin if verb else self.queue.begin
+            await (self._start(run) if verb == "cancel" else begin(run))
+            await self.supervisor.started(run_process(run))
+
+    @handles(OrchestratorClient.recode)
+    async def _recode(self, spec: RunSpec, by: str) -> None:
+        if (service := service_pool(spec)) is not None:
+            await self.pools.declare_service(service)
+        known = await asyncio.to_thread(read_spec, self._home, spec.run)
+        name = run_process(spec.run)
+        self.supervisor.remove(name)
+        while name in self.supervisor.living:  # noqa: ASYNC110 - an end that `_watch` reports
+            await asyncio.sleep(0.05)
+        self.pools.colocation.end(spec.run)
+        await asyncio.gather(*self.pools.release_agents(spec.run))
+        # The limit on money may have been raised since the run was submitted.
+        demand = msgspec.structs.replace(spec.demand, usd_micro=known.demand.usd_micro)
+        try:
+            await self.quotas.accept(msgspec.structs.replace(spec, demand=demand), is_bound=False)
+            self.process.feed.note("run.recoded", spec.run, {"by": by, "from": known.types, "to": spec.types})
+        finally:
+            if spec.run in self._active:
+                await self._start(spec.run)
+
+    # Processes
+
+    async def _start(self, run: str) -> None:
+        try:
+            spec = await asyncio.to_thread(read_spec, self._home, run)
+            plan = await asyncio.to_thread(plan_name, spec)
+            # Entered before the process of the run reads the fence.
+            self.process.kill_check.record_spawn(f"{PLAN}{plan}", f"run/{run}")
+            await self.pools.add_for(spec)
+            if spec.updated_by and (service := service_pool(spec)) and self.pools.run_of(service.spec) == run:
+                # The last orchestrator may have ended before it did.
+                await self.pools.declare_service(service)
+            # The process of the run asks for the membership when it opens.
+            self.process.task(self.pools.membership.publish())
+        except (AIPError, OSError) as error:
+            if is_no_room(error):
+                self.process.task(self._start_later(run))
+            elif isinstance(error, AIPError):
+                self.process.feed.note("run.not_started", run, {"error": error.message[:1000]})
+            else:
+                raise
+            return
+        name = run_process(run)
+        while name in self.supervisor.living and self.supervisor.living[name].leaving:  # noqa: ASYNC110 - an end that `_watch` reports
+            await asyncio.sleep(0.05)  # The last process is still leaving, and holds the journal.
+        self.supervisor.forget_finished()
+        if name not in self.supervisor.living and self.supervisor.state(name) is not ChildState.STARTING:
+            self.supervisor.remove(name)
+        child = ChildSpec(name, restart=Restart.TRANSIENT, shutdown_s=10.0)
+        self.supervisor.add(Child(child, RunProcess, (run,)))
+
+    async def _start_later(self, run: str) -> None:
+        await asyncio.sleep(START_AGAIN_S)
+        if run in self._active:
+            await self._start(run)
+
+    @handles(OrchestratorClient.run_ended)
+    async def _ended(self, run: str, state: str, wake_at: float = 0.0) -> None:
+        self.mark_used()
+        task = self.process.task
+        if run in self._active:
+            if state in ENDED and self.pools.served_by(run):
+                self.retention.service_ended(run)
+            if wake_at:
+                self.write(Kind.RUN_RESTS, _encode((run, wake_at)))
+            else:
+                self.write(Kind.RUN_ENDED, run.encode())
+            await self.durable()
+        if state in ENDED:
+            for pool in self.pools.served_by(run):
+                task(with_room(partial(self.pools.end_service, pool)))
+        self.on_end(run)
+        self.pools.colocation.end(run)
+        self.slot_markets.ended(run)
+        task(self.queue.ended(run))
+        task(self.quotas.ended(run))
+        task(self.retention.keeper.changed(run))
+        self.pools.release_agents(run)
+        if (process := self.supervisor.living.get(run_process(run))) is not None:
+            process.leaving = True

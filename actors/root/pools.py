@@ -1,0 +1,325 @@
+"""The orchestrator's pools (`records/pool.py`): their declaration, their cells' supervisors, and the names of services."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from aip.errors import AIPError, NotFound, UsageError
+from aip.governance.kill import LEVEL_RULES, KillCheck, Treatment
+from aip.governance.kill.check import refusal
+from aip.ids import is_well_known, project_of
+from aip.runtime.disk_space import with_room
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.supervision import CHILDREN_MAX, ChildSpec, Strategy
+from aip.runtime.supervisor_runner import Living
+
+from ..base.process import Process
+from ..base.supervisor import Branch, Child
+from ..cell.process import CellProcess
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.registry import RegistryClient
+from ..clients.run import run_process
+from ..ipc.request import handles
+from ..nodes.cluster import ClusterNodes, slots_of
+from ..records.declarations import Declarations, Kind
+from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room
+from ..records.run_spec import PoolUse, RunSpec
+from ..retention.code import CodeRemover
+from ..runs.service import refuse_taken
+from ..runs.service_update import older_types
+from .colocation import Colocation
+from .membership import MembershipPublisher
+from .project_quotas import ProjectQuotas
+from .well_known import well_known_manifests, well_known_pool
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def refuse_in_lockdown(kill_check: KillCheck, *names: str) -> None:
+    """Refuse to start a run or a cell under a lockdown. Raises `Killed`."""
+    order = kill_check.order_on(*names)
+    if order is not None and LEVEL_RULES[order.level].processes is Treatment.REFUSED:
+        raise refusal(order)
+
+
+@dataclass(eq=False)
+class Pools:
+    process: Process
+    declarations: Declarations
+    write: Callable[[int, bytes], None]
+    by_name: dict[str, Pool]
+    supervisors: dict[str, Branch]  # By the name of their pool.
+    new_supervisor: Callable[..., Branch]
+    cluster: ClusterNodes
+    colocation: Colocation
+    membership: MembershipPublisher
+    quotas: ProjectQuotas
+    code: CodeRemover
+    mark_used: Callable[[], None]
+    naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
+    _well_known: set[str] = field(default_factory=set)  # Such types that this process has declared.
+
+    # Declarations
+
+    @handles(OrchestratorClient.declare_pool)
+    async def _declare(
+        self,
+        spec: PoolSpec,
+        manifests: Mapping[str, Any],
+        predecessors: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:
+        async with self.naming:
+            for pool in self.by_name.values():
+                if pool.spec.run:
+                    refuse_taken(spec.types, pool.spec.types, pool.spec.run)
+            await self._add(PoolUse(spec, dict(manifests)), predecessors or {})
+        await self.membership.publish()
+
+    @handles(OrchestratorClient.declared)
+    async def _declared(self) -> list[PoolSpec]:
+        return [pool.spec for pool in self.by_name.values()]
+
+    async def add_for(self, spec: RunSpec) -> None:
+        """Declare the pools of a run, which holds them from now on."""
+        self.colocation.begin(spec.run, spec.pools)
+        older = older_types(spec)
+        await asyncio.gather(*(self._add(use, older, spec.run) for use in spec.pools))
+
+    async def _add(self, use: PoolUse, predecessors: Mapping[str, Sequence[str]], run: str = "") -> None:
+        """Register the types of some code, and keep one cell of it warm."""
+        self.mark_used()
+        declared = use.spec
+        refuse_in_lockdown(self.process.kill_check, f"pool:{declared.pool}")
+        await self.code.declaring(declared)
+        if declared.pool not in self.by_name:
+            self.write(Kind.POOL, _encode(declared))
+        pool = self._pool(declared)
+        merged = pool.spec.joined(declared)
+        if merged != pool.spec:
+            self.write(Kind.POOL, _encode(merged))
+            pool.spec = merged
+            # The process of a service has its types from its specification.
+            for cell in () if merged.run else pool.members:
+                await self._send_types(cell, pool)
+        for successor in declared.types.keys() & predecessors.keys():
+            known = self.declarations.predecessors.get(successor, ())
+            older = tuple(dict.fromkeys([*predecessors[successor], *known]))
+            if older != known:
+                self.write(Kind.SUCCESSOR, _encode((successor, older)))
+        if run:
+            pool.hold(run, len(use.warm))
+        pool.want(use.dedicated, use.warm, time.monotonic())
+        self._reconcile(pool)  # The cell starts while its types are registered.
+        declare = RegistryClient(self.process.peers).declare
+        await asyncio.gather(
+            *(declare(name, declared.pool, manifest, bool(run)) for name, manifest in use.manifests.items())
+        )
+
+    def _pool(self, spec: PoolSpec) -> Pool:
+        if spec.pool not in self.by_name:
+            self.by_name[spec.pool] = Pool(spec, time.monotonic(), self.process.site.limits)
+            self._supervise(spec)
+        return self.by_name[spec.pool]
+
+    async def _send_types(self, cell: str, pool: Pool) -> None:
+        await CellClient(self.process.peers, cell).types(pool.spec.types, pool.spec.configs)
+
+    async def _deploy_well_known(self, project: str) -> None:
+        """Deploy the agents with well-known addresses in a project. Raises `NotFound` if there is no such project.
+
+        Each orchestrator does so once: what the last one declared may be of an older AIP.
+        """
+        self.quotas.check_project(project)
+        manifests = await asyncio.to_thread(well_known_manifests, project)
+        await self._declare(well_known_pool(project), manifests)
+        self._well_known.update(manifests)
+
+    # Services
+
+    def run_of(self, service: PoolSpec) -> str:
+        """The run that has the names of this plan's service; "" if there is none."""
+        same = self.by_name.get(service.pool)
+        return "" if same is None else same.spec.run
+
+    def served_by(self, run: str) -> list[Pool]:
+        return [pool for pool in self.by_name.values() if pool.spec.run == run]
+
+    async def refuse_taken_names(self, service: PoolSpec, own: str = "") -> None:
+        """Raise `UsageError` if others are called by a name of a new service, or if its plan is one already.
+
+        `own` is the run that is to be updated.
+        """
+        if (run := self.run_of(service)) != own:
+            raise UsageError(
+                f"this service runs already: {run}",
+                hint=f"update it and keep its state: aip submit --update; or end it first: aip cancel {run}; "
+                "or give the plan another name: metadata.name",
+            )
+        for pool in self.by_name.values():
+            if pool.spec.run not in ("", own):
+                refuse_taken(service.types, pool.spec.types, pool.spec.run)
+        known = await RegistryClient(self.process.peers).manifests()
+        names = (one.name for one in known if not one.in_plans_only)
+        refuse_taken(service.types, [name for name in names if name.partition("@")[2] != service.pool])
+
+    async def declare_service(self, service: PoolUse) -> None:
+        """Make the agents of a service known, which the process of its run hosts."""
+        before = self.by_name.get(service.spec.pool)
+        for kind in before.spec.types.keys() - service.spec.types.keys() if before else ():
+            await RegistryClient(self.process.peers).retract(kind)
+        await self._add(service, {})
+        self.process.task(self.membership.publish())
+
+    async def end_service(self, pool: Pool) -> None:
+        """Forget the names of a service whose run has ended."""
+        ended, empty = pool.spec, msgspec.structs.replace(pool.spec, types={}, configs={})
+        self.write(Kind.POOL, _encode(empty))
+        pool.spec = empty
+        for kind in ended.types:
+            await with_room(partial(RegistryClient(self.process.peers).retract, kind))
+        await self.membership.publish()
+
+    # Cells
+
+    def restore(self, spec: PoolSpec, alive: Collection[str]) -> None:
+        """Take up a pool of the journal, with the cells that survived the last orchestrator."""
+        pool = self._pool(spec)
+        pool.adopt((name for name in alive if name.startswith(f"cell-{spec.pool}-")), time.monotonic())
+        self._reconcile(pool)
+
+    def replace_supervisor(self, pool: Pool) -> None:
+        self._supervise(pool.spec, after=self.supervisors[pool.spec.pool])
+        self._reconcile(pool)
+
+    def _supervise(self, spec: PoolSpec, *, after: Branch | None = None) -> None:
+        self.supervisors[spec.pool] = self.new_supervisor(
+            f"pool-{spec.pool}", spec.restarts_max, spec.window_s, Strategy(spec.strategy), after=after
+        )
+        self.supervisors[spec.pool].begin()
+
+    def _reconcile(self, pool: Pool) -> None:
+        self.supervisors[pool.spec.pool].declare(
+            {
+                name: Child(
+                    ChildSpec(name, shutdown_s=15.0, start_s=CELL_START_S),
+                    CellProcess,
+                    (pool.spec,),
+                    _ray_options(pool.spec, pool.slots(name)),
+                    self.cluster.admit_cell,
+                    partial(self._place, pool.spec) if pool.spec.together else None,
+                )
+                for name in sorted(pool.wanted)
+            }
+        )
+
+    async def _place(self, spec: PoolSpec) -> Mapping[str, Any]:
+        await self.membership.is_complete.wait()  # Until then the nodes of the other cells are not known.
+        return await self.colocation.where(spec)
+
+    async def child_changed(self, name: str, living: Living | None) -> None:
+        """Make a new membership, if the child that has started or ended is a cell or the process of a service."""
+        for pool in self.by_name.values():
+            serves = pool.spec.run and name == run_process(pool.spec.run)
+            if serves or name in pool.members or name in self.supervisors[pool.spec.pool].names:
+                if living is None:
+                    pool.left(name, self.declarations.active.__contains__)
+                else:
+                    pool.joined(name, living.info["node"], living.info["generation"])
+                if living is not None and not serves:
+                    # Types may have been declared while the cell started. If it has ended again, its successor gets them.
+                    with contextlib.suppress(AIPError):
+                        await self._send_types(name, pool)
+                await self.membership.publish()
+                return
+
+    async def wake(self, address: str) -> str:
+        """Start a cell for an agent. For one of a service, return the run that hosts it instead."""
+        kind = address.partition("/")[0]
+        if is_well_known(kind) and kind not in self._well_known:
+            await self._deploy_well_known(project_of(kind))
+            return ""
+        pool = next((pool for pool in self.by_name.values() if kind in pool.spec.types), None)
+        if pool is None:
+            raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
+        if pool.spec.run:
+            return pool.spec.run
+        await self.quotas.check_cell(pool, address)
+        if pool.wake(address, time.monotonic()):
+            self._reconcile(pool)
+        return ""
+
+    @handles(OrchestratorClient.load)
+    async def _load(self, cell: str, agents: int, turns: int = 0) -> int:
+        for pool in self.by_name.values():
+            if cell in pool.members:
+                # A long turn goes on after its agent has moved, and its cell must not end for being empty.
+                pool.load[cell] = agents or min(turns, 1)
+                if turns:
+                    self.mark_used()
+        return self.membership.epoch
+
+    def release_agents(self, run: str) -> list[asyncio.Task[None]]:
+        """Stop the agents of this run, and the cells that only they used."""
+        cells = [cell for pool in self.by_name.values() for cell in pool.members]
+        releases = [self.process.task(self._release_run(cell, run)) for cell in cells]
+        for pool in self.by_name.values():
+            if pool.release(run, time.monotonic(), self.declarations.active.__contains__):
+                self._reconcile(pool)
+        return releases
+
+    async def _release_run(self, cell: str, run: str) -> None:
+        with contextlib.suppress(NotSent, CellLost, AIPError):  # A cell that has ended has no agents.
+            await CellClient(self.process.peers, cell).release_run.once(run)
+
+    # Sizes
+
+    async def resize(self, now: float) -> None:
+        """Start and end cells as the agents need them, and replace those on nodes that leave."""
+        draining = self._draining()
+        self._make_room(now)
+        for pool in list(self.by_name.values()):
+            if pool.resize(now, self.cells_max()) | pool.replace_cells_on(self.cluster.leaving, now):
+                self._reconcile(pool)
+        if self._draining() != draining:
+            await self.membership.publish()
+
+    def _draining(self) -> frozenset[str]:
+        return frozenset(cell for pool in self.by_name.values() for cell in pool.emptying)
+
+    def _make_room(self, now: float) -> None:
+        """End idle cells where other work waits for their slots: within a project's quota, and on nodes of each kind."""
+        self.quotas.make_room()
+        staying = self.staying_nodes()
+        elsewhere = [pool for pool in self.by_name.values() if not pool.spec.at_control]
+        for kind in {pool.spec.node for pool in elsewhere} if staying else ():
+            room = int(sum(node["Resources"].get(slots_of(kind), 0) for node in staying))
+            make_room([pool for pool in elsewhere if pool.spec.node == kind], room, now)
+
+    def staying_nodes(self) -> list[Mapping[str, Any]]:
+        return [node for name, node in self.cluster.living.items() if name not in self.cluster.leaving]
+
+    def cells_max(self) -> int:
+        """A few cells share the cores of an embedded platform; more would only add processes."""
+        return max(4, 2 * (os.cpu_count() or 1)) if self.cluster.has_room_here else CHILDREN_MAX
+
+
+def _ray_options(spec: PoolSpec, slots: int) -> dict[str, Any]:
+    """Ray's options for a cell of a pool: slots on a node, or a place on the control node."""
+    options: dict[str, Any] = {"num_cpus": spec.cpu}
+    if not spec.at_control:
+        options |= {"resources": {slots_of(spec.node): slots}, "scheduling_strategy": "DEFAULT"}
+    if spec.memory_bytes:
+        options["memory"] = spec.memory_bytes
+    if spec.runtime_env:
+        options["runtime_env"] = spec.runtime_env
+    return options

@@ -1,0 +1,142 @@
+"""The orchestrator's side of an update of a service (`runs/service_update.py`): it starts the new version, then switches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Container
+from dataclasses import dataclass
+
+from aip.errors import AIPError, Denied, PlatformUnavailable, UsageError
+from aip.governance.kill.orders import PLAN
+from aip.runtime.ports import CellLost, NotSent
+
+from ..base.process import Process
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import RunClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
+from ..records.run_spec import RunSpec, read_spec
+from ..runs.service import service_pool
+from ..runs.service_update import edited_tool_servers, keyed_successions, updated
+from .admission import Runs
+from .pools import Pools, refuse_in_lockdown
+from .project_quotas import ProjectQuotas
+
+CELLS_S = 80.0  # For the cells of an update to start. Its client waits two minutes in all.
+RUN_S = 10.0  # For a process of the run that is being restarted.
+
+
+@dataclass(eq=False)
+class ServiceUpdates:
+    process: Process
+    active: Container[str]  # Runs.
+    pools: Pools
+    runs: Runs
+    quotas: ProjectQuotas
+    admit: Callable[[], Awaitable[None]]  # Returns if new work may begin.
+
+    @handles(OrchestratorClient.update)
+    async def _update(self, spec: RunSpec, is_bound: bool = False, of_others: bool = True) -> str:
+        if (service := service_pool(spec)) is None:
+            raise UsageError(
+                f"{spec.plan} has tasks, and only a service can be updated",
+                hint="submit it as a new run; `aip resume RUN --code current` gives a run new code",
+            )
+        if spec.idempotency_key:
+            raise UsageError(
+                "an update takes no idempotency key", hint="leave it out: an update is safe to repeat"
+            )
+        async with self.runs.accepting.setdefault(f"update {service.spec.pool}", asyncio.Lock()):
+            run = self.pools.run_of(service.spec)
+            if not run:
+                return await self.runs.submit(spec, is_bound)
+            known = await asyncio.to_thread(read_spec, self.process.site.home, run)
+            if not of_others and known.submitted_by != spec.submitted_by:
+                raise Denied(
+                    f"the service {spec.plan} belongs to {known.submitted_by}",
+                    hint="ask that person or an admin of the project to update it",
+                )
+            await self.admit()
+            fresh, current = updated(known, spec), known
+            refuse_in_lockdown(self.process.kill_check, f"run/{run}", f"{PLAN}{fresh.plan}")
+            await self.pools.refuse_taken_names(service.spec, run)
+            await self.runs.refuse_unplaceable(fresh)
+            try:
+                await self._start_version(fresh)
+                await self._switch(known, fresh, is_bound)
+                current = fresh
+            finally:
+                self._release_version(current, known if current is fresh else fresh)
+            await self._refresh_cells(known, fresh)
+            return run
+
+    async def _start_version(self, spec: RunSpec) -> None:
+        """Start the cells of an update. Raises `PlatformUnavailable`."""
+        await self.pools.add_for(spec)
+        pools = [self.pools.by_name[use.spec.pool] for use in spec.pools]
+        starting = (
+            self.pools.supervisors[pool.spec.pool].started(min(pool.wanted), CELLS_S)
+            for pool in pools
+            if pool.wanted and not pool.members
+        )
+        try:
+            await asyncio.gather(*starting)
+        except TimeoutError:
+            raise PlatformUnavailable(
+                f"the new version of {spec.plan} did not start within {CELLS_S:g} s; the old one goes on",
+                hint="see `aip status`",
+            ) from None
+        await self.pools.membership.publish()
+
+    async def _switch(self, known: RunSpec, fresh: RunSpec, is_bound: bool) -> None:
+        """Put an update in force. It raises only while the old version is."""
+        run, service, shard = fresh.run, service_pool(fresh), ShardClient(self.process.peers)
+        assert service is not None
+        keyed = keyed_successions(known, fresh)
+        for kind, older in keyed.items():  # Refuses while a version is on trial.
+            await shard.versions(successor=kind, older=older, share=100)
+        async with self.pools.naming:
+            if self.pools.run_of(service.spec) != run:
+                raise UsageError(f"run {run} has ended meanwhile", hint="submit the plan again")
+            await self.pools.refuse_taken_names(service.spec, run)
+            await self.quotas.accept(fresh, is_bound)
+            for kind, older in keyed.items():
+                await shard.succeed(successor=kind, predecessors=older, by=fresh.updated_by)
+            try:
+                if run in self.active:
+                    with contextlib.suppress(PlatformUnavailable):  # Its next process reads the new spec.
+                        await RunClient(self.process.peers, run).update.within(RUN_S)()
+            except UsageError:  # It has begun to end.
+                await self.quotas.accept(known, is_bound=False)
+                raise
+            await self.pools.declare_service(service)
+        detail = {"by": fresh.updated_by, "from": known.types, "to": fresh.types}
+        self.process.feed.note("run.updated", run, detail)
+        with contextlib.suppress(AIPError):  # Then the next call does.
+            await self.runs.bring_back(run)
+
+    def _release_version(self, current: RunSpec, other: RunSpec) -> None:
+        """End the cells that only another version of a service needs, as soon as they are empty."""
+        run, needed = current.run, {use.spec.pool for use in current.pools}
+        self.pools.colocation.end(run)
+        if run in self.active:
+            self.pools.colocation.begin(run, current.pools)
+        for name in needed | {use.spec.pool for use in other.pools}:
+            pool = self.pools.by_name.get(name)
+            if pool is not None and (name not in needed or run not in self.active):
+                pool.is_replaced = name not in needed
+                pool.release(run, time.monotonic(), self.active.__contains__)
+
+    async def _refresh_cells(self, known: RunSpec, fresh: RunSpec) -> None:
+        """Have cells from before an update look up the plan's names again, and end tool servers that were edited."""
+        home = self.process.site.home
+        servers = await asyncio.to_thread(lambda: list(edited_tool_servers(home, known, fresh)))
+        for name in [name for use in fresh.pools for name in self.pools.by_name[use.spec.pool].members]:
+            cell = CellClient(self.process.peers, name)
+            with contextlib.suppress(NotSent, CellLost, AIPError):  # Its successor knows neither.
+                await cell.forget_plan.once(fresh.run)
+                await cell.retire.once(servers)
+        await self.pools.membership.publish()
