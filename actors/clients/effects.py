@@ -126,43 +126,31 @@ class StampedEffects:
             async with asyncio.timeout(until - self._clock()) as waiting, self._places.acquire(connector):
                 # The timeout was for the semaphore. The gateway has its own for the effect.
                 waiting.reschedule(None)
-                return await self._ask(cause, agent, incarnation, connector, body, key, until)
+                self._count += 1
+                # Made after the wait, since an older stamp would be stale.
+                stamp = stamp_of(
+                    cause,
+                    cell=self._cell,
+                    generation=self._generation,
+                    agent=agent,
+                    incarnation=incarnation,
+                    epoch=self._revision(),
+                    at=self._clock(),
+                    nonce=str(self._count),
+                    connector=connector,
+                    key=key,
+                    deadline=until,
+                    names=self._names(agent),
+                    left=self._left(cause.budget),
+                    reputation=self._reputation(agent, cause),
+                )
+                stamp = self._issued_for(stamp)
+                effect = self._gateway.effect.within(max(1.0, until - stamp.at))
+                return codec.decode(await effect((signed(stamp, self._key, body), body)))
         except TimeoutError:
             if not waiting.expired():
                 raise
             raise DeadlineExceeded(f"not done: it timed out while queued for {connector}") from None
-
-    async def _ask(
-        self,
-        cause: Envelope,
-        agent: str,
-        incarnation: int,
-        connector: str,
-        body: bytes,
-        key: str,
-        until: float,
-    ) -> Any:
-        """Send a request. It is stamped now, since an older stamp would be stale."""
-        self._count += 1
-        stamp = stamp_of(
-            cause,
-            cell=self._cell,
-            generation=self._generation,
-            agent=agent,
-            incarnation=incarnation,
-            epoch=self._revision(),
-            at=self._clock(),
-            nonce=str(self._count),
-            connector=connector,
-            key=key,
-            deadline=until,
-            names=self._names(agent),
-            left=self._left(cause.budget),
-            reputation=self._reputation(agent, cause),
-        )
-        stamp = self._issued_for(stamp)
-        effect = self._gateway.effect.within(max(1.0, until - stamp.at))
-        return codec.decode(await effect((signed(stamp, self._key, body), body)))
 
     def _issued_for(self, stamp: Stamp) -> Stamp:
         """The stamp under the current key, or under a new one if that was revoked and the order has been lowered."""

@@ -133,25 +133,6 @@ class Facts(NamedTuple):
     is_own: bool  # Sender and recipient are one agent, which needs no grant.
 
 
-async def no_approvals(run: str, attempt: str, digest: str) -> Sequence[str]:
-    """For processes that ask no run for approvals."""
-    return ()
-
-
-def no_budget(account: str) -> Mapping[str, int]:
-    """For processes that know no budgets."""
-    return {}
-
-
-def no_names(address: str) -> AgentFacts:
-    """For processes without a membership."""
-    return NO_FACTS
-
-
-def no_order(envelope: Envelope) -> str:
-    return "none"
-
-
 class LocalPolicy:
     """`check` is part of the guard; `follow` is a task that activates new versions."""
 
@@ -161,11 +142,11 @@ class LocalPolicy:
         note: Note,
         isolation: Callable[[str], Isolation],
         *,
-        known: Knows = no_names,
-        budget: Budget = no_budget,
-        level: Covered = no_order,
+        known: Knows = lambda address: NO_FACTS,
+        budget: Budget = lambda account: {},
+        level: Covered = lambda envelope: "none",
         epoch: Callable[[], int] = lambda: 0,
-        approvals: Approvals = no_approvals,
+        approvals: Approvals | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._home = home
@@ -399,9 +380,8 @@ class LocalPolicy:
 
     async def rule(self, proposal: Proposal) -> Ruling:
         """Decide on an effect for the gateway. Obligations that are met here are left out."""
-        from aip.governance.effects.gateway import (
-            Ruling,  # The gateway's process has it anyway; a cell need not.
-        )
+        # The gateway's process has it anyway; a cell need not.
+        from aip.governance.effects.gateway import Ruling
 
         envelope, agent = proposal.stamp.as_envelope(), proposal.stamp.agent
         now, id = self._clock(), f"{envelope.id}/{proposal.key}"[:512]
@@ -414,7 +394,7 @@ class LocalPolicy:
         reputation = proposal.stamp.reputation if self._reads_reputation else 1.0
         subject = agent if self._reads_senders else base_type(agent)
         approved = proposal.approved or ()
-        if proposal.approved is None and self._reads_approved and claimed(envelope):
+        if self._approvals and proposal.approved is None and self._reads_approved and claimed(envelope):
             given_labels = dict(envelope.labels)
             attempt = given_labels.get("attempt") or given_labels.get("message", "")
             approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))

@@ -34,7 +34,7 @@ from typing import cast
 
 import msgspec
 
-from aip.errors import AIPError, ErrorRecord, NotFound, from_record, to_record
+from aip.errors import ErrorRecord, NotFound, from_record, to_record
 from aip.runtime.peer_identity import (
     CHALLENGE_BYTES,
     PEER,
@@ -117,24 +117,17 @@ class _PacketProtocol(asyncio.Protocol):
 class _ServerConnection(_PacketProtocol):
     """The server's end of a connection."""
 
-    def __init__(
-        self,
-        handlers: Mapping[str, Handler],
-        tasks: set[asyncio.Task[None]],
-        connections: set[_ServerConnection],
-        verifier: PeerVerifier | None,
-        on_refusal: OnRefusal,
-    ) -> None:
+    def __init__(self, endpoint: Endpoint) -> None:
         super().__init__()
-        self._handlers = handlers
-        self._tasks = tasks
-        self._connections = connections
+        self._handlers = endpoint._handlers
+        self._tasks = endpoint._tasks
+        self._connections = endpoint._connections
         self._last_request = 0
         self._unanswered = 0
         self._has_gone_away = False
-        self._verifier = verifier
-        self._on_refusal = on_refusal
-        self._challenge = b"" if verifier is None else os.urandom(CHALLENGE_BYTES)
+        self._verifier = endpoint._verifier
+        self._on_refusal = endpoint._on_refusal
+        self._challenge = b"" if self._verifier is None else os.urandom(CHALLENGE_BYTES)
         self._peer: PeerIdentity | None = None
         self._refusal = PeerNotAuthenticated("a request without a proof of identity", reason="unproven")
 
@@ -227,14 +220,9 @@ class Endpoint:
         fresh = path.with_name(f"{path.name}.{os.getpid()}")
         fresh.unlink(missing_ok=True)
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_unix_server(self._connected, str(fresh))
+        self._server = await loop.create_unix_server(lambda: _ServerConnection(self), str(fresh))
         os.replace(fresh, path)  # At any time there is a listener: the old one or the new one.
         self.path = path
-
-    def _connected(self) -> _ServerConnection:
-        return _ServerConnection(
-            self._handlers, self._tasks, self._connections, self._verifier, self._on_refusal
-        )
 
     async def close(self) -> None:
         """Take no more requests. Those that were read have `LAST_ANSWERS_S` to end, and are cancelled then."""
@@ -310,7 +298,7 @@ class Connection(_PacketProtocol):
         if verb == ANSWER:
             future.set_result(payload)
         else:
-            future.set_exception(_error(payload))
+            future.set_exception(from_record(_record.decode(payload)))
 
     def _refuse_after(self, last_request: int) -> None:
         """Send no more requests. The connection stays open for the answers to those that the server has read."""
@@ -341,10 +329,6 @@ class Connection(_PacketProtocol):
         self.flush()
         if self.transport is not None:
             self.transport.close()
-
-
-def _error(payload: bytes) -> AIPError:
-    return from_record(_record.decode(payload))
 
 
 def client_prover(sockets: Path) -> PeerProver | None:

@@ -21,14 +21,11 @@ descends from our own Ray (`records/processes.py`), so that a stale page never n
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
-
-import psutil
 
 from aip.governance.kill import PLATFORM, operations
 from aip.governance.kill.orders import PLAN
@@ -37,16 +34,13 @@ from aip.settings import DEFAULT_LIMITS, Home
 
 from ..records.health import Health, read_all
 from ..records.platform import read_record
-from ..records.processes import is_alive, owned_processes
-
-POLL_S = 0.02
-WAIT_S = 5.0  # A process in an uninterruptible wait stays until its disk answers.
+from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_until_gone
 
 
 @dataclass(frozen=True, slots=True)
 class KilledProcesses:
     killed: tuple[str, ...]
-    left: tuple[str, ...]  # Still alive after `WAIT_S`.
+    left: tuple[str, ...]  # Still alive after `KILL_WAIT_S`.
 
 
 def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
@@ -72,17 +66,10 @@ def kill_processes(home: Home, target: str) -> KilledProcesses:
     ours = {process.pid: process for process in owned_processes(record)}
     runs = set(operations.fence_of(home).children().get(target, ())) if target.startswith(PLAN) else set()
     pages = [page for page in read_all(home.platform / "health") if is_covered(page, target, runs)]
-    doomed: dict[str, psutil.Process] = {page.name: ours[page.pid] for page in pages if page.pid in ours}
-    for process in doomed.values():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.kill()  # psutil compares start times, so a reused pid is not signalled.
-    deadline_s = time.monotonic() + WAIT_S
-    while (alive := [name for name, process in doomed.items() if is_alive(process)]) and (
-        time.monotonic() < deadline_s
-    ):
-        time.sleep(POLL_S)
-    left = tuple(alive)
-    return KilledProcesses(tuple(doomed), left)
+    doomed = {page.name: ours[page.pid] for page in pages if page.pid in ours}
+    signal_all(doomed.values(), "kill")
+    left = wait_until_gone([*doomed.values()], time.monotonic() + KILL_WAIT_S)
+    return KilledProcesses(tuple(doomed), tuple(name for name, one in doomed.items() if one in left))
 
 
 LOOK_EVERY_S = 1.0

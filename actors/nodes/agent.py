@@ -40,6 +40,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from psutil import pid_exists
 
 from aip.compute.attestation.evidence import Evidence, ask_kernel
 from aip.errors import AIPError, Denied
@@ -215,9 +216,7 @@ class NodeAgent(Process):
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             for page in read_all(self.site.health):
-                if not alive(page.pid):
-                    continue
-                if page.name.startswith("cell-") and page.beat_age_s > fatal_s:
+                if page.name.startswith("cell-") and page.beat_age_s > fatal_s and pid_exists(page.pid):
                     self._end(page)
 
     # Kill orders
@@ -234,7 +233,7 @@ class NodeAgent(Process):
                 self._overrun_since.clear()
                 continue
             cells = [page for page in read_all(self.site.health) if page.name.startswith("cell-")]
-            await asyncio.gather(*(self._enforce_on(page) for page in cells if alive(page.pid)))
+            await asyncio.gather(*(self._enforce_on(page) for page in cells if pid_exists(page.pid)))
 
     async def _enforce_on(self, page: Health) -> None:
         cell = page.name, page.generation
@@ -294,7 +293,7 @@ class NodeAgent(Process):
 
     async def _check_it_ended(self, page: Health) -> None:
         await asyncio.sleep(SIGKILL_GRACE_S)
-        if not alive(page.pid):
+        if not pid_exists(page.pid):
             return
         self.feed.note("cell.outlived_sigkill", page.name, {"pid": page.pid, "generation": page.generation})
         with contextlib.suppress(AIPError):  # A restarted orchestrator checks by itself.
@@ -310,16 +309,6 @@ def may_host(pool: str, target: str, members: Membership | None) -> bool:
         return name == pool if kind == "pool" else True
     here = (kind for kind, home in members.types.items() if home == pool)
     return any(type_of(target) in (*names_of(kind), *members.names.get(kind, ())) for kind in here)
-
-
-def alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True
 
 
 RENEW_AGAIN_S = 0.1  # After a failed request: a lease lasts for several of them.

@@ -57,16 +57,12 @@ class LiveSettings(Generic[M]):
         self._note("settings.changed", FILE, {"section": self._name, "now": _changes(self.value, found)})
         self.value = found
         try:
-            self._keep(found)
-        except (
-            OSError
-        ) as error:  # It is in force anyway; only a process that starts on a broken file would miss it.
+            self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_private(self._kept, found.model_dump_json(), replace=True, sync=False)
+        except OSError as error:
+            # It is in force anyway; only a process that starts on a broken file would miss it.
             self._note("settings.not_kept", FILE, {"section": self._name, "error": str(error)})
         return True
-
-    def _keep(self, value: M) -> None:
-        self._kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(self._kept, value.model_dump_json(), replace=True, sync=False)
 
 
 def _changes(old: Section, new: Section) -> dict[str, Any]:

@@ -313,18 +313,9 @@ def stop_from_inside(home: Home, grace_s: float = 10.0) -> None:
     environment = {
         key: value for key, value in os.environ.items() if key != MARKER and not key.startswith("RAY_")
     }
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "aip.actors.launch.launcher",
-        "--stop",
-        str(home.root),
-        "--grace",
-        str(grace_s),
-    ]
+    launcher = [sys.executable, "-P", "-m", "aip.actors.launch.launcher"]
     with subprocess.Popen(  # noqa: S603  # our own interpreter and module
-        command,
+        [*launcher, "--stop", str(home.root), "--grace", str(grace_s)],
         env=environment,
         cwd="/",
         stdin=subprocess.DEVNULL,

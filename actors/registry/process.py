@@ -89,8 +89,7 @@ class Registry(Process):
         self._membership = None
         self._declared += 1
         known = self._types.get(name)
-        if known is not None:
-            in_plans_only = in_plans_only and known.in_plans_only
+        in_plans_only = in_plans_only and (known is None or known.in_plans_only)
         wanted = pool, manifest, in_plans_only
         if known is None or (known.pool, known.manifest, known.in_plans_only) != wanted:
             known = TypeRecord(name, pool, manifest, time.time(), in_plans_only)

@@ -38,9 +38,8 @@ from .did import Keys, ProofRefused, did_of, keys_of, method_of
 from .proof import AUTHENTICATION, LEEWAY_S, Json, SigningKey, time_of, time_text
 
 V2 = "https://www.w3.org/ns/credentials/v2"
-UNDEFINED_TERMS = (
-    "https://www.w3.org/ns/credentials/undefined-terms/v2"  # Gives every other name a meaning of its own.
-)
+# Gives every other name a meaning of its own.
+UNDEFINED_TERMS = "https://www.w3.org/ns/credentials/undefined-terms/v2"
 CONTEXTS = frozenset({V2, UNDEFINED_TERMS})
 CREDENTIAL, PRESENTATION = "VerifiableCredential", "VerifiablePresentation"
 ENVELOPED = "EnvelopedVerifiableCredential"

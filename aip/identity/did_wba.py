@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64decode
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from . import proof
 from .did import DID_WEB, Keys, ProofRefused, keys_for, to_multibase
+from .proof import base64url
 
 DID_WBA = "did:wba:"
 BOUND = "e1_"
@@ -67,12 +68,8 @@ def _check_binding(document: Mapping[str, Any], bound: str, now: float) -> None:
 
 def thumbprint(key: Ed25519PublicKey) -> str:
     """The thumbprint of a key's JSON Web Key (RFC 7638)."""
-    x = _base64(key.public_bytes_raw())
-    return _base64(hashlib.sha256(f'{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}'.encode()).digest())
-
-
-def _base64(data: bytes) -> str:
-    return urlsafe_b64encode(data).rstrip(b"=").decode()
+    x = base64url(key.public_bytes_raw())
+    return base64url(hashlib.sha256(f'{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}'.encode()).digest())
 
 
 def _with_multibase(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -56,7 +56,7 @@ class Signable(msgspec.Struct, frozen=True):
     def message(self) -> bytes:
         """The bytes to sign."""
         if self.form == "jws":
-            return f"{_base64url(self.head)}.{_base64url(self.body)}".encode()
+            return f"{base64url(self.head)}.{base64url(self.body)}".encode()
         return hashlib.sha256(self.head).digest() + hashlib.sha256(self.body).digest()
 
 
@@ -75,7 +75,7 @@ def _signature(key: SigningKey, document: Signable) -> bytes:
     return key.sign(document.message) if isinstance(key, Ed25519PrivateKey) else key.sign_document(document)
 
 
-def _base64url(data: bytes) -> str:
+def base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
@@ -248,7 +248,7 @@ def sign_jws(document: Mapping[str, Any], key: SigningKey, method: str) -> dict[
     """A signature over the canonical document, which stays outside of it, as A2A's cards have them (A2A 1.0, 8.4)."""
     head = canonical({"alg": JWS_ALGORITHM, "typ": "JOSE", "kid": method})
     signature = _signature(key, Signable("jws", head, canonical(document)))
-    return {"protected": _base64url(head), "signature": _base64url(signature)}
+    return {"protected": base64url(head), "signature": base64url(signature)}
 
 
 def verify_jws(document: Mapping[str, Any], signature: Mapping[str, Any], keys: Keys) -> str:

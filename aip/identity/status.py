@@ -27,7 +27,7 @@ from ..runtime.journal_format import Record
 from . import credential
 from .credential import CREDENTIAL, V2, Issuers, Verified
 from .did import ProofRefused, did_of
-from .proof import Json, SigningKey, time_text
+from .proof import Json, SigningKey, base64url, time_text
 
 ENTRIES = 131_072  # The least that the specification allows, so that a credential hides among many.
 LIST_BYTES_MAX = 2**20  # Eight million credentials of one list.
@@ -46,7 +46,7 @@ def encoded(places: Iterable[int]) -> str:
     bits = bytearray(ENTRIES // 8)
     for place in places:
         bits[place // 8] |= 0x80 >> place % 8
-    return "u" + base64.urlsafe_b64encode(gzip.compress(bytes(bits), mtime=0)).decode().rstrip("=")
+    return "u" + base64url(gzip.compress(bytes(bits), mtime=0))
 
 
 def decoded(text: object) -> bytes:

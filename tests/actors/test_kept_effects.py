@@ -21,6 +21,7 @@ from aip.actors.effects.process import EffectGateway
 from aip.actors.ipc.platform_keys import cell_stamp_key
 from aip.actors.launch.ray_head import free_port
 from aip.actors.records.run_spec import RunSpec, write_spec
+from aip.governance.effects.keeping import KeptEffect
 from aip.governance.effects.request_auth import Stamp, signed
 from aip.runtime.frame_auth import SenderNotAllowed
 
@@ -143,8 +144,10 @@ async def test_an_answer_that_an_agent_asks_for_is_not_kept(shop: Shop) -> None:
 async def test_only_the_effect_gateway_has_effects_kept(shop: Shop) -> None:
     with pytest.raises(SenderNotAllowed):
         await peers_as(shop.site, CELL).request("broker", "keep", encode([]))
+    stamp = Stamp(CELL, 1, AGENT, 1, "m-1", 0, 0.0, "1", "sales", "k", 0.0)
+    effect = KeptEffect("a sale", msgspec.Raw(encode({})), "00", 60.0, (), stamp)
     with pytest.raises(SenderNotAllowed):
-        await peers_as(shop.site, CELL).request(EffectsClient.process, "send_kept", b"")
+        await peers_as(shop.site, CELL).request(EffectsClient.process, "send_kept", encode((effect, "")))
 
 
 async def test_a_kept_effect_costs_no_task_in_the_gateway_and_one_request_to_the_broker(
