@@ -63,7 +63,6 @@ ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of 
 BEAT_S = 0.1
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
-AUDIT_LOG = AuditClient.process
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 

@@ -13,7 +13,6 @@ from aip.runtime.ports import Activated, EffectGrant
 from ..ipc.peers import Peers
 from .shard import Intent, Outcome, ShardClient
 
-SHARD = ShardClient.process
 OUTCOMES_GATHER_S = 0.02  # Of kept effects, for which nothing waits. Some hundred come meanwhile at most.
 
 
