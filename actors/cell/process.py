@@ -152,7 +152,7 @@ class CellProcess(Process):
             ),
             credentials=self.policy.credentials,
             labels=self.policy,
-            steps=ShardSteps(self.peers, ShardClient.process),
+            steps=ShardSteps(self.peers),
             holds=_holds,
             quota=self.quota,
             wake=self.waker.wake,
@@ -202,7 +202,10 @@ class CellProcess(Process):
         return await self.cell.receive(frame)
 
     @handles(CellClient.membership)
-    async def _adopt(self, membership: Membership | bytes) -> None:
+    async def _membership(self, membership: bytes) -> None:
+        self._adopt(membership)
+
+    def _adopt(self, membership: Membership | bytes) -> None:
         if adopt(self.placement, self.cell, membership):
             self._joined.set()
 
@@ -227,7 +230,7 @@ class CellProcess(Process):
                     self.placement.rate(bounds.table)
                 epoch = await orchestrator.load.once(self.name, len(live), len(self.cell.host.turns))
                 if epoch > self.placement.epoch:
-                    await self._adopt(await orchestrator.membership.once())
+                    self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):
                 known = set()  # Its successor knows nothing: report everything again.
             await asyncio.sleep(REPORT_EVERY_S)
