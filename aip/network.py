@@ -33,6 +33,7 @@ from .settings import Home
 
 if TYPE_CHECKING:
     from .client.remote import RemotePlatform
+    from .results.registry import Announced, FoundAgent
 
 EVERY = "0.0.0.0"  # noqa: S104 - where the guide's other nodes look for it
 PORT = 8000
@@ -99,15 +100,15 @@ class ANPProtocol:
             raise UsageError("no registry is named", hint="ANPProtocol(registry_url=…, key=…)")
         return RemotePlatform(self._place)
 
-    async def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[Json]:
+    async def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
         """Agents that the registry knows, the best ones first."""
         return await asyncio.to_thread(self._registry.find_agents, words, capability, limit)
 
-    async def announce(self, card: Mapping[str, Any]) -> Json:
+    async def announce(self, card: Mapping[str, Any]) -> Announced:
         """Enter the signed card of an agent, which is found as long as `heartbeat` is called in time."""
         return await asyncio.to_thread(self._registry.announce, card)
 
-    async def heartbeat(self, agent: str) -> Json:
+    async def heartbeat(self, agent: str) -> Announced:
         """Keep an announced agent alive. `agent` is its DID."""
         return await asyncio.to_thread(self._registry.heartbeat, agent)
 

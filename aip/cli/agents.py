@@ -23,7 +23,7 @@ from .framework.arguments import (
 )
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Format, Session, current_session, person
+from .framework.session import Format, Session, person
 
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
@@ -63,9 +63,8 @@ AGENT_COLUMNS = (
     """,
 )
 @click.option("--run", "address", metavar="RUN", type=RUN, help="Only agents of this run.")
-def list_agents(address: RunAddress | None) -> None:
+def list_agents(session: Session, address: RunAddress | None) -> None:
     """List the agents that are in memory."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.agents(address.find(platform) if address else None)
     show_rows(
@@ -105,12 +104,11 @@ FOUND_COLUMNS = (
     show_default=True,
     help="The maximum number of agents to show.",
 )
-def find(words: tuple[str, ...], capability: str, limit: int) -> None:
+def find(session: Session, words: tuple[str, ...], capability: str, limit: int) -> None:
     """Find agents by what they do, also those of other platforms that were announced here.
 
     The score is words × reputation × liveness (docs/advanced/acp-anp.md).
     """
-    session = current_session()
     with session.platform() as platform:
         found = platform.find_agents(" ".join(words), capability, limit)
     show_rows(
@@ -129,7 +127,7 @@ def find(words: tuple[str, ...], capability: str, limit: int) -> None:
 @click.option(
     "--once", is_flag=True, help="Return at once. The agent is found for 100 s, unless it is announced again."
 )
-def announce(card: Path, once: bool) -> None:
+def announce(session: Session, card: Path, once: bool) -> None:
     """Announce an agent of another platform, and keep it alive until you press Ctrl-C.
 
     FILE has its signed card, from `aip identity card ADDRESS -o json` on its own platform.
@@ -137,7 +135,6 @@ def announce(card: Path, once: bool) -> None:
     from ..identity.outside_agents import CARD_BYTES_MAX
     from ..identity.proof import read_document
 
-    session = current_session()
     if not card.is_file():
         raise UsageError(f"there is no file {card}", hint="aip identity card ADDRESS -o json > FILE")
     document = read_document(card.read_bytes(), CARD_BYTES_MAX)
@@ -146,18 +143,16 @@ def announce(card: Path, once: bool) -> None:
         show_value(session, known, lambda: session.say(f"{known['agent']} is announced"))
         while not once:
             time.sleep(known["heartbeat_s"])
-            platform.announce(
-                document
-            )  # The same card again is a heartbeat, also for a registry that lost it.
+            # The same card again is a heartbeat, also for a registry that lost it.
+            platform.announce(document)
 
 
 @agents.command(
     "withdraw", examples="aip agents withdraw did:key:z6Mkf5rGMoatrSj1f4CyvuHBeXJELe9RPdzo2PKGNCKVtZxP"
 )
 @click.argument("agent", metavar="DID")
-def withdraw(agent: str) -> None:
+def withdraw(session: Session, agent: str) -> None:
     """Remove an announced agent of another platform."""
-    session = current_session()
     with session.platform() as platform:
         platform.withdraw(agent)
     show_value(session, {"withdrawn": agent}, lambda: session.say(f"{agent} is withdrawn"))
@@ -165,9 +160,8 @@ def withdraw(agent: str) -> None:
 
 @agents.command("show", examples="aip agents show greeter/ada")
 @click.argument("address", metavar="ADDRESS|DID")
-def show(address: str) -> None:
+def show(session: Session, address: str) -> None:
     """Show an agent: its state, its cell and its capabilities. For an announced agent (a DID), show its card."""
-    session = current_session()
     if address.startswith("did:"):
         with session.platform() as platform:
             card = platform.outside_card(address)
@@ -230,6 +224,7 @@ def _type(schema: Mapping[str, Any]) -> str:
     "--timeout", type=DURATION, default=CALL_TIMEOUT_S, help="Give up after this long (default: 60s)."
 )
 def call(
+    session: Session,
     target: str,
     capability: str | None,
     inputs: tuple[tuple[str, str], ...],
@@ -240,7 +235,6 @@ def call(
 
     TARGET is an address such as greeter/ada, or module:Class in the current folder, which is deployed first.
     """
-    session = current_session()
     if len(dict(answers)) < len(answers):
         raise UsageError("a question is answered twice", hint="give each --answer name once")
 
@@ -290,13 +284,12 @@ def _show_parts(session: Session, parts: Iterator[Any]) -> None:
 @click.option(
     "--project", metavar="NAME", default="default", help="Erase them in this project instead of your own."
 )
-def erase(whom: str, project: str) -> None:
+def erase(session: Session, whom: str, project: str) -> None:
     """Erase a person's conversations at the gateway: their agents, the messages to these, and their transcripts."""
     from ..client.conversations import erase_conversations
     from ..projects import ProjectStore
     from ..projects.project import check_member
 
-    session = current_session()
     with session.local_platform() as platform:
         tenant = ProjectStore(session.home).page().project(project).tenant
         erased = erase_conversations(platform, check_member(whom), tenant, person())
@@ -326,11 +319,11 @@ def type_of(platform: PlatformAPI, address: str) -> Mapping[str, Any]:
     except NotFound:
         return {}
     # A memory is deployed by its first message. An older gateway sends only the names of capabilities.
-    found = next((known for known in types if known["type"] == kind), {})
-    return found and {
-        **found,
-        "capabilities": found.get("schemas") or {name: {} for name in found["capabilities"]},
-    }
+    for known in types:
+        if known["type"] == kind:
+            schemas = known.get("schemas") or {name: {} for name in known["capabilities"]}
+            return {**known, "capabilities": schemas}
+    return {}
 
 
 def split_target(target: str, capability: str | None) -> tuple[str, str]:
@@ -428,6 +421,7 @@ def _let_target_be_missing(ctx: click.Context, _: click.Parameter, source: str |
 )
 @click.option("--project", metavar="NAME", help="Upgrade the agents of this project instead of your own.")
 def upgrade(
+    session: Session,
     target: str,
     source: str | None,
     drain: bool,
@@ -443,7 +437,6 @@ def upgrade(
     This applies to agents outside of runs, such as guestbook/lobby. FOLDER upgrades all its classes that have any; module:Class
     is one class in the current folder. Runs keep their code.
     """
-    session = current_session()
     if back and (share or watch or source):
         raise UsageError(
             "--back rolls back the upgrade of all agents", hint="leave out --share, --watch and --from"
@@ -462,7 +455,7 @@ def upgrade(
     options: Any = {name: value for name, value in given.items() if value}
     new_code, entry = _new_code(target, source)
     with session.local_platform() as platform:
-        rows = platform.upgrade(new_code, entry, drain=drain, **options)
+        rows = [dict(row) for row in platform.upgrade(new_code, entry, drain=drain, **options)]
         code = 0
         if watch and not detach:
             from .trial import follow

@@ -13,7 +13,7 @@ from .framework import text
 from .framework.arguments import TIME
 from .framework.command import CommandGroup
 from .framework.output import show_value
-from .framework.session import current_session
+from .framework.session import Session
 
 PATH = click.Path(path_type=Path)
 
@@ -43,7 +43,7 @@ def attest() -> None:
 )
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
 @click.option("--save", type=PATH, metavar="FOLDER", help="Also store the evidence, for `aip attest verify`.")
-def show(path: Path | None, save: Path | None) -> None:
+def show(session: Session, path: Path | None, save: Path | None) -> None:
     """Print rules that allow this machine, from its own evidence or a stored one.
 
     Nothing is verified. With -o json it prints the evidence's claims.
@@ -52,7 +52,6 @@ def show(path: Path | None, save: Path | None) -> None:
 
     from ..compute.attestation import evidence, rules
 
-    session = current_session()
     found = evidence.ask_kernel(os.urandom(evidence.DATA_BYTES)) if path is None else evidence.read(path)
     claims = rules.claims_of(found)
     if save is not None:
@@ -76,7 +75,7 @@ def show(path: Path | None, save: Path | None) -> None:
 )
 @click.option("--data", metavar="HEX", help="The data that the evidence must be bound to, at most 64 bytes.")
 @click.option("--at", type=TIME, help="The time at which the evidence must be valid (default: now).")
-def verify(path: Path, rules_path: Path, data: str | None, at: float | None) -> None:
+def verify(session: Session, path: Path, rules_path: Path, data: str | None, at: float | None) -> None:
     """Verify evidence, and print what it says as JSON. Exit code 8 if the rules do not allow it.
 
     FILE is a folder that `aip attest show --save` has written, or the report or quote alone, as it is or as hexadecimal or Base64
@@ -84,7 +83,6 @@ def verify(path: Path, rules_path: Path, data: str | None, at: float | None) -> 
     """
     from ..compute.attestation import evidence, rules
 
-    session = current_session()
     wanted = None if data is None else _data(data)
     allowed = rules.load(rules_path)
     claims = rules.verify(evidence.read(path), allowed, session.clock() if at is None else at, wanted)

@@ -17,7 +17,7 @@ from ..errors import Corrupt, UsageError
 from .framework import text
 from .framework.command import Command
 from .framework.output import show_value
-from .framework.session import current_session, person
+from .framework.session import Session, current_session, person
 
 if TYPE_CHECKING:
     from ..backup.report import Report
@@ -37,7 +37,7 @@ KEYS_SHOWN_MAX = 20
 @click.argument("file", type=click.Path(allow_dash=True, readable=False))
 @click.option("--without-keys", is_flag=True, help="Leave private keys and secrets out.")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
-def backup(file: str, without_keys: bool, force: bool) -> None:
+def backup(session: Session, file: str, without_keys: bool, force: bool) -> None:
     """Write the data directory to one file, while the platform runs or not.
 
     The file has the state of one instant, with all that was acknowledged before the command began. It includes private keys and
@@ -46,7 +46,6 @@ def backup(file: str, without_keys: bool, force: bool) -> None:
     """
     from ..backup.create import back_up
 
-    session = current_session()
     is_stream = file == "-"
     if is_stream and (session.machine or sys.stdout.isatty()):
         raise UsageError(
@@ -71,7 +70,7 @@ def backup(file: str, without_keys: bool, force: bool) -> None:
 )
 @click.argument("file", type=click.Path(path_type=Path, readable=False))
 @click.option("--dry-run", is_flag=True, help="Only verify the file, and print what it has.")
-def restore(file: Path, dry_run: bool) -> None:
+def restore(session: Session, file: Path, dry_run: bool) -> None:
     """Restore a backup into a new data directory.
 
     The whole file is verified first, and a damaged one is refused with exit code 8. Existing data is never replaced. The next
@@ -79,7 +78,6 @@ def restore(file: Path, dry_run: bool) -> None:
     """
     from ..backup.restore import restore as restore_home
 
-    session = current_session()
     with _interrupted_by_sigterm():
         report = restore_home(session.home, file, person(), dry_run=dry_run)
     _show(report, str(file), f"{file} is intact" if dry_run else f"{file} is restored to {report.home}")

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
-
 import click
 
 from ..errors import AIPError, UsageError
 from .framework import text
 from .framework.arguments import DOLLARS, TIME
 from .framework.command import CommandGroup
-from .framework.output import Column, Row, show_rows, show_value
+from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, current_session, person
-
-if TYPE_CHECKING:
-    from ..client import Platform
-    from ..client.interface import PlatformAPI
 
 OWNER = "outside:owner"
 
@@ -71,11 +65,10 @@ def bank() -> None:
 
 
 @bank.command("accounts", examples="aip bank accounts -o json")
-def accounts() -> None:
+def accounts(session: Session) -> None:
     """List accounts with their balances, in dollars."""
-    session = current_session()
-    with session.platform() as platform:
-        rows: list[Row] = _ask(platform, "accounts")
+    with session.local_platform() as platform:
+        rows = platform.get(platform.bank.accounts())
     show_rows(session, rows, ACCOUNTS, nothing="no accounts")
 
 
@@ -117,8 +110,8 @@ def transfer(payer: str, payee: str, amount: int, purpose: str, id: str) -> None
 def credit(project: str, amount: int) -> None:
     """Set a project's credit limit: how far its account may go below 0."""
     session, account = current_session(), _account(project)
-    with session.started_platform() as platform:
-        balance: Json = _ask(platform, "allow", account=account, usd_micro=amount, by=person())
+    with session.started_local_platform() as platform:
+        balance = platform.get(platform.bank.allow(account, amount, person()))
     _show_balance(session, balance)
 
 
@@ -132,9 +125,8 @@ def credit(project: str, amount: int) -> None:
 @click.argument("project", default="")
 @click.option("--since", type=TIME, default=0.0, help="The first day (default: all).")
 @click.option("--until", type=TIME, default=0.0, help="The last day.")
-def statement(project: str, since: float, until: float) -> None:
+def statement(session: Session, project: str, since: float, until: float) -> None:
     """Show what a project has paid and received, by day, account and purpose. Days are those of UTC."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.statement(project, since, until)
 
@@ -159,34 +151,25 @@ def statement(project: str, since: float, until: float) -> None:
     default=None,
     help="Resolve a settlement in doubt, after checking the payer's address on the chain.",
 )
-def doubts(settlement: str, is_paid: bool | None) -> None:
+def doubts(session: Session, settlement: str, is_paid: bool | None) -> None:
     """List payments of anonymous clients whose settlement the facilitator has not confirmed, and ask it again."""
-    session = current_session()
     if bool(settlement) != (is_paid is not None):
         raise UsageError("a settlement needs --paid or --unpaid", hint="aip bank doubts SETTLEMENT --paid")
-    with session.platform() as platform:
-        if settlement:
-            _ask(platform, "decide", id=settlement, is_paid=is_paid, by=person())
-        rows: list[Row] = _ask(platform, "doubts")
+    with session.local_platform() as platform:
+        if is_paid is not None:
+            platform.get(platform.bank.decide(settlement, is_paid, person()))
+        rows = platform.get(platform.bank.doubts())
     show_rows(session, rows, DOUBTS, nothing="no settlement is in doubt")
 
 
 @bank.command("check", examples="aip bank check")
-def check() -> None:
+def check(session: Session) -> None:
     """Read the books from the disk and add them up: all accounts together are 0."""
-    session = current_session()
-    with session.platform() as platform:
-        found: Json = _ask(platform, "check")
+    with session.local_platform() as platform:
+        found = platform.get(platform.bank.check())
     if found["problems"]:
         raise NotBalanced("; ".join(found["problems"]))
     show_value(session, found, lambda: session.say(f"{found['accounts']} accounts add up to 0"))
-
-
-def _ask(platform: PlatformAPI, method: str, **arguments: Any) -> Any:
-    """Call a method of the bank, which is started by its first use."""
-    local = cast("Platform", platform)  # These commands are refused in other contexts.
-    local.ask("orchestrator", "want_bank")
-    return local.ask("bank", method, **arguments)
 
 
 def _account(project: str) -> str:
@@ -201,8 +184,8 @@ def _account(project: str) -> str:
 
 def _transfer(source: str, target: str, usd_micro: int, purpose: str, id: str) -> None:
     session = current_session()
-    with session.started_platform() as platform:
-        made = cast("Platform", platform).transfer(source, target, usd_micro, purpose, id)
+    with session.started_local_platform() as platform:
+        made = platform.transfer(source, target, usd_micro, purpose, id)
     _show_balance(session, made)
 
 

@@ -20,7 +20,7 @@ from .framework import text
 from .framework.command import Command
 from .framework.output import Column, report_error, show_rows, write_json
 from .framework.question import can_ask, fill_in
-from .framework.session import Format, Json, Session, current_session
+from .framework.session import Format, Json, Session
 
 if TYPE_CHECKING:
     from ..client.chat import ChatAPI
@@ -52,7 +52,7 @@ AGENT_COLUMNS = (Column("AGENT", lambda row: row["agent"]), Column("ABOUT", lamb
     metavar="ID",
     help="Continue this conversation (see `aip conversations list`).",
 )
-def chat(agent: str, message: str | None, goes_on: bool, conversation: str) -> None:
+def chat(session: Session, agent: str, message: str | None, goes_on: bool, conversation: str) -> None:
     """Chat with an agent, or list those that can chat.
 
     Each line that you type or pipe in is a message. MESSAGE sends one and ends; as `-` it is all of stdin. Ctrl-C stops the
@@ -60,7 +60,6 @@ def chat(agent: str, message: str | None, goes_on: bool, conversation: str) -> N
     """
     if goes_on and conversation:
         raise UsageError("--continue and --conversation both name a conversation", hint="leave out one")
-    session = current_session()
     with session.platform() as platform:
         if not (agent or goes_on or conversation):
             nothing = "there is no agent to chat with; create one:  aip init desk --template assistant"

@@ -145,11 +145,10 @@ def _text(file: Path) -> str:
 @click.option(
     "--to", type=click.Path(path_type=Path, dir_okay=False), help="Write it to this file (default: stdout)."
 )
-def render(file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
+def render(session: Session, file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
     """Write the file that `ray up` or KubeRay reads."""
     from ..cluster import render as rendered
 
-    session = current_session()
     text = rendered(_spec(file, options), kind).text()
     if to is None:
         show_value(session, {"manifest": text}, lambda: session.write(text.rstrip("\n")))
@@ -173,13 +172,12 @@ def render(file: Path | None, kind: str, to: Path | None, **options: Any) -> Non
     type=click.Path(path_type=Path, dir_okay=False),
     help="For Kubernetes: a definition from your cluster (kubectl get crd … -o yaml); repeatable.",
 )
-def check(file: Path, definitions: tuple[Path, ...]) -> None:
+def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
     """Check a file against the schema of its launcher.
 
     For `ray up` that is the schema of the installed Ray, for KubeRay those of your cluster and the rules of its operator. If the
     operator has feature gates that are off by default, give its Deployment with --crd as well.
     """
-    session = current_session()
     _check(_text(file), str(file), [_text(one) for one in definitions])
     show_value(
         session, {"file": str(file), "problems": []}, lambda: session.say(f"{file} is valid for its launcher")
@@ -239,9 +237,7 @@ def launch(file: Path | None, yes: bool, **options: Any) -> None:
 
 @cluster.command(
     "pod",
-    examples="""
-    aip cluster pod --lease agent-infrastructure --name agent-infrastructure-0 --ip 10.244.0.4
-    """,
+    examples="aip cluster pod --lease agent-infrastructure --name agent-infrastructure-0 --ip 10.244.0.4",
 )
 @click.option(
     "--lease",

@@ -14,12 +14,12 @@ from .framework import text
 from .framework.command import CommandGroup
 from .framework.exit_code import ExitCode
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..client import Platform
+    from ..results.platform import ConsensusStatus
 
-ROOT = "orchestrator"
 LOOK_EVERY_S = 0.5
 NO_MAJORITY_LOOKS = 20  # A change of the leader takes one or two.
 ONE_REPLICA = "this data directory has one replica, on the disk of its control node"
@@ -56,12 +56,11 @@ def consensus() -> None:
 
 
 @consensus.command("status", examples="aip consensus status -o json")
-def status() -> None:
+def status(session: Session) -> None:
     """Show whether the replicas have a majority, each member, and the next change.
 
     BEHIND counts entries of the log; DISK is the last fsync. Exit code 7 if durable work has to wait.
     """
-    session = current_session()
     if not session.home.is_replicated:
         alone = {
             "replicas": 1,
@@ -75,7 +74,7 @@ def status() -> None:
         show_value(session, alone, lambda: session.write(f"{ONE_REPLICA}; {MORE_REPLICAS}"))
         return
     with session.local_platform() as platform:
-        group = platform.ask(ROOT, "consensus")
+        group = platform.get(platform.orchestrator.consensus())
 
     def render() -> None:
         session.write(headline(group))
@@ -103,22 +102,24 @@ def headline(group: Json) -> str:
     """,
 )
 @click.option("--replace", "going", metavar="MEMBER", help="First replace this member with a new one.")
-def members(going: str | None) -> None:
+def members(session: Session, going: str | None) -> None:
     """List the members, or replace one.
 
     The old member stays until the new one has caught up. The replacement continues if you interrupt this command.
     """
-    session = current_session()
     with _replicated(session) as platform:
-        group = platform.ask(ROOT, "consensus") if going is None else _replace(session, platform, going)
+        if going is None:
+            group = platform.get(platform.orchestrator.consensus())
+        else:
+            group = _replace(session, platform, going)
     show_rows(session, group["members"], MEMBERS, nothing="no member answers")
 
 
-def _replace(session: Session, platform: Platform, member: str) -> Json:
-    platform.ask(ROOT, "replace_member", member=member)
+def _replace(session: Session, platform: Platform, member: str) -> ConsensusStatus:
+    platform.get(platform.orchestrator.replace_member(member))
     said, without_majority = "", 0
     while True:
-        group: Json = platform.ask(ROOT, "consensus")
+        group = platform.get(platform.orchestrator.consensus())
         without_majority = 0 if group["holds"] else without_majority + 1
         if without_majority > NO_MAJORITY_LOOKS:
             raise NoMajority(f"the group has lost its majority, and {member} is not replaced yet")
@@ -126,7 +127,7 @@ def _replace(session: Session, platform: Platform, member: str) -> Json:
             if all(row["member"] != member for row in group["members"]):
                 return group
             if not group["next"]:  # A restarted orchestrator has forgotten it.
-                platform.ask(ROOT, "replace_member", member=member)
+                platform.get(platform.orchestrator.replace_member(member))
             elif said != (said := group["problem"] or group["next"]):
                 session.say(said)
         time.sleep(LOOK_EVERY_S)
@@ -134,14 +135,13 @@ def _replace(session: Session, platform: Platform, member: str) -> Json:
 
 @consensus.command("transfer", examples="aip consensus transfer m-3")
 @click.argument("member", default="")
-def transfer(member: str) -> None:
+def transfer(session: Session, member: str) -> None:
     """Transfer leadership to a member, for example before the leader's machine is restarted.
 
     Without a name it goes to the follower that is least behind.
     """
-    session = current_session()
     with _replicated(session) as platform:
-        leader = platform.ask(ROOT, "transfer_lead", member=member)
+        leader = platform.get(platform.orchestrator.transfer_lead(member))
     show_value(session, {"leader": leader}, lambda: session.write(f"{leader} leads"))
 
 

@@ -15,7 +15,7 @@ from ..errors import UsageError
 from .framework.arguments import RUN_OR_TASK, RunAddress
 from .framework.command import Command
 from .framework.output import show_value
-from .framework.session import Session, current_session, person
+from .framework.session import Session, person
 
 if TYPE_CHECKING:
     from ..client.interface import Place
@@ -45,7 +45,9 @@ SHUTDOWN_S = 1
     "--chat", metavar="AGENT", default="", help="Open the chat with this agent, such as desk.support."
 )
 @click.option("--no-browser", is_flag=True, help="Print the link with its code instead of opening it.")
-def console(address: RunAddress | None, port: int | None, chat: str, no_browser: bool) -> None:
+def console(
+    session: Session, address: RunAddress | None, port: int | None, chat: str, no_browser: bool
+) -> None:
     """Open the console in your browser: pending approvals, runs, errors and costs.
 
     Where no gateway is open, this command serves the page on this machine until Ctrl-C. The link signs your browser in once,
@@ -54,7 +56,6 @@ def console(address: RunAddress | None, port: int | None, chat: str, no_browser:
     if chat and address is not None:
         raise UsageError("the console can open at a run or at a chat, not at both", hint="leave out one")
     view = chat or address
-    session = current_session()
     _, place = session.place
     if place is not None:
         _open(session, place.url, _remote_code(place), view, no_browser)

@@ -15,7 +15,7 @@ from ..settings import VERSION
 from .framework import text
 from .framework.command import Command, CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..client import Place
@@ -46,7 +46,15 @@ if TYPE_CHECKING:
 )
 @click.option("--cert-key", default="", metavar="FILE", help="The key of --cert, if it is in another file.")
 def login(
-    url: str, key: str, credential: str, name: str, project: str, ca: str, cert: str, cert_key: str
+    session: Session,
+    url: str,
+    key: str,
+    credential: str,
+    name: str,
+    project: str,
+    ca: str,
+    cert: str,
+    cert_key: str,
 ) -> None:
     """Log in to the platform behind a gateway, and use it from now on.
 
@@ -56,7 +64,6 @@ def login(
     from ..client import Place, RemotePlatform
     from .framework import platforms
 
-    session = current_session()
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise UsageError(f"not the URL of a gateway: {url!r}", hint="such as https://agents.example.com")
@@ -163,11 +170,10 @@ COLUMNS = (
 
 
 @context.command("list", examples="aip context list")
-def list_contexts() -> None:
+def list_contexts(session: Session) -> None:
     """List the contexts, and mark the current one."""
     from .framework import platforms
 
-    session = current_session()
     chosen, _ = session.place
     places = {platforms.LOCAL: "", **{name: place.url for name, place in platforms.load().places.items()}}
     rows = [{"context": name, "url": url, "chosen": name == chosen} for name, url in places.items()]
@@ -176,11 +182,10 @@ def list_contexts() -> None:
 
 @context.command("use", examples="aip context use local")
 @click.argument("name")
-def use(name: str) -> None:
+def use(session: Session, name: str) -> None:
     """Use this platform from now on; local is the platform of this machine."""
     from .framework import platforms
 
-    session = current_session()
     known = platforms.load()
     if name != platforms.LOCAL:
         known.place(name)
@@ -191,11 +196,10 @@ def use(name: str) -> None:
 
 @context.command("rm", examples="aip context rm prod")
 @click.argument("name")
-def remove(name: str) -> None:
+def remove(session: Session, name: str) -> None:
     """Remove a context and its key from this machine. The key stays valid: revoke it on the platform."""
     from .framework import platforms
 
-    session = current_session()
     known = platforms.load()
     known.place(name)
     del known.places[name]

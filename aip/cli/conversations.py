@@ -12,7 +12,7 @@ from .chat_view import show_turn
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import current_session
+from .framework.session import Session
 
 if TYPE_CHECKING:
     from ..client.chat import ChatAPI
@@ -56,9 +56,8 @@ def _find(api: ChatAPI, id: str) -> str:
     show_default=True,
     help="The maximum number to list.",
 )
-def list_(agent: str, limit: int) -> None:
+def list_(session: Session, agent: str, limit: int) -> None:
     """List your conversations, the latest first."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.chat.conversations(agent=agent, limit=limit)
     show_rows(session, found, COLUMNS, nothing="you have no conversations; `aip chat` lists the agents")
@@ -66,9 +65,8 @@ def list_(agent: str, limit: int) -> None:
 
 @conversations.command("show", examples="aip conversations show last")
 @click.argument("id")
-def show(id: str) -> None:
+def show(session: Session, id: str) -> None:
     """Print a conversation, with its tool calls and its cost."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.chat.conversation(_find(platform.chat, id))
 
@@ -82,9 +80,8 @@ def show(id: str) -> None:
 @conversations.command("rename", examples='aip conversations rename last "My broken lamp"')
 @click.argument("id")
 @click.argument("title")
-def rename(id: str, title: str) -> None:
+def rename(session: Session, id: str, title: str) -> None:
     """Give a conversation another title."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.chat.rename(_find(platform.chat, id), title)
     show_value(session, found, lambda: session.say(text.line(f"{found['conversation']}: {found['title']}")))
@@ -92,9 +89,8 @@ def rename(id: str, title: str) -> None:
 
 @conversations.command("rm", examples="aip conversations rm last")
 @click.argument("id")
-def rm(id: str) -> None:
+def rm(session: Session, id: str) -> None:
     """Delete a conversation from the disk, with its transcripts."""
-    session = current_session()
     with session.platform() as platform:
         id = _find(platform.chat, id)
         platform.chat.delete(id)

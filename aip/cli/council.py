@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -12,7 +13,7 @@ from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.platforms import GatewayClient
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..council.members import Council
@@ -65,13 +66,12 @@ def council() -> None:
 @click.argument("name")
 @click.option("--members", required=True, metavar="PROJECTS", help="4 or 7 projects, separated by commas.")
 @click.option("--needed", type=int, help="Votes that approve a question (default: 3 of 4, 5 of 7).")
-def make(name: str, members: str, needed: int | None) -> None:
+def make(session: Session, name: str, members: str, needed: int | None) -> None:
     """Make a council, with a new key for each member. It cannot be changed afterwards."""
     from ..council.store import CouncilStore
     from ..projects import ProjectStore
     from .audit.log import recorder
 
-    session = current_session()
     page = ProjectStore(session.home).page()
     projects = [page.project(one.strip()).name for one in members.split(",") if one.strip()]
 
@@ -84,9 +84,8 @@ def make(name: str, members: str, needed: int | None) -> None:
 
 
 @council.command("list", examples="aip council list -o json")
-def list_councils() -> None:
+def list_councils(session: Session) -> None:
     """List councils with their members."""
-    session = current_session()
     show_rows(session, _councils(session), COUNCILS, nothing="no councils")
 
 
@@ -99,9 +98,8 @@ def list_councils() -> None:
 )
 @click.argument("name")
 @click.argument("number", type=NUMBER, required=False)
-def show(name: str, number: int | None) -> None:
+def show(session: Session, name: str, number: int | None) -> None:
     """Show the replicas and questions of a council, or one question in full with its votes."""
-    session = current_session()
     _council(session, name)  # An unknown name starts no platform.
     with session.started_platform() as platform:
         found = platform.council(name)
@@ -136,9 +134,8 @@ def show(name: str, number: int | None) -> None:
     metavar="PROJECT",
     help="The project that votes. At a gateway it is that of your key.",
 )
-def vote(name: str, number: int, deny: bool, comment: str, member: str) -> None:
+def vote(session: Session, name: str, number: int, deny: bool, comment: str, member: str) -> None:
     """Approve or deny a question for one member. A vote is final."""
-    session = current_session()
     if any("\ud800" <= letter <= "\udfff" for letter in name + member + comment):
         raise UsageError("the vote has bytes that are not UTF-8", hint="check the encoding of your terminal")
     if not member and not isinstance(session.client, GatewayClient):
@@ -157,9 +154,8 @@ def vote(name: str, number: int, deny: bool, comment: str, member: str) -> None:
 )
 @click.argument("name")
 @click.argument("number", type=NUMBER, required=False)
-def export(name: str, number: int | None) -> None:
+def export(session: Session, name: str, number: int | None) -> None:
     """Print the public keys of a council, or the signed decision of one question, for `aip council verify`."""
-    session = current_session()
     found = _council(session, name)
     if number is not None:
         with session.started_platform() as platform:
@@ -175,11 +171,10 @@ def export(name: str, number: int | None) -> None:
     type=click.Path(dir_okay=False, allow_dash=True),
     help="The council's public keys (default: those that the platform has).",
 )
-def verify(file: str, keys: str | None) -> None:
+def verify(session: Session, file: str, keys: str | None) -> None:
     """Verify the signatures of a decision or an equivocation. With --council this needs no platform."""
     from ..council.proofs import Decision, read_council, read_proof
 
-    session = current_session()
     proof = read_proof(_read(file))
     known = read_council(_read(keys) if keys else msgspec.json.encode(_council(session, proof.council)))
     proof.verify(known)
@@ -208,7 +203,7 @@ def _read(path: str) -> bytes:
         ) from None
 
 
-def _councils(session: Session) -> list[Json]:
+def _councils(session: Session) -> Sequence[Json]:
     if isinstance(session.client, GatewayClient):
         with session.platform() as platform:
             return platform.councils()

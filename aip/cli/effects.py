@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -18,17 +18,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from ..errors import AIPError, NotFound, PlatformUnavailable, UsageError
+from ..runtime.ports import CellLost, NotSent
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..client import Platform
     from ..governance.effects.configuration import EffectsConfig
     from ..settings import Home
 
-GATEWAY, BROKER, ROOT = "effects", "broker", "orchestrator"
+AWAY = (NotSent, CellLost, PlatformUnavailable)
 REQUEST_BYTES_MAX = 8 * 2**20  # The gateway's limit.
 PATH = click.Path(path_type=Path, dir_okay=False)
 CONNECTOR_COLUMNS = (
@@ -70,9 +71,8 @@ def effects() -> None:
     aip effects list -o json
     """,
 )
-def list_connectors() -> None:
+def list_connectors(session: Session) -> None:
     """List the connectors in force, what they allow, and how many effects are queued. Secrets are shown by name only."""
-    session = current_session()
     with connectors_in_force(session) as found:
         kept = _kept(found)
         rows = [
@@ -100,16 +100,15 @@ def list_connectors() -> None:
 )
 @click.argument("connector")
 @click.argument("request", metavar="REQUEST|-")
-def describe(connector: str, request: str) -> None:
+def describe(session: Session, connector: str, request: str) -> None:
     """Describe what an effect would do, without performing it. Exit code 4 if the connector refuses it.
 
     Only the connector's own limits are checked: not the policy, the plan's grants or the kill switch.
     """
-    session = current_session()
     body = _read_request(request)
     with connectors_in_force(session) as found:
         if found.platform is not None:
-            description = found.platform.ask(GATEWAY, "describe", connector=connector, request=body)
+            description = found.platform.get(found.platform.effects.describe(connector, body))
         else:
             description = _describe(found.connectors, connector, body)
     result = {"connector": connector, "says": description}
@@ -117,13 +116,11 @@ def describe(connector: str, request: str) -> None:
 
 
 @effects.command("reload", examples="aip effects reload")
-def reload() -> None:
+def reload(session: Session) -> None:
     """Reload effects.yaml. If it is invalid, nothing changes; running effects finish with the old settings."""
-    session = current_session()
     with session.local_platform() as platform:
         read_config(file_of(session))  # An invalid file needs no gateway to be refused.
-        platform.ask(ROOT, "want_effects")
-        names = platform.ask(GATEWAY, "reload")
+        names = platform.get(platform.effects.reload())
     line = f"in force: {', '.join(names) or 'no connector'}"
     show_value(session, {"connectors": names}, lambda: session.say(text.line(line)))
 
@@ -136,12 +133,11 @@ def reload() -> None:
     """,
 )
 @click.argument("path", metavar="[FILE]", type=PATH, required=False)
-def check(path: Path | None) -> None:
+def check(session: Session, path: Path | None) -> None:
     """Check a file of connectors, by default AIP_HOME/effects.yaml. Exit code 3 if it is invalid.
 
     A secret, folder or program that is missing on this machine is a warning, which does not change the exit code.
     """
-    session = current_session()
     file = path or file_of(session)
     config = read_config(file)
     warnings = find_missing(config, session.home)
@@ -165,7 +161,7 @@ def check(path: Path | None) -> None:
     aip effects in-doubt -o json
     """,
 )
-def list_in_doubt() -> None:
+def list_in_doubt(session: Session) -> None:
     """List effects that started and whose outcome is unknown. Check them in the system that they act on.
 
     Reads the audit log, so no platform is needed. Effects that are running now are listed too.
@@ -173,7 +169,6 @@ def list_in_doubt() -> None:
     from ..governance.audit.lookup import open_effects
     from ..governance.audit.segments import log_path
 
-    session = current_session()
     rows = open_effects(log_path(session.home.audit))
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="the outcome of every effect is known")
 
@@ -211,7 +206,7 @@ def configured_connectors(session: Session) -> Collection[str]:
 class InForce(NamedTuple):
     """The connectors in force, and the platform whose effect gateway returned them (None: they are from the file)."""
 
-    connectors: dict[str, Json]
+    connectors: Mapping[str, Json]
     platform: Platform | None
 
 
@@ -220,8 +215,8 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
     with session.platform_if_any() as platform:
         if platform is not None:
             try:
-                found = platform.ask(GATEWAY, "connectors", 0.0)
-            except PlatformUnavailable:
+                found = platform.get(platform.effects.connectors.once())
+            except AWAY:
                 pass  # The gateway has not started yet, and will read the file.
             else:
                 yield InForce(found, platform)
@@ -231,18 +226,17 @@ def connectors_in_force(session: Session) -> Iterator[InForce]:
         yield InForce(config, None)
 
 
-def _kept(found: InForce) -> dict[str, Json]:
+def _kept(found: InForce) -> Mapping[str, Json]:
     """The number of kept effects by connector, and why its receiver cannot be reached, if so."""
     if found.platform is None or not any(config.get("keep") for config in found.connectors.values()):
         return {}
     try:
-        kept: dict[str, Json] = found.platform.ask(BROKER, "kept", 0.0)
-        return kept
-    except PlatformUnavailable:
+        return found.platform.get(found.platform.broker.kept.once())
+    except AWAY:
         return {}  # The broker has not started yet, and keeps nothing.
 
 
-def _describe(connectors: dict[str, Json], name: str, request: Any) -> str:
+def _describe(connectors: Mapping[str, Json], name: str, request: Any) -> str:
     """The description that the gateway would return. Resolves no secrets."""
     from ..governance.effects.configuration import make_connectors, parse_config
     from ..governance.effects.connector import one_line

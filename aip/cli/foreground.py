@@ -133,7 +133,7 @@ def _start(home: Home, options: LaunchOptions, say: Callable[[str], None]) -> Pl
     """Start a platform that never stops from idleness, or adopt the running one if it is such."""
     if (running := find(home)) is not None:
         with closing(Platform(home, running)) as platform:
-            can_stay = platform.answers() and not platform.ask("orchestrator", "status")["idle_stop_s"]
+            can_stay = platform.answers() and not platform.get(platform.orchestrator.status())["idle_stop_s"]
         if can_stay:
             refuse_unmet(running, options, has_other_idle_stop=False)
             say("adopting the running platform")

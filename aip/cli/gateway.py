@@ -11,7 +11,7 @@ import click
 from ..errors import PlatformUnavailable, UsageError
 from .framework.command import CommandGroup
 from .framework.output import show_value
-from .framework.session import Session, current_session
+from .framework.session import Session
 
 if TYPE_CHECKING:
     from ..gateway.listen import Endpoint
@@ -73,6 +73,7 @@ def gateway() -> None:
     help="Also listen on this port of every interface, behind Ray Serve's HAProxy.",
 )
 def up(
+    session: Session,
     host: str,
     port: int,
     cert: str | None,
@@ -89,7 +90,6 @@ def up(
     from ..gateway.listen import Endpoint
     from ..gateway.opening import Opening, open_gateway
 
-    session = current_session()
     if client_ca and not cert:
         raise UsageError("--client-ca requires TLS", hint="add --cert")
     endpoint = Endpoint(host, port, _absolute(cert), _absolute(cert_key), _absolute(client_ca))
@@ -110,11 +110,10 @@ def _absolute(file: str | None) -> str:
 
 
 @gateway.command("down", examples="aip gateway down")
-def down() -> None:
+def down(session: Session) -> None:
     """Close the gateway after running requests have finished. The platform stays up, and later starts without it."""
     from ..gateway.opening import close_gateway
 
-    session = current_session()
     was = close_gateway(session.home)
     show_value(
         session,
@@ -124,11 +123,10 @@ def down() -> None:
 
 
 @gateway.command("status", examples="aip gateway status -o json")
-def status() -> None:
+def status(session: Session) -> None:
     """Show the gateway's addresses and the state of its replicas. Exit code 7 if it is closed."""
     from aip.actors.serving import deployment as serving
 
-    session = current_session()
     declared = serving.read(session.home)
     if declared is None:
         raise PlatformUnavailable("the gateway is not open", hint="open it with `aip gateway up`")

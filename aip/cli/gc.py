@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from ..errors import UsageError
 from .framework import text
@@ -14,10 +15,10 @@ from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import show_value
 from .framework.question import can_ask
-from .framework.session import Json, current_session, person
+from .framework.session import Session, person
 
 if TYPE_CHECKING:
-    from ..client import Platform
+    from aip.actors.clients.orchestrator import Amount, SweepReport
 
 RUNS_SHOWN_MAX = 10
 
@@ -39,7 +40,7 @@ RUNS_SHOWN_MAX = 10
     help="Use this time for runs, conversations and code, in place of those in aip.yaml.",
 )
 @click.option("--yes", is_flag=True, help="With --older-than: do not ask for confirmation.")
-def gc(dry_run: bool, older_than_s: float | None, yes: bool) -> None:
+def gc(session: Session, dry_run: bool, older_than_s: float | None, yes: bool) -> None:
     """Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.
 
     A running platform also does this by itself, once an hour. Data that is still needed stays. Starts the platform if none is
@@ -47,52 +48,48 @@ def gc(dry_run: bool, older_than_s: float | None, yes: bool) -> None:
     """
     from ..settings.retention import load
 
-    session = current_session()
     load(session.home)  # An invalid file starts no platform.
     if older_than_s is not None and not (dry_run or yes):
         if not can_ask(session):
             raise UsageError("a removal cannot be undone", hint="check it with --dry-run, then add --yes")
         if not click.confirm(f"Remove all that is older than {text.duration(older_than_s)}?", err=True):
             raise UsageError("nothing was removed", hint="answer y to confirm, or add --yes")
-    with session.started_platform() as platform:
-        asked = {"by": person(), "dry_run": dry_run, "older_than_s": older_than_s}
-        report = cast("Platform", platform).ask("orchestrator", "gc", **asked)
+    with session.started_local_platform() as platform:
+        report = platform.get(platform.orchestrator.gc(person(), dry_run, older_than_s))
 
     def render() -> None:
         for line in _lines(report):
             session.write(line)
-        if not any(days is not None for days in report["retention"].values()):
+        if not any(days is not None for days in report.retention.values()):
             session.say("aip.yaml has no `retention`. Next: aip gc --older-than 30d --dry-run")
 
-    show_value(session, report, render)
-    if report["problems"]:
+    show_value(session, msgspec.to_builtins(report), render)
+    if report.problems:
         click.get_current_context().exit(ExitCode.FAILED)
 
 
-def _lines(report: Json) -> Iterator[str]:
+def _lines(report: SweepReport) -> Iterator[str]:
     removed, archived = (
-        ("would be removed", "would be archived") if report["dry_run"] else ("removed", "archived")
+        ("would be removed", "would be archived") if report.dry_run else ("removed", "archived")
     )
     amounts = {
-        "runs": f"{_amount(report['runs'], 'run')} {removed}",
-        "conversations": f"{text.count(report['conversations'], 'conversation')} {removed}",
-        "code": f"{_amount(report['code'], 'bundle')} {removed}",
-        "artifacts": f"{_amount(report['artifacts'], 'artifact')} {removed}",
-        "audit": f"{_amount(report['audit'], 'segment')} {archived}",
+        "runs": f"{_amount(report.runs, 'run')} {removed}",
+        "conversations": f"{text.count(report.conversations, 'conversation')} {removed}",
+        "code": f"{_amount(report.code, 'bundle')} {removed}",
+        "artifacts": f"{_amount(report.artifacts, 'artifact')} {removed}",
+        "audit": f"{_amount(report.audit, 'segment')} {archived}",
     }
     for kind, amount in amounts.items():
-        is_kept = report["retention"].get(f"{kind}_days", 0) is None
-        problem = report["problems"].get(kind)
+        is_kept = report.retention.get(f"{kind}_days", 0) is None
+        problem = report.problems.get(kind)
         yield f"{kind:<15}{'kept for good' if is_kept else amount}{f'; failed: {text.line(problem)}' if problem else ''}"
-    for run in report["run_ids"][:RUNS_SHOWN_MAX]:
+    for run in report.run_ids[:RUNS_SHOWN_MAX]:
         yield f"{run}  {removed}"
-    for run, why in list(report["kept"].items())[:RUNS_SHOWN_MAX]:
+    for run, why in list(report.kept.items())[:RUNS_SHOWN_MAX]:
         yield f"{run}  stays: {text.line(why)}"
-    if max(len(report["run_ids"]), len(report["kept"])) > RUNS_SHOWN_MAX:
+    if max(len(report.run_ids), len(report.kept)) > RUNS_SHOWN_MAX:
         yield "-o json names more runs"
 
 
-def _amount(amount: Json, noun: str) -> str:
-    return text.count(amount["count"], noun) + (
-        f" ({text.size(amount['size_bytes'])})" if amount["count"] else ""
-    )
+def _amount(amount: Amount, noun: str) -> str:
+    return text.count(amount.count, noun) + (f" ({text.size(amount.size_bytes)})" if amount.count else "")

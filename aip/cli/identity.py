@@ -15,7 +15,7 @@ from .framework import text
 from .framework.arguments import DURATION, KEY_VALUE, collect_inputs
 from .framework.command import CommandGroup
 from .framework.output import show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..identity.credential import Issuers, Verified
@@ -42,9 +42,8 @@ def identity() -> None:
 
 @identity.command("card", examples="aip identity card greeter/ada -o json")
 @click.argument("address")
-def card(address: str) -> None:
+def card(session: Session, address: str) -> None:
     """Show the signed card of an agent."""
-    session = current_session()
     with session.platform() as platform:
         found = platform.card(address)
 
@@ -87,6 +86,7 @@ def card(address: str) -> None:
 )
 @click.option("--out", type=PATH, help="The file to write (default: stdout).")
 def issue(
+    session: Session,
     address: str,
     kind: str,
     claims: tuple[tuple[str, str], ...],
@@ -99,7 +99,6 @@ def issue(
 
     from ..identity.credential import MAY, Kind
 
-    session = current_session()
     issuer = issuer_of(session.home, session.clock)
     said = _claims(collect_inputs(claims), kind, may, MAY)
     made = issuer.issue(address, Kind(kind), said, life_s, recorder(session))
@@ -136,7 +135,7 @@ def _claims(given: Mapping[str, Any], kind: str, may: tuple[str, ...], name: str
     "(default: this platform).",
 )
 @click.option("--status", type=PATH, help="The issuer's status list, if it cannot be fetched.")
-def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
+def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | None) -> None:
     """Verify a credential or a card. It needs no platform.
 
     Exit code 8 if the verification fails; the error says why.
@@ -144,7 +143,6 @@ def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
     from ..identity import credential
     from ..identity.card import verify_card
 
-    session = current_session()
     document, now, issuers = read_file(path), session.clock(), _trusted(session, trust)
     if "owner" in document and "issuer" not in document:
         shown = verify_card(document, issuers, now)
@@ -192,11 +190,10 @@ def verify(path: Path, trust: tuple[str, ...], status: Path | None) -> None:
 )
 @click.argument("path", metavar="FILE", type=PATH)
 @click.option("--out", type=PATH, help="Write the new status list, for receivers that cannot fetch it.")
-def revoke(path: Path, out: Path | None) -> None:
+def revoke(session: Session, path: Path, out: Path | None) -> None:
     """Revoke a credential of this platform, now. It is recorded in the audit log first."""
     from aip.actors.serving.issuer import issuer_of
 
-    session = current_session()
     document, issuer = read_file(path), issuer_of(session.home, session.clock)
     issuer.revoke(document, recorder(session))
     session.say(text.line(f"{document['id']} is revoked"))
@@ -207,18 +204,17 @@ def revoke(path: Path, out: Path | None) -> None:
 @identity.command("status", examples="aip identity status ada.vc.json --out status.json")
 @click.argument("path", metavar="FILE", type=PATH)
 @click.option("--out", type=PATH, help="The file to write (default: stdout).")
-def status_list(path: Path, out: Path | None) -> None:
+def status_list(session: Session, path: Path, out: Path | None) -> None:
     """Write the status list of a credential of this platform, for receivers that cannot fetch it.
 
     They pass it to `aip identity verify --status`. It does not expire, and shows no later revocation.
     """
     from aip.actors.serving.issuer import issuer_of
 
-    session = current_session()
     _write(session, issuer_of(session.home, session.clock).status_list_of(read_file(path)), out)
 
 
-def read_file(path: Path) -> Json:
+def read_file(path: Path) -> dict[str, Any]:
     """A signed document in a file."""
     from ..identity.proof import DOCUMENT_BYTES_MAX, read_document
 

@@ -11,7 +11,7 @@ import click
 
 from ..errors import UsageError
 from .framework.command import Command
-from .framework.session import Session, current_session
+from .framework.session import Session
 
 FILES = ("plan.yaml", "agents.py", "test_agents.py")
 NEXT = {"hello": "submit", "assistant": "dev", "pipeline": "submit", "team": "dev"}  # By template.
@@ -49,13 +49,12 @@ def template(name: str, kind: str = "hello") -> str:
     metavar="PROVIDER:NAME",
     help="The template's model (default: Anthropic's, or OpenAI's if only that key is set).",
 )
-def init(folder: Path, kind: str, model: str | None) -> None:
+def init(session: Session, folder: Path, kind: str, model: str | None) -> None:
     """Write a small plan, its agent and a test.
 
     The files plan.yaml, agents.py and test_agents.py work as they are, and the test needs no model. If one of them exists
     already, nothing is written.
     """
-    session = current_session()
     existing = [name for name in FILES if (folder / name).exists() or (folder / name).is_symlink()]
     if existing:
         raise UsageError(

@@ -56,14 +56,14 @@ def keys() -> None:
 
 
 @keys.command("list", examples="aip keys list")
-def list_() -> None:
+def list_(session: Session) -> None:
     """List the keys of this data directory, with the purpose, holders and age of each."""
     from aip.actors.keys import client, files
     from aip.actors.records.running import find
 
-    session = current_session()
     is_running = bool(session.home.shared_keys) and find(session.home) is not None
-    rows = list(files.rows(session.home, client.ask_keeper(session.home, "nodes") if is_running else {}))
+    nodes = client.with_keeper(session.home, lambda keeper: keeper.nodes()) if is_running else {}
+    rows = list(files.rows(session.home, nodes))
     show_rows(session, rows, COLUMNS, nothing="this data directory has no keys yet")
     if not session.machine:
         _write_holders(session, rows, "missing" if is_running else "no platform runs")
@@ -81,9 +81,8 @@ def _write_holders(session: Session, rows: Sequence[Json], absent: str = "missin
 @keys.command("spread", examples="aip keys spread\naip keys spread --holders 7")
 @HOLDERS
 @WITHOUT
-def spread(holders: int | None, without: tuple[str, ...]) -> None:
+def spread(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
     """Secret-share the issuing key among four or more nodes, and erase it from the data directory. Its public key stays."""
-    session = current_session()
     rows = _deal(session, "spread", holders, without)
     show_value(session, rows[0], lambda: _write_holders(session, rows))
 
@@ -91,9 +90,8 @@ def spread(holders: int | None, without: tuple[str, ...]) -> None:
 @keys.command("refresh", examples="aip keys refresh\naip keys refresh --without h-5d1c09e2")
 @HOLDERS
 @WITHOUT
-def refresh(holders: int | None, without: tuple[str, ...]) -> None:
+def refresh(session: Session, holders: int | None, without: tuple[str, ...]) -> None:
     """Deal new shares of the keys that nodes hold, and replace missing holders. The keys stay."""
-    session = current_session()
     rows = _deal(session, "refresh", holders, without)
     show_value(session, rows, lambda: _write_holders(session, rows))
 
@@ -102,14 +100,13 @@ def refresh(holders: int | None, without: tuple[str, ...]) -> None:
 @HOLDERS
 @WITHOUT
 @click.option("--yes", is_flag=True, help="Continue although credentials of the old key are still valid.")
-def replace(holders: int | None, without: tuple[str, ...], yes: bool) -> None:
+def replace(session: Session, holders: int | None, without: tuple[str, ...], yes: bool) -> None:
     """Have the nodes make a new issuing key that never exists in one place.
 
     The platform gets a new DID, and its credentials must be issued again. Prints the old key's endorsement of the new one.
     """
     from aip.actors.serving.issuer import Issuer
 
-    session = current_session()
     if not yes and (valid := sum(1 for _ in Issuer(session.home, clock=session.clock).valid())):
         raise UsageError(
             f"{text.count(valid, 'credential')} of the present key would no longer verify",
@@ -122,11 +119,11 @@ def replace(holders: int | None, without: tuple[str, ...], yes: bool) -> None:
 
 def _deal(
     session: Session, action: str, holders: int | None = None, without: Sequence[str] = ()
-) -> list[Json]:
-    from aip.actors.keys.client import ask_keeper
+) -> Sequence[Json]:
+    from aip.actors.keys.client import deal
 
     session.say("finding the nodes, and dealing shares to them")
-    return list(ask_keeper(session.home, action, holders=holders or 0, without=without, by=person()))
+    return deal(session.home, action, holders or 0, without, person())
 
 
 @keys.command("recovery", examples="aip keys recovery --need 2 ada bob eve")
@@ -141,14 +138,13 @@ def _deal(
     help="The folder for the files PERSON.share (default: the current one).",
 )
 @click.option("--yes", is_flag=True, help="Replace the shares that were dealt before.")
-def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
+def recovery(session: Session, people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
     """Give people recovery shares, which together restore the key for encryption at rest and the keys that nodes hold."""
     from aip.actors.keys.recovery import deal_shares
     from aip.actors.records.running import find
 
     from ..threshold.records import Recovery
 
-    session = current_session()
     home = session.home
     if not yes and (home.root / RECOVERY_RECORD).exists():
         raise UsageError("this data directory has recovery shares already", hint="add --yes to replace them")
@@ -179,11 +175,10 @@ def recovery(people: tuple[str, ...], need: int, out: Path, yes: bool) -> None:
 @click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @click.option("--key", type=click.Choice(["issuing", "home"]), help="Recover only this key.")
 @click.option("--dry-run", is_flag=True, help="Verify that the shares recover the keys, and change nothing.")
-def recover(paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
+def recover(session: Session, paths: tuple[Path, ...], key: str | None, dry_run: bool) -> None:
     """Recover keys from recovery shares: restore the issuing key to the data directory, and decrypt its files."""
     from aip.actors.keys.recovery import Recovered, read_share
 
-    session = current_session()
     shares = [read_share(path) for path in paths]
     if dry_run:
         names = Recovered(session.home, shares, key).names
@@ -214,11 +209,11 @@ def _record(session: Session, kind: str, subject: str, detail: Json) -> None:
 
     from .audit.log import recorder
 
-    recorder(session)([Change(kind, subject, detail)])
+    recorder(session)([Change(kind, subject, dict(detail))])
 
 
 @keys.command("seal", examples="aip keys seal")
-def seal() -> None:
+def seal(session: Session) -> None:
     """Encrypt secrets, the platform's keys, runs, artifacts and journals, under the key that `at_rest` in aip.yaml names.
 
     Every start of the platform does the same. Memories and messages are journals.
@@ -229,7 +224,6 @@ def seal() -> None:
     from ..at_rest.settings import key_name
     from ..runtime.disk import convert_journals
 
-    session = current_session()
     if not key_name(session.home):
         raise UsageError(
             "aip.yaml does not name an encryption key for this data directory",

@@ -33,7 +33,7 @@ COMPONENTS = ("ray", "pydantic", "msgspec", "click", "rich", "common-expression-
     aip version -o json
     """,
 )
-def version() -> None:
+def version(session: Session) -> None:
     """Print the versions of AIP and its main components."""
     from importlib import metadata
 
@@ -41,7 +41,6 @@ def version() -> None:
 
     python = ".".join(map(str, sys.version_info[:3]))
     found = {"aip": __version__, "python": python, **{part: metadata.version(part) for part in COMPONENTS}}
-    session = current_session()
 
     def render() -> None:
         session.write(f"aip {found['aip']}")
@@ -52,7 +51,7 @@ def version() -> None:
 
 def _show_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
-        ctx.invoke(version)
+        ctx.invoke(version, session=ctx.ensure_object(Session))
         ctx.exit()
 
 

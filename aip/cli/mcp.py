@@ -70,7 +70,7 @@ def mcp() -> None:
     metavar="SECONDS",
     help="How long a call waits for a published plan before it answers with the run's id (default: 45).",
 )
-def serve(agents: tuple[str, ...], folder: Path | None, wait_s: int | None) -> None:
+def serve(session: Session, agents: tuple[str, ...], folder: Path | None, wait_s: int | None) -> None:
     """Offer agents as tools to the MCP client that starts this command, over stdin and stdout.
 
     AGENT is module:Class in a folder, which is deployed first, or the name of a deployed agent. Without AGENT and --folder the
@@ -80,7 +80,6 @@ def serve(agents: tuple[str, ...], folder: Path | None, wait_s: int | None) -> N
 
     from ..client.local_agents import LocalAgents
 
-    session = current_session()
     found = LocalAgents(session.home, folder and folder.expanduser().absolute(), agents)
     asyncio.run(_serve(found, wait_s))
 
@@ -118,7 +117,9 @@ async def _serve(agents: LocalAgents, wait_s: float | None) -> None:
     show_default=True,
     help="The port on this machine to which the browser is redirected.",
 )
-def login(url: str, name: str, scope: str, client_id: str, client_secret: str, port: int) -> None:
+def login(
+    session: Session, url: str, name: str, scope: str, client_id: str, client_secret: str, port: int
+) -> None:
     """Log in to an external MCP server, and keep the login as a secret.
 
     A plan uses it with `login: secret:NAME` under the server's `tools`.
@@ -127,7 +128,6 @@ def login(url: str, name: str, scope: str, client_id: str, client_secret: str, p
 
     from ..secret import PREFIX, check_name, resolve
 
-    session = current_session()
     reference = PREFIX + check_name(name)
     password = resolve(PREFIX + check_name(client_secret), session.home) if client_secret else ""
     asyncio.run(_log_in(session, url, reference, scope, client_id, password, port))

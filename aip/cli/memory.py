@@ -13,7 +13,7 @@ from ..ids import key_of
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Format, Json, current_session
+from .framework.session import Format, Json, Session, current_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -177,11 +177,10 @@ def search(name: str, question: str, explain: bool, **filters: Any) -> None:
 )
 @click.argument("name")
 @click.argument("id", type=int, required=False)
-def show(name: str, id: int | None) -> None:
+def show(session: Session, name: str, id: int | None) -> None:
     """Show the size of a memory, or one item with its source."""
     with _memory(name) as call:
         found: Json = call("about") if id is None else call("item", id=id)
-    session = current_session()
     width = max(map(len, found))
     lines = [
         f"{key:<{width}}  {value if isinstance(value, str) else text.compact_json(value)}"
@@ -220,9 +219,8 @@ def history(name: str, **filters: str | None) -> None:
 @click.option(
     "--graphml", is_flag=True, help="Only the relations, in GraphML, for programs that draw graphs."
 )
-def export(name: str, graphml: bool) -> None:
+def export(session: Session, name: str, graphml: bool) -> None:
     """Print all items and relations: one JSON object on each line, or one document with -o json."""
-    session = current_session()
     with _memory(name) as call:
         if graphml:
             session.write(call("graph"))
@@ -236,19 +234,13 @@ def export(name: str, graphml: bool) -> None:
                 session.write(text.compact_json(row))
 
 
-@memory.command(
-    "forget",
-    examples="""
-    aip memory forget ada 3 7
-    """,
-)
+@memory.command("forget", examples="aip memory forget ada 3 7")
 @click.argument("name")
 @click.argument("ids", metavar="ID…", type=int, nargs=-1, required=True)
-def forget(name: str, ids: tuple[int, ...]) -> None:
+def forget(session: Session, name: str, ids: tuple[int, ...]) -> None:
     """Forget items or relations, with the relations and summaries that were derived from them."""
     with _memory(name) as call:
         gone = call("forget", ids=list(ids))
-    session = current_session()
     show_value(session, {"memory": name, "forgotten": gone}, lambda: session.say(f"{gone} forgotten"))
 
 
@@ -261,7 +253,7 @@ def forget(name: str, ids: tuple[int, ...]) -> None:
 )
 @click.argument("person")
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
-def erase(person: str, dry_run: bool) -> None:
+def erase(session: Session, person: str, dry_run: bool) -> None:
     """Forget a person in all memories of the project, and remove that from disk.
 
     This erases their own memory, and items elsewhere that are from them, are about them, or clearly contain their id. Doubtful
@@ -282,7 +274,6 @@ def erase(person: str, dry_run: bool) -> None:
     def rows(kind: str) -> list[Json]:
         return [{"memory": name, **row} for name, report in reports.items() for row in report[kind]]
 
-    session = current_session()
     left = ["transcripts", "the journals and results of runs", "backups"]
     value = {
         "person": person,

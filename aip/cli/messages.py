@@ -13,7 +13,7 @@ from .framework import text
 from .framework.arguments import DURATION, KEY_VALUE, collect_inputs, parse_arguments
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..client.interface import PlatformAPI
@@ -90,12 +90,16 @@ def messages() -> None:
 )
 @click.option("--key", default="", help="An idempotency key: the same key is the same message.")
 def send(
-    target: str, words: str | None, inputs: tuple[tuple[str, str], ...], capability: str, key: str
+    session: Session,
+    target: str,
+    words: str | None,
+    inputs: tuple[tuple[str, str], ...],
+    capability: str,
+    key: str,
 ) -> None:
     """Send a message to an agent and print its id. The message is then on disk, and is delivered even after a crash."""
     if words is not None and inputs:
         raise UsageError("TEXT and -i exclude each other", hint="leave out TEXT or -i")
-    session = current_session()
     given = collect_inputs(inputs)
     with session.started_platform() as platform:
         content = words if words is not None else _arguments(session, platform, target, capability, given)
@@ -123,9 +127,8 @@ def _arguments(session: Session, platform: PlatformAPI, target: str, capability:
     """,
 )
 @click.option("--state", type=click.Choice(STATES), help="Only messages in this state.")
-def list_messages(state: str | None) -> None:
+def list_messages(session: Session, state: str | None) -> None:
     """List messages, newest first. Those that failed are the dead letters."""
-    session = current_session()
     with session.platform() as platform:
         rows = platform.messages(state or "")
     show_rows(session, rows, COLUMNS, nothing="no messages")
@@ -139,18 +142,16 @@ def list_messages(state: str | None) -> None:
     """,
 )
 @click.argument("message")
-def show(message: str) -> None:
+def show(session: Session, message: str) -> None:
     """Show a message with its arguments, and the agent's answer, question or error."""
-    session = current_session()
     with session.platform() as platform:
         _show(session, platform.message(message))
 
 
 @messages.command("cancel", examples="aip messages cancel m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
-def cancel(message: str) -> None:
+def cancel(session: Session, message: str) -> None:
     """Cancel a message, and the work of the agent that has it."""
-    session = current_session()
     with session.platform() as platform:
         shown = platform.cancel_message(message)
     show_value(session, shown, lambda: session.say(f"{message} is cancelled"))
@@ -158,9 +159,8 @@ def cancel(message: str) -> None:
 
 @messages.command("retry", examples="aip messages retry m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
-def retry(message: str) -> None:
+def retry(session: Session, message: str) -> None:
     """Resend a message that ended without an answer, and print the new message's id."""
-    session = current_session()
     with session.platform() as platform:
         shown = platform.retry_message(message)
     show_value(session, shown, lambda: session.write(shown["message"]))
@@ -176,9 +176,8 @@ def retry(message: str) -> None:
 @click.argument("queue")
 @click.option("--count", type=click.IntRange(1), default=1, help="The maximum number of messages to take.")
 @click.option("--lease", type=DURATION, default="1m", help="The lease: how long they are reserved for you.")
-def take(queue: str, count: int, lease: float) -> None:
+def take(session: Session, queue: str, count: int, lease: float) -> None:
     """Take messages from a queue. Settle each within its lease, or another consumer gets it."""
-    session = current_session()
     with session.platform() as platform:
         rows = platform.take_messages(queue, count, lease)
     show_rows(session, rows, TAKEN, nothing=f"nothing waits in {queue}")
@@ -194,9 +193,8 @@ def take(queue: str, count: int, lease: float) -> None:
 @click.argument("message")
 @click.argument("lease")
 @click.option("--error", default="", help="Why it was not handled: another consumer gets it.")
-def settle(message: str, lease: str, error: str) -> None:
+def settle(session: Session, message: str, lease: str, error: str) -> None:
     """Acknowledge a message that you took from a queue."""
-    session = current_session()
     with session.platform() as platform:
         shown = platform.settle_message(message, lease, error)
     show_value(session, shown, lambda: session.say(f"{message} is {shown['state']}"))
@@ -215,9 +213,8 @@ def settle(message: str, lease: str, error: str) -> None:
 @click.option(
     "--capability", default="", help="The agent's capability to call (default: its only one, else `ask`)."
 )
-def subscribe(topic: str, to: str, capability: str) -> None:
+def subscribe(session: Session, topic: str, to: str, capability: str) -> None:
     """Subscribe an agent, a queue or a URL to a topic."""
-    session = current_session()
     with session.platform() as platform:
         made = platform.subscribe(topic, to, capability)
     show_value(session, made, lambda: session.say(f"{to} gets what is sent to {topic}"))
@@ -226,9 +223,8 @@ def subscribe(topic: str, to: str, capability: str) -> None:
 @messages.command("unsubscribe", examples="aip messages unsubscribe topic/news queue/orders")
 @click.argument("topic")
 @click.argument("to")
-def unsubscribe(topic: str, to: str) -> None:
+def unsubscribe(session: Session, topic: str, to: str) -> None:
     """Remove a subscriber from a topic."""
-    session = current_session()
     with session.platform() as platform:
         platform.unsubscribe(topic, to)
     session.say(f"{to} gets nothing more of {topic}")
@@ -242,9 +238,8 @@ def unsubscribe(topic: str, to: str) -> None:
     """,
 )
 @click.argument("topic", required=False)
-def subscriptions(topic: str | None) -> None:
+def subscriptions(session: Session, topic: str | None) -> None:
     """List the subscribers of a topic, or of all."""
-    session = current_session()
     with session.platform() as platform:
         rows = platform.subscriptions(topic or "")
     show_rows(session, rows, SUBSCRIPTIONS, nothing="no subscriptions")
@@ -259,11 +254,10 @@ def subscriptions(topic: str | None) -> None:
 )
 @click.argument("message")
 @click.argument("answer", required=False)
-def answer(message: str, answer: str | None) -> None:
+def answer(session: Session, message: str, answer: str | None) -> None:
     """Answer the question of a message's agent, with text or JSON. Without ANSWER the terminal asks."""
     from .framework.question import can_ask, fill_in, typed_answer
 
-    session = current_session()
     with session.platform() as platform:
         asked = _questions(platform.message(message))
         if not asked:

@@ -98,6 +98,7 @@ if TYPE_CHECKING:
     help="For start scripts: restore if the data directory is empty and the nodes have replicas; fail without its keys.",
 )
 def up(
+    session: Session,
     foreground: bool,
     drain: float | None,
     gateway: str | None,
@@ -132,7 +133,6 @@ def up(
         )
     if drain is not None and not foreground:
         raise click.UsageError("--drain needs --foreground; `aip down --drain` ends other platforms")
-    session = current_session()
     opening = None if gateway is None else _opening(session, gateway)
     launch = LaunchOptions(
         address, dashboard, nodes=nodes[0], nodes_max=nodes[1], slots_per_node=slots_per_node
@@ -276,13 +276,12 @@ def _end_consoles(session: Session) -> None:
     aip status -o json
     """,
 )
-def status() -> None:
+def status(session: Session) -> None:
     """Show the platform's processes, nodes and runs, and their cost.
 
     Also shows the supervision tree and the kill orders in force. A node that does not respond is shown with its last values. Exit
     code 7 if no platform is running.
     """
-    session = current_session()
     with session.platform() as platform:
         found = platform.status()
     show_value(session, found, lambda: show_status(session, found))
@@ -407,14 +406,13 @@ NODE_COLUMNS = (
     is_flag=True,
     help="Print the scrape address of each node, as Prometheus' file_sd_configs reads it.",
 )
-def metrics(targets: bool) -> None:
+def metrics(session: Session, targets: bool) -> None:
     """Print the platform's metrics in Prometheus' text format.
 
     These are the series that Ray exports too. With -o json each series is a row. Exit code 7 if no platform is running.
     """
     from ..telemetry.metrics import prometheus_text
 
-    session = current_session()
     with session.local_platform() as platform:
         if targets:
             found = [{"targets": [address], "labels": {}} for address in platform.exporters().values()]
@@ -439,14 +437,13 @@ def metric_rows(nodes: Mapping[str, Sequence[Measure]]) -> Iterator[Json]:
 
 
 @click.command("doctor", cls=Command, examples="aip doctor")
-def doctor() -> None:
+def doctor(session: Session) -> None:
     """Check whether this machine can run a platform.
 
     Prints a hint for each problem. Exit code 1 if one of them prevents a platform from running.
     """
     from aip.cli.doctor import doctor as examine
 
-    session = current_session()
     findings = [asdict(finding) for finding in examine(session.home)]
     show_rows(session, findings, FINDING_COLUMNS, nothing="nothing was checked")
     if not session.machine:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -13,10 +13,10 @@ from .framework import text
 from .framework.arguments import AMOUNT, DOLLARS, DURATION
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Json, Session, current_session, person
+from .framework.session import Json, Session, person
 
 if TYPE_CHECKING:
-    from ..client import Platform
+    pass
 
 KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
 
@@ -76,22 +76,20 @@ def _typed(what: str) -> str:
     show_default=True,
     help="Its share of scarce slots, relative to other projects.",
 )
-def create(name: str, weight: int) -> None:
+def create(session: Session, name: str, weight: int) -> None:
     """Create a project. It has no members and no keys yet."""
     from ..projects import ProjectStore
 
-    session = current_session()
     with ProjectStore(session.home).changed(recorder(session)) as page:
         made = page.put(msgspec.structs.replace(page.create(name, session.clock()), weight=weight))
     show_value(session, _plain(made), lambda: session.say(f"next  aip project key {name} --role operator"))
 
 
 @project.command("list", examples="aip project list -o json")
-def list_projects() -> None:
+def list_projects(session: Session) -> None:
     """List projects, `default` first."""
     from ..projects import ProjectStore
 
-    session = current_session()
     page = ProjectStore(session.home).page()
     now = session.clock()
     rows = [
@@ -104,11 +102,10 @@ def list_projects() -> None:
 
 @project.command("show", examples="aip project show acme")
 @click.argument("name")
-def show(name: str) -> None:
+def show(session: Session, name: str) -> None:
     """Show a project: its use of the quota, its members and its keys."""
     from ..projects import ProjectStore
 
-    session = current_session()
     page = ProjectStore(session.home).page()
     found = page.project(name)
     use = _use(session, found.tenant)
@@ -162,10 +159,11 @@ def _use(session: Session, tenant: str) -> Json:
 
     with session.platform_if_any() as platform:
         if platform is None:
-            found: Json = msgspec.to_builtins(use_of(session.home, tenant, session.clock()))
-            return found
-        living: Json = platform.ask("orchestrator", "project_use", tenant=tenant)
-    return living | {"stored_bytes": stored_by(session.home, tenant)}
+            use = use_of(session.home, tenant, session.clock())
+        else:
+            living = platform.get(platform.orchestrator.project_use(tenant))
+            use = msgspec.structs.replace(living, stored_bytes=stored_by(session.home, tenant))
+    return msgspec.structs.asdict(use)
 
 
 @project.command(
@@ -182,7 +180,11 @@ def _use(session: Session, tenant: str) -> Json:
     "--weight", type=click.IntRange(1, 1_000), help="Its share of scarce slots, relative to other projects."
 )
 def quota(
-    name: str, amounts: tuple[tuple[str, int], ...], without: tuple[str, ...], weight: int | None
+    session: Session,
+    name: str,
+    amounts: tuple[tuple[str, int], ...],
+    without: tuple[str, ...],
+    weight: int | None,
 ) -> None:
     """Limit what a project can use: agents, slots, usd (a day), stored_bytes.
 
@@ -190,7 +192,6 @@ def quota(
     """
     from ..projects import ProjectStore, Quota
 
-    session = current_session()
     changes: dict[str, int | None] = {_unit(unit): amount for unit, amount in amounts}
     changes |= {_unit(unit): None for unit in without}
     unknown = changes.keys() - set(Quota.__struct_fields__)
@@ -226,7 +227,7 @@ def _unit(name: str) -> str:
 @click.argument("what")
 @click.argument("role", required=False)
 @click.option("--take-back", is_flag=True, help="Revoke it.")
-def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
+def grant(session: Session, name: str, what: str, role: str | None, take_back: bool) -> None:
     """Make a person a member of a project, offer an agent to its end users, or let its plans use a resource.
 
     WHAT is user:NAME with a ROLE (user, viewer, operator, admin), for people who log in with a token; chat:SERVICE.AGENT, an
@@ -236,7 +237,6 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
     from ..projects import ProjectStore, Role
     from ..projects.project import check_member, check_use
 
-    session = current_session()
     is_person = what.startswith("user:")
     if is_person is not (role is not None or take_back) and not (take_back and not is_person):
         raise UsageError(
@@ -293,6 +293,7 @@ def grant(name: str, what: str, role: str | None, take_back: bool) -> None:
 )
 @click.option("--revoke", default="", metavar="ID", help="Revoke this key, now.")
 def key(
+    session: Session,
     name: str,
     role: str,
     whom: str,
@@ -306,7 +307,6 @@ def key(
     from ..projects.project import check_member, mint
     from ..runtime.credential import CALL, condition
 
-    session = current_session()
     if revoke:
         _revoke(session, name, revoke)
         return
@@ -388,6 +388,7 @@ def _revoke(session: Session, name: str, key_id: str) -> None:
 )
 @click.option("--withdraw", is_flag=True, help="Withdraw the offer.")
 def offer(
+    session: Session,
     project: str,
     name: str,
     what: str,
@@ -403,7 +404,6 @@ def offer(
     from ..projects import ProjectStore
     from ..projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
 
-    session = current_session()
     agent, _, capability = what.partition(".")
     if not withdraw and not (TYPE.match(agent) and CAPABILITY.match(capability)):
         raise UsageError(
@@ -429,10 +429,8 @@ def offer(
             raise NotFound(f"{project} has no offer {name!r}", hint=f"see `aip project show {project}`")
         made = page.put(msgspec.structs.replace(found, offers=offers))
     if stake:  # Until it is there, the offer is closed.
-        with session.started_platform() as platform:
-            local = cast("Platform", platform)
-            local.ask("orchestrator", "want_bank")
-            local.ask("bank", "stake", offer=f"{project}/{name}", usd_micro=stake, by=person())
+        with session.started_local_platform() as platform:
+            platform.get(platform.bank.stake(f"{project}/{name}", stake, person()))
     said = "is no longer sold" if withdraw else f"costs {text.amount('usd_micro', price)} a call"
     show_value(session, _plain(made)["offers"], lambda: session.say(f"{project}/{name} {said}"))
     if anyone and load(session.home).payments is None:
@@ -441,9 +439,9 @@ def offer(
         )
 
 
-def _plain(found: object) -> Json:
+def _plain(found: object) -> dict[str, Any]:
     from ..projects import Project
 
     assert isinstance(found, Project)
-    plain: Json = msgspec.to_builtins(found)
+    plain: dict[str, Any] = msgspec.to_builtins(found)
     return plain | {"members": {who: str(role) for who, role in found.members.items()}}

@@ -14,7 +14,7 @@ from .framework import text
 from .framework.arguments import DURATION
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import current_session
+from .framework.session import Session, current_session
 
 if TYPE_CHECKING:
     from securesystemslib.signer import Signer
@@ -80,7 +80,7 @@ def release() -> None:
 @click.option(
     "--passphrase", is_flag=True, help="Encrypt it. The passphrase is asked for, or read from stdin."
 )
-def key(path: Path, passphrase: bool) -> None:
+def key(session: Session, path: Path, passphrase: bool) -> None:
     """Create a key that signs releases (Ed25519), and write the public key beside it."""
     from ..crypto.key_pair import create
     from ..deployment.releases import require_tuf
@@ -88,7 +88,6 @@ def key(path: Path, passphrase: bool) -> None:
     require_tuf()
     from ..deployment.releases.keys import label, public_key
 
-    session = current_session()
     public = create(path, _passphrase(path, twice=True) if passphrase else "")
     result = {"key": str(path), "public": str(public), "id": label(public_key(public))}
     line = f"{path} is the private key, {public} the public key; its id is {result['id']}"
@@ -128,7 +127,7 @@ def make(code: Path, folder: Path, key_path: Path, expires: float | None, replac
 @click.argument("folder", metavar="FOLDER", type=FOLDER)
 @_key(required=True)
 @_expires("30d")
-def publish(folder: Path, key_path: Path, expires: float | None) -> None:
+def publish(session: Session, folder: Path, key_path: Path, expires: float | None) -> None:
     """Publish drafts that have enough signatures, and renew the published release.
 
     Let a web server serve FOLDER, and repeat this before it expires, with or without a new release.
@@ -137,7 +136,6 @@ def publish(folder: Path, key_path: Path, expires: float | None) -> None:
         waits = found.publish(_signer(key_path), **_valid(expires))
         _show(found)
         parts = found.parts()
-    session = current_session()
     if waits:
         session.say(text.line(f"a draft waits: {waits}"))
     for one in parts:

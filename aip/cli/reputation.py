@@ -10,7 +10,7 @@ from ..ids import base_type
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Session, current_session
+from .framework.session import Session
 
 LIST = "list"
 
@@ -89,12 +89,11 @@ AGAINST = (
     aip reputation list -o json
     """,
 )
-def list_reputations() -> None:
+def list_reputations(session: Session) -> None:
     """List the agents by capability, those with the best score first."""
-    session = current_session()
     with session.platform() as platform:
         known = platform.reputations()
-    rows = [{"capability": name, **row} for row in known for name in row["capabilities"]]
+    rows: list[Row] = [{"capability": name, **row} for row in known for name in row["capabilities"]]
     rows.sort(key=lambda row: (row["capability"], -(row["score"] or {"mean": 0.5})["mean"], row["agent"]))
     show_rows(
         session, rows, BY_CAPABILITY, nothing="no agents are deployed; run a plan: aip submit plan.yaml"
@@ -109,12 +108,11 @@ def list_reputations() -> None:
     """,
 )
 @click.argument("name", metavar="NAME")
-def show(name: str) -> None:
+def show(session: Session, name: str) -> None:
     """Show an agent's factors, and the runs that count against it.
 
     NAME is a type of agents (greeter), whose agents in runs share a reputation, or a standing agent (greeter/ada).
     """
-    session = current_session()
     with session.platform() as platform:
         found = platform.reputation(name)
     show_value(session, found, lambda: _show(session, found))
@@ -129,9 +127,8 @@ def _show(session: Session, found: Row) -> None:
 
 
 @reputation.command("rebuild", examples="aip reputation rebuild")
-def rebuild() -> None:
+def rebuild(session: Session) -> None:
     """Read the reputation of all agents again from the journals of ended runs."""
-    session = current_session()
     with session.local_platform() as platform:
         count = platform.rebuild_reputations()
     show_value(session, {"runs": count}, lambda: session.say(f"read {text.count(count, 'run')}"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import click
 
@@ -12,12 +12,9 @@ from .framework import text
 from .framework.arguments import DURATION, KEY_VALUE, collect_inputs
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Json, Session, current_session, person
+from .framework.session import Json, Session, person
 from .plan.check import check_file, parse_file
 from .submit import show_run_id
-
-if TYPE_CHECKING:
-    from ..client import Platform
 
 
 def _next(row: Row) -> str:
@@ -85,6 +82,7 @@ def schedule() -> None:
 @click.option("--ends", metavar="TIME", help="Start no run after this date, or date and time.")
 @click.option("--jitter", type=DURATION, help="Start each run up to this much later, such as 30s.")
 def create(
+    session: Session,
     plan: Path,
     cron: str,
     timezone: str,
@@ -103,7 +101,6 @@ def create(
     """
     from ..orchestration import schedules
 
-    session = current_session()
     parsed = parse_file(plan)
     declared = schedules.checked(
         schedules.Schedule(
@@ -118,10 +115,8 @@ def create(
             jitter_s=jitter or 0.0,
         )
     )
-    with session.started_platform(lambda: check_file(plan, session.client)) as platform:
-        made = cast("Platform", platform).create_schedule(
-            plan.absolute(), collect_inputs(inputs), declared, by=person()
-        )
+    with session.started_local_platform(lambda: check_file(plan, session.client)) as platform:
+        made = platform.create_schedule(plan.absolute(), collect_inputs(inputs), declared, by=person())
     _show(session, made)
 
 
@@ -132,9 +127,8 @@ def create(
     aip schedule list -o json
     """,
 )
-def list_schedules() -> None:
+def list_schedules(session: Session) -> None:
     """List schedules, with their next time and the number of earlier runs."""
-    session = current_session()
     with session.local_platform() as platform:
         rows = platform.schedules()
     show_rows(
@@ -153,38 +147,25 @@ def list_schedules() -> None:
     """,
 )
 @click.argument("name")
-def show(name: str) -> None:
+def show(session: Session, name: str) -> None:
     """Show a schedule and its next five times."""
-    session = current_session()
     with session.local_platform() as platform:
         _show(session, platform.schedule(name))
 
 
-@schedule.command(
-    "pause",
-    examples="""
-    aip schedule pause report
-    """,
-)
+@schedule.command("pause", examples="aip schedule pause report")
 @click.argument("name")
-def pause(name: str) -> None:
+def pause(session: Session, name: str) -> None:
     """Pause a schedule: no new runs start until `resume`. Running ones continue."""
-    session = current_session()
     with session.local_platform() as platform:
         made = platform.pause_schedule(name)
     show_value(session, made, lambda: session.say(f"{name} is paused; next  aip schedule resume {name}"))
 
 
-@schedule.command(
-    "resume",
-    examples="""
-    aip schedule resume report
-    """,
-)
+@schedule.command("resume", examples="aip schedule resume report")
 @click.argument("name")
-def resume(name: str) -> None:
+def resume(session: Session, name: str) -> None:
     """Resume a schedule with its next time. Times that passed during the pause are not made up for."""
-    session = current_session()
     with session.local_platform() as platform:
         made = platform.resume_schedule(name)
     show_value(
@@ -192,16 +173,10 @@ def resume(name: str) -> None:
     )
 
 
-@schedule.command(
-    "rm",
-    examples="""
-    aip schedule rm report
-    """,
-)
+@schedule.command("rm", examples="aip schedule rm report")
 @click.argument("name")
-def remove(name: str) -> None:
+def remove(session: Session, name: str) -> None:
     """Remove a schedule. Its runs are kept, and running ones continue."""
-    session = current_session()
     with session.local_platform() as platform:
         made = platform.remove_schedule(name)
     show_value(session, made, lambda: session.say(f"{name} is removed"))
@@ -215,9 +190,8 @@ def remove(name: str) -> None:
     """,
 )
 @click.argument("name")
-def run(name: str) -> None:
+def run(session: Session, name: str) -> None:
     """Start a run of a schedule now, in addition to its times, and print the run's id."""
-    session = current_session()
     with session.local_platform() as platform:
         show_run_id(session, platform.run_schedule(name))
 

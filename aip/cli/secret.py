@@ -11,7 +11,7 @@ from ..errors import UsageError
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import current_session
+from .framework.session import Session
 
 COLUMNS = (
     Column("NAME", lambda row: row["name"]),
@@ -43,9 +43,8 @@ def secret() -> None:
 )
 @click.argument("name")
 @click.option("--keyring", is_flag=True, help="Store it in the system's keyring instead of a file.")
-def set_secret(name: str, keyring: bool) -> None:
+def set_secret(session: Session, name: str, keyring: bool) -> None:
     """Store a value, which is read from stdin or asked for."""
-    session = current_session()
     secrets.check_name(name)
     value = read_value(name)
     if keyring:
@@ -66,9 +65,8 @@ def set_secret(name: str, keyring: bool) -> None:
     aip secret list -o json
     """,
 )
-def list_secrets() -> None:
+def list_secrets(session: Session) -> None:
     """List the names of secrets that are stored in files. Those in a keyring cannot be listed."""
-    session = current_session()
     rows = [
         {
             "name": name,
@@ -80,16 +78,10 @@ def list_secrets() -> None:
     show_rows(session, rows, COLUMNS, nothing="no secret is stored in a file")
 
 
-@secret.command(
-    "rm",
-    examples="""
-    aip secret rm EXAMPLE_KEY
-    """,
-)
+@secret.command("rm", examples="aip secret rm EXAMPLE_KEY")
 @click.argument("name")
-def remove_secret(name: str) -> None:
+def remove_secret(session: Session, name: str) -> None:
     """Remove a secret, from its file and from the keyring."""
-    session = current_session()
     places = secrets.forget(name, session.home)
     result = {"name": name, "removed_from": places}
     show_value(

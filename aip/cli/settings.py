@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -9,7 +10,7 @@ import click
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ..settings.file import Document, Section
@@ -42,7 +43,7 @@ def settings() -> None:
     aip settings show -o json
     """,
 )
-def show() -> None:
+def show(session: Session) -> None:
     """Show every setting in force, and the origin of its value.
 
     Limits are read when the platform starts; later changes of the file are shown beside them. All other settings follow the
@@ -50,7 +51,6 @@ def show() -> None:
     """
     from ..settings.file import SECTIONS, SettingsInvalid, check, read
 
-    session = current_session()
     try:
         document = read(session.home)
     except SettingsInvalid:
@@ -64,11 +64,10 @@ def show() -> None:
 
 
 @settings.command("check", examples="aip settings check")
-def check_file() -> None:
+def check_file(session: Session) -> None:
     """Check AIP_HOME/aip.yaml, and list every mistake with its line."""
     from ..settings.file import FILE, check, flat
 
-    session = current_session()
     found = check(session.home)
     path = session.home.root / FILE
     names = sorted(
@@ -91,15 +90,14 @@ def check_file() -> None:
     aip settings sample > ~/.aip/aip.yaml
     """,
 )
-def sample() -> None:
+def sample(session: Session) -> None:
     """Print a file with every setting, its default and its meaning, commented out, as a template."""
     from ..settings.file import sample as written
 
-    session = current_session()
     show_value(session, {"text": written()}, lambda: session.write(written().rstrip("\n")))
 
 
-def _rows(session: Session, name: str, document: Document | None) -> list[Json]:
+def _rows(session: Session, name: str, document: Document | None) -> Sequence[Json]:
     from ..settings.file import FILE, SettingsInvalid, flat, model_of, section
 
     model = model_of(name)

@@ -28,7 +28,7 @@ from .framework.arguments import KEY_VALUE, collect_inputs
 from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import show_value
-from .framework.session import Json, Session, current_session, person
+from .framework.session import Json, Session, person
 from .plan.check import check_file, model_warnings, parse_file
 from .run.show import save_files
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from aip.actors.launch.ray_job import Job
 
     from ..client.interface import PlatformAPI
+    from ..results.runs import LogLine, RunEvent, RunView
 
 FOREIGN_LINES_MAX = 20  # Of a job's other output: its end explains a crash.
 # Before each kill: early enough for a short run, late enough to hit work in progress.
@@ -105,6 +106,7 @@ CHAOS_POLL_S = 0.05
     "--chaos", type=int, metavar="SEED", hidden=True, help="Kill a cell and the run's process while it runs."
 )
 def submit(
+    session: Session,
     plan: Path,
     inputs: tuple[tuple[str, str], ...],
     detach: bool,
@@ -127,7 +129,6 @@ def submit(
     from ..orchestration.parse import resolve_inputs
     from ..orchestration.parse.check import unused_keys
 
-    session = current_session()
     if detach and folder is not None:
         raise UsageError(
             "--detach and --files exclude each other: the run has no files yet",
@@ -151,7 +152,7 @@ def submit(
         )
     resolved = resolve_inputs(parsed, collect_inputs(inputs), Path.cwd())
     values = {name: value for name, value in resolved.items() if value is not None}  # None: use the default.
-    options: Json = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
+    options: dict[str, Any] = {"idempotency_key": idempotency_key, "by": person(), "rank_by": rank_by}
     if update:
         options["update"] = True
     if address:
@@ -243,7 +244,7 @@ class JobPlatform:
         self._job = job
         self._received: queue.SimpleQueue[Json | str | Exception | None] = queue.SimpleQueue()
         self._views = ViewPatches()
-        self._last: Json = {}
+        self._last: RunView | None = None
         self._end: Json = {}
         self._files: dict[str, str] = {}
         self._foreign_lines: list[str] = []
@@ -281,7 +282,7 @@ class JobPlatform:
                 return str(value)
         raise self._lost()
 
-    def watch(self, run_id: str) -> Iterator[Json]:
+    def watch(self, run_id: str) -> Iterator[RunView]:
         for kind, value in self._records():
             if kind == "view":
                 self._last = self._views.whole(value)
@@ -294,14 +295,13 @@ class JobPlatform:
                 return
         raise self._lost()
 
-    def run(self, run_id: str) -> Json:
+    def run(self, run_id: str) -> RunView:
         if not self._end:  # Logs and files may follow the last view.
             for _ in self.watch(run_id):
                 pass
+        if self._last is None:
+            raise self._lost()
         return self._last
-
-    def runs(self) -> list[Json]:
-        return [self._last] if self._last else []
 
     def files(self, run_id: str) -> dict[str, str]:
         return self._files
@@ -309,10 +309,10 @@ class JobPlatform:
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None:
         self._job.stop()
 
-    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[Json]:
+    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
         return iter(self._end.get("logs", {}).get(task, ()))
 
-    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[Json]:
+    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
         return iter([{"event": "run_moved", "by": self._end.get("moved_by", "")}])
 
     def _lost(self) -> PlatformUnavailable:

@@ -6,7 +6,7 @@ A sample contains the state of all nodes at one moment. CPU usage is measured be
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,7 @@ from .framework import text
 from .framework.arguments import DURATION
 from .framework.command import Command
 from .framework.output import Column, Row, rich_table, write_json
-from .framework.session import Format, Session, current_session
+from .framework.session import Format, Session
 from .run.show import state_style
 from .run.view import read
 
@@ -41,7 +41,7 @@ class Sample:
     runs: list[dict[str, Any]]
     cells: list[dict[str, Any]]
     agents: list[dict[str, Any]]
-    breakers: list[dict[str, Any]]
+    breakers: list[Row]
 
     def to_json(self) -> dict[str, Any]:
         return {slot: getattr(self, slot) for slot in self.__slots__}
@@ -163,13 +163,12 @@ def _percent(cost: Mapping[str, Any], last: Mapping[str, Any]) -> Any:
     show_default=True,
     help="How to sort the agents.",
 )
-def top(once: bool, interval_s: float, sort: str) -> None:
+def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
     """Show the platform's runs, cells, agents and open circuit breakers.
 
     On a terminal and with `-o ndjson` (one sample a line) it continues until Ctrl-C, otherwise it prints one sample. Exit code
     7 if no platform is running.
     """
-    session = current_session()
     interval_s = max(interval_s, INTERVAL_S_MIN)
     with session.local_platform() as platform:
         if once or not (
@@ -243,7 +242,7 @@ class Screen:
             yield Text(f"and {len(found.agents) - room:,} more agents", "dim")
 
 
-def _section(rows: list[dict[str, Any]], columns: tuple[Column, ...]) -> Iterator[Table | str]:
+def _section(rows: Sequence[Row], columns: tuple[Column, ...]) -> Iterator[Table | str]:
     if rows:
         yield ""
         yield rich_table([[text.line(column.cell(row)) for column in columns] for row in rows], columns)

@@ -135,12 +135,11 @@ def list_transcripts(address: RunAddress | None, agent: str, limit: int) -> None
 )
 @click.argument("id", metavar="ID")
 @click.option("--whole", is_flag=True, help="Print each request to a model, and long texts, in full.")
-def show(id: str, whole: bool) -> None:
+def show(session: Session, id: str, whole: bool) -> None:
     """Show a piece of work step by step: prompts, answers, tool calls, approvals, tokens, money and time.
 
     ID is from `aip transcript list`, or `last`. It needs no running platform.
     """
-    session = current_session()
     with transcripts_of(session) as source:
         found = source.transcript(find_transcript(source, id), whole=whole)
 

@@ -13,7 +13,7 @@ import click
 from ..errors import AIPError, UsageError
 from .framework.command import Command
 from .framework.output import show_value
-from .framework.session import Json, Session, current_session
+from .framework.session import Json, Session
 
 ENTRY = re.compile(r"([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*):([A-Za-z_]\w*)\Z", re.ASCII)
 NAME = re.compile(r"[a-z0-9_]{1,64}\Z")
@@ -58,14 +58,13 @@ def test_{name}() -> None:
     default=Path(),
     help="The folder for both files, from which the agent's module can be imported.  [default: this one]",
 )
-def save_test(id: str, name: str, entry: str, into: Path) -> None:
+def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> None:
     """Write a transcript and a test for pytest, which fails when the agent departs from this conversation.
 
     The JSON file has all that was said, unencrypted: read it before you commit it.
     """
     from .transcript import find_transcript, transcripts_of
 
-    session = current_session()
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
     if saved["state"] not in ("succeeded", "failed"):

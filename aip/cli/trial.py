@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from .framework import text
 from .framework.exit_code import ExitCode
@@ -18,7 +18,7 @@ LINES = 10  # Of progress, in the course of a watch.
 CODES = {"all": ExitCode.OK, "back": ExitCode.FAILED, "stays": ExitCode.DENIED_OR_HELD}
 
 
-def follow(session: Session, platform: Platform, rows: Sequence[Json]) -> ExitCode:
+def follow(session: Session, platform: Platform, rows: Sequence[dict[str, Any]]) -> ExitCode:
     """Report how the trials of an upgrade go, and enter each one's end into its row as `trial`.
 
     The exit code is that of a failure if a version was taken back, else that of a decision to make if one stays on trial.
@@ -34,14 +34,14 @@ def follow(session: Session, platform: Platform, rows: Sequence[Json]) -> ExitCo
     return next((code for code in (ExitCode.FAILED, ExitCode.DENIED_OR_HELD) if code in codes), ExitCode.OK)
 
 
-def _follow(session: Session, platform: Platform, row: Json) -> None:
+def _follow(session: Session, platform: Platform, row: dict[str, Any]) -> None:
     trial, next_s = platform.trial(row["to"]), 0.0
     last = trial
     step_s = ((trial["until_s"] or 0.0) - session.clock()) / LINES
     while trial["state"] == "watched":
         if (now := session.clock()) >= next_s:
             next_s = now + step_s
-            until = text.clock_time(trial["until_s"])
+            until = text.clock_time(trial["until_s"] or now)
             session.say(f"{text.clock_time(now)} {row['agent']}: canary until {until}{_counted(trial)}")
         time.sleep(POLL_EVERY_S)
         last, trial = trial, platform.trial(row["to"])

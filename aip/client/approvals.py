@@ -21,25 +21,14 @@ from ..errors import Denied, NotFound, UsageError
 from ..settings import Home
 
 if TYPE_CHECKING:
+    from ..results.approvals import ApprovalRow, Asked, BudgetRow, Decided
+    from ..results.messages import WaitingMessage
+    from ..results.runs import RunRow
     from .local import Platform
 
-Json = dict[str, Any]
 Members = Mapping[str, Sequence[str]]
 
 CLIENT = "client/"
-_EMPTY: Json = {
-    "question": "",
-    "approvers": [],
-    "agent": "",
-    "capability": "",
-    "arguments": None,
-    "schema": None,
-    "run": "",
-    "plan": "",
-    "task": "",
-    "message": "",
-    "expires_at_s": None,
-}
 
 
 def is_of_message(id: str) -> bool:
@@ -47,12 +36,8 @@ def is_of_message(id: str) -> bool:
 
 
 def waiting(
-    home: Home,
-    runs: Sequence[Json],
-    messages: Sequence[Json],
-    by: str,
-    role: str = "",
-) -> list[Json]:
+    home: Home, runs: Sequence[RunRow], messages: Sequence[WaitingMessage], by: str, role: str = ""
+) -> list[ApprovalRow]:
     """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
     is_approver = _approver_check(home, by, role)
     found = [row for run in runs for row in _of_run(run, is_approver)]
@@ -60,54 +45,65 @@ def waiting(
     return sorted(found, key=lambda row: (not row["mine"], row["since_s"] or 0.0))
 
 
-def _of_run(run: Json, is_approver: Callable[[str, Sequence[str], bool], bool]) -> Iterator[Json]:
-    if not run["gates"] and not run["out_of_budget"]:
-        return
-    project = run["project"] or ""
-    about = {
-        "run": run["run"],
-        "plan": run["plan"],
-        "project": project,
-        "requested_by": run["submitted_by"],
-        "since_s": run["accepted_at_s"],
-    }
-    for gate in run["gates"]:
-        yield {
-            **of_gate(run["run"], gate),
-            **about,
-            "mine": is_approver(project, tuple(gate["approvers"]), bool(gate.get("agent"))),
+def _of_run(run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool]) -> Iterator[ApprovalRow]:
+    def row(asked: Asked, is_mine: bool) -> ApprovalRow:
+        return {
+            **asked,
+            "run": run["run"],
+            "plan": run["plan"],
+            "project": project,
+            "requested_by": run["submitted_by"],
+            "since_s": run["accepted_at_s"],
+            "mine": is_mine,
         }
+
+    project = run["project"] or ""
+    for gate in run["gates"]:
+        is_mine = is_approver(project, tuple(gate["approvers"]), bool(gate.get("agent")))
+        yield row(of_gate(run["run"], gate), is_mine)
     if run["out_of_budget"]:
-        money = {"usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"]}
-        asked = {"id": run["run"], "kind": "budget", **_EMPTY, "question": run["reason"]}
-        yield {**asked, **about, **money, "mine": True}
+        paused = row(_asked(run["run"], "budget", {"question": run["reason"]}), True)
+        budget: BudgetRow = {**paused, "usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"]}
+        yield budget
 
 
-def of_gate(run: str, gate: Mapping[str, Any]) -> Json:
+def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:
     """The part of a row that a gate of a run's view has."""
-    return {
-        "id": f"{run}/{gate['task']}",
-        "kind": "question" if "schema" in gate else "approval",
-        **{name: gate.get(name, empty) for name, empty in _EMPTY.items()},
-        "question": _without_call(gate),
-        "run": run,
-    }
+    return _asked(
+        f"{run}/{gate['task']}", "question" if "schema" in gate else "approval", {**gate, "run": run}
+    )
 
 
-def _of_message(held: Json) -> Json:
+def _of_message(held: WaitingMessage) -> ApprovalRow:
     first = (held.get("questions") or [{}])[0]
     is_question, sender = held["kind"] == "question", held["sender"]
+    name = first.get("id", "") if is_question else held["approval"]
     return {
-        "id": f"{held['message']}/{first.get('id', '') if is_question else held['approval']}",
-        "kind": held["kind"],
-        **{name: held.get(name, empty) for name, empty in _EMPTY.items()},
-        "question": _without_call(held),
+        **_asked(f"{held['message']}/{name}", held["kind"], held),
         "schema": (first.get("schema") or {}) if is_question else None,
         "expires_at_s": held["expires_at"],
         "project": held["project"],
         "requested_by": sender.removeprefix(CLIENT) if sender.startswith(CLIENT) else "",
         "since_s": held["asked_at"],
         "mine": held["mine"],
+    }
+
+
+def _asked(id: str, kind: str, known: Mapping[str, Any]) -> Asked:
+    return {
+        "id": id,
+        "kind": kind,
+        "question": _without_call(known),
+        "approvers": known.get("approvers", []),
+        "agent": known.get("agent", ""),
+        "capability": known.get("capability", ""),
+        "arguments": known.get("arguments"),
+        "schema": known.get("schema"),
+        "run": known.get("run", ""),
+        "plan": known.get("plan", ""),
+        "task": known.get("task", ""),
+        "message": known.get("message", ""),
+        "expires_at_s": known.get("expires_at_s"),
     }
 
 
@@ -164,7 +160,7 @@ def decide(
     by: str,
     role: str = "",
     project: str | None = None,
-) -> Json:
+) -> Decided:
     """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
     of, _, name = id.partition("/")
     if not name:
@@ -199,5 +195,5 @@ def not_waiting(id: str) -> NotFound:
     )
 
 
-def _decided(id: str, approve: bool, answer: Any) -> Json:
+def _decided(id: str, approve: bool, answer: Any) -> Decided:
     return {"id": id, "decision": "denied" if not approve else "approved" if answer is None else "answered"}

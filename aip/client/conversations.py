@@ -16,10 +16,9 @@ def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -
 
     Messages go first, so that none of them gives an agent a new state.
     """
-    platform.ask("orchestrator", "want_broker")
-    messages = platform.ask("broker", "erase_conversations", person=person, tenant=tenant)
-    agents, busy = platform.ask("checkpoint-0", "erase_conversations", person=person, tenant=tenant, by=by)
-    transcripts = platform.ask("checkpoint-0", "erase_transcripts", person=person, tenant=tenant, by=by)
+    messages = platform.get(platform.broker.erase_conversations(person, tenant))
+    agents, busy = platform.get(platform.shard.erase_conversations(person, tenant, by))
+    transcripts = platform.get(platform.shard.erase_transcripts(person, tenant, by))
     if busy:
         raise PlatformUnavailable(
             f"the conversations of {person} are erased from the disk, but {busy} of their agents are still in a call",

@@ -1,12 +1,13 @@
 """The client on the platform's own machine: `connect()` starts or finds the platform, `Platform` talks to it.
 
 The methods are synchronous. An event loop in a thread of its own sends the requests, over the platform's Unix sockets, so a
-client does not import Ray. `Platform.call` sends messages as the principal `client/…`, which pass the same guard as an agent's.
+client does not import Ray. Most methods are one request, and `PlatformAPI` describes them. The others have parts:
 
-Finished runs are read from their files (`StoredRuns`) and need no platform.
+    local_runs      reads, follows and controls runs
+    local_calls     calls agents and sends messages, from a cell of its own
+    monitoring      asks all cells, or all nodes
 
-Every command waits for the imports of this module. So methods import what only they need: the start of a platform, the check
-and the code of plans, and the cell with which a client calls agents.
+Every command waits for the imports of this module. So methods import what only they need.
 """
 
 from __future__ import annotations
@@ -14,83 +15,71 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import getpass
-import os
-import random
 import threading
 import time
-from collections.abc import (
-    AsyncGenerator,
-    Callable,
-    Coroutine,
-    Generator,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
-from functools import cached_property
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
+from functools import cached_property, partial
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import msgspec
 
 from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.request import TIMEOUT_S
 from aip.actors.records.platform import PlatformRecord, check_client_version
 from aip.actors.records.running import find, sockets_of
 
-from ..errors import AIPError, NotFound, PlatformUnavailable, UsageError
-from ..governance.kill import Fence, KillOrder, Level
-from ..ids import is_channel, project_of
-from ..orchestration.run_lifecycle import ENDED
+from ..errors import AIPError, PlatformUnavailable
+from ..ids import is_channel
 from ..settings import Home
-from ..stored_runs import (
-    has_begun,
-    last_view,
-    last_view_changed,
-    log_lines,
-    stored_events,
-    stored_files,
-    stored_logs,
-    stored_run,
-)
-from .interface import OnQuestion, PlatformAPI, Sent, TaskReader, answering, answering_parts
+from .interface import Json, OnQuestion, PlatformAPI, Sent, answering, answering_parts
 
 if TYPE_CHECKING:
+    from aip.actors.clients.audit import AuditClient
     from aip.actors.clients.bank import BankClient
     from aip.actors.clients.broker import BrokerClient
-    from aip.actors.clients.client_cell import ClientCell
+    from aip.actors.clients.effects import EffectsClient
     from aip.actors.clients.registry import RegistryClient
     from aip.actors.clients.shard import ShardClient
+    from aip.actors.kill.service import KillService
     from aip.actors.launch.ray_head import LaunchOptions
     from aip.actors.records.run_spec import RunSpec
 
+    from ..governance.kill.reset import SignedReset
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
-    from ..runtime.credential import Claims
-    from ..runtime.transcript_reader import TranscriptReader
-    from ..stored_runs.index import RunIndex
+    from ..results.agents import AgentView, BreakerView
+    from ..results.approvals import ApprovalRow, Decided
+    from ..results.bank import Receipt, Statement
+    from ..results.deployment import PublishedRow, UpgradeRow
+    from ..results.identity import CouncilRow, SignedCard
+    from ..results.kill import KillStatus, OrderView, ResetView
+    from ..results.messages import (
+        MessageDecision,
+        MessageRow,
+        MessageView,
+        SubscriptionView,
+        TakenMessage,
+        WaitingMessage,
+    )
+    from ..results.nodes import ProcessRow
+    from ..results.platform import CouncilView, DecisionView, QuestionRow, ScheduleView
+    from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TrialView, TypeRow
+    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.status import Status
+    from ..results.transcripts import TranscriptPage, TranscriptView
     from ..stored_runs.listing import RunList
     from ..telemetry.metrics import Measure
     from .chat import ChatAPI
+    from .local_calls import Caller
+    from .local_runs import LiveRuns
+    from .monitoring import Monitor
 
 T = TypeVar("T")
 
-LONG_POLL_S = 10.0
-LINE_TIMEOUT_S = 30.0
 # Of a request to an actor. Calls to agents are messages, with deadlines of their own.
 ANSWER_TIMEOUT_S = 120.0
-NODE_TIMEOUT_S = 5.0  # A busy node answers within it; a frozen or unreachable one delays an answer no longer.
-FOLLOW_EVERY_S = 0.2
-STARTING_POLL_S = 0.02  # Until a run's process has a socket. Each poll looks for two files.
-VIEWS_PAUSE_S = 0.05
-CHANGES_PAUSE_S = 0.25  # A person reads no faster.
-LEAVE_S = 1.0  # A reader of `views` who has left is noticed after it.
-# These wait for a person or for calls; after a while such a run has no process.
-WAITING = frozenset({"held", "paused", "serving"})
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def connect(
@@ -134,7 +123,7 @@ def connect(
                 platform.close()
                 raise
     elif start:
-        platform.ask("orchestrator", "expect")  # Restarts its idle timer, which may be about to expire.
+        platform.get(platform.orchestrator.expect())  # Its idle timer may be about to expire.
     if start:
         _await_audit_log(platform, is_new=is_new)
     return platform
@@ -143,7 +132,7 @@ def connect(
 def _await_audit_log(platform: Platform, *, is_new: bool) -> None:
     """Raise `PlatformUnavailable` if the audit log cannot start. A platform that was started for this is ended again."""
     try:
-        platform.ask("orchestrator", "audited")
+        platform.get(platform.orchestrator.audited())
     except PlatformUnavailable:
         platform.close()
         if is_new:
@@ -180,22 +169,13 @@ class Platform(PlatformAPI):
         self.home = home
         self.record = record
         self.is_bound = False  # Whether quotas of projects apply: to a gateway, which acts for others.
-        self._sockets = sockets_of(record)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="aip-client", daemon=True)
         self._thread.start()
-        self.peers: Peers = _ProgramPeers(home, self._sockets)
+        self.peers: Peers = _ProgramPeers(home, sockets_of(record))
         self.orchestrator = OrchestratorClient(self.peers)
-        self._cell: ClientCell | None = None
-        self._joining = asyncio.Lock()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
-    ) -> None:
-        self.close()
+        self._caller: Caller | None = None
+        self._making = threading.Lock()
 
     def close(self) -> None:
         if self._loop.is_running():
@@ -205,8 +185,8 @@ class Platform(PlatformAPI):
             self._loop.close()
 
     async def _leave(self) -> None:
-        if self._cell is not None:
-            await self._cell.leave()
+        if self._caller is not None:
+            await self._caller.leave()
         # Other threads may wait for answers, and would wait for ever for those of a loop that has stopped.
         waiting = asyncio.all_tasks() - {asyncio.current_task()}
         for task in waiting:
@@ -225,11 +205,48 @@ class Platform(PlatformAPI):
             future.cancel()
             raise
 
+    def _each(self, parts: AsyncGenerator[T, None]) -> Iterator[T]:
+        """Wait for each part of a stream, as `get` does for one answer."""
+
+        async def take() -> list[T]:
+            async for part in parts:
+                return [part]
+            return []
+
+        async def close() -> None:
+            with contextlib.suppress(RuntimeError):  # It still runs if Ctrl-C has just cancelled it.
+                await parts.aclose()
+
+        try:
+            while taken := self.get(take()):
+                yield taken[0]
+        finally:
+            if self._loop.is_running():
+                self.get(close())
+
+    @cached_property
+    def audit(self) -> AuditClient:
+        from aip.actors.clients.audit import AuditClient
+
+        return AuditClient(self.peers)
+
+    @cached_property
+    def bank(self) -> BankClient:
+        from aip.actors.clients.bank import BankClient
+
+        return BankClient(self.peers)
+
     @cached_property
     def broker(self) -> BrokerClient:
         from aip.actors.clients.broker import BrokerClient
 
         return BrokerClient(self.peers)
+
+    @cached_property
+    def effects(self) -> EffectsClient:
+        from aip.actors.clients.effects import EffectsClient
+
+        return EffectsClient(self.peers)
 
     @cached_property
     def registry(self) -> RegistryClient:
@@ -243,170 +260,113 @@ class Platform(PlatformAPI):
 
         return ShardClient(self.peers)
 
-    def ask(self, name: str, method: str, timeout_s: float = LINE_TIMEOUT_S, /, **arguments: Any) -> Any:
+    def ask(self, name: str, method: str, timeout_s: float = TIMEOUT_S, /, **arguments: Any) -> Any:
         """Call a method of one of the platform's own actors by name, unchecked. For earlier programs: AIP uses `get`."""
-        answer = self.get(self.peers.request_with_retry(name, method, _encode(arguments), timeout_s))
+        payload = msgspec.msgpack.encode(arguments)
+        answer = self.get(self.peers.request_with_retry(name, method, payload, timeout_s))
         return msgspec.msgpack.decode(answer or b"\xc0")
 
     def answers(self) -> bool:
-        """Whether the orchestrator responds."""
         try:
-            self.ask("orchestrator", "ping", 0.0)
+            self.get(self.orchestrator.ping.within(0.0)(b""))
         except PlatformUnavailable:
             return False
         return True
 
     # State ----------------------------------------------------------------------------------------------------------
 
-    def status(self) -> dict[str, Any]:
-        from aip.actors.records.processes import process_costs
+    @cached_property
+    def _monitor(self) -> Monitor:
+        from .monitoring import Monitor
 
-        from ..governance.kill.nodes import NodeReports, node_states
+        return Monitor(self)
 
-        status: dict[str, Any] = self.ask("orchestrator", "status")
-        processes = [
-            {
-                "role": use.role,
-                "pid": use.pid,
-                "rss_bytes": use.rss_bytes,
-                "pss_bytes": use.pss_bytes,
-                "cpu_s": use.cpu_s,
-                "ray": use.is_ray,
-            }
-            for use in process_costs(self.home)
-        ]
-        record = self.record
-        last_reports = NodeReports(self.home.state / "kill").nodes()
-        return {
-            **status,
-            "nodes": node_states(last_reports, status["nodes"]),
-            "address": record.address,
-            "is_guest": record.is_guest,
-            "dashboard_url": record.dashboard_url,
-            "processes": processes,
-            "runs": self._run_list.counts(),
-        }
+    def status(self) -> Status:
+        return self._monitor.status()
 
-    def agents(self, run: str | None = None) -> list[dict[str, Any]]:
-        return [agent for found in self._each_cell("agents", run=run or "") for agent in found]
+    def agents(self, run: str | None = None) -> list[AgentView]:
+        return self._monitor.agents(run or "")
 
-    def agent(self, address: str) -> dict[str, Any]:
-        try:
-            full = self._full(address)
-        except NotFound:
-            full = address  # A client's own agent has no deployed type.
-        full = (
-            self.ask("checkpoint-0", "successor", agent=full) or full
-        )  # It may be on trial with a newer version.
-        for found in self._each_cell("agent", address=full):
-            if found is not None:
-                answer: dict[str, Any] = found
-                return answer
-        raise NotFound(
-            f"{address} is not in memory",
-            hint="the first message to an agent activates it; see `aip agents list`",
-        )
+    def agent(self, address: str) -> AgentView:
+        return self._monitor.agent(address)
 
-    def card(self, address: str) -> dict[str, Any]:
-        from aip.actors.serving.issuer import issuer_of
-
-        return issuer_of(self.home).card(address)
-
-    def _each_cell(self, method: str, **arguments: Any) -> Iterator[Any]:
-        """The answers of all cells, and of clients that host agents."""
-        membership = self.ask("orchestrator", "membership")
-        members = [cell["cell_id"] for pool in membership["pools"].values() for cell in pool]
-        cells = [name for name in members if name.startswith("cell-")]  # Not the runs that serve calls.
-        for cell in (*cells, *self.ask("orchestrator", "client_cells")):
-            with contextlib.suppress(PlatformUnavailable):
-                yield self.ask(cell, method, 2.0, **arguments)
-
-    def breakers(self) -> list[dict[str, Any]]:
+    def breakers(self) -> list[BreakerView]:
         """Every circuit breaker that is not closed, with its cell."""
-        return [circuit for found in self._each_cell("breakers") for circuit in found]
+        return self._monitor.breakers()
 
     def metrics(self) -> dict[str, list[Measure]]:
         """Every metric series, by node (`aip.telemetry.metrics`)."""
-        from ..telemetry.metrics import Measure
+        return self._monitor.metrics()
 
-        return {node: [Measure(*one) for one in report["series"]] for node, report in self._each_node()}
-
-    def processes(self) -> list[dict[str, Any]]:
+    def processes(self) -> list[ProcessRow]:
         """The actors of every node, with their memory and CPU time. `status` has Ray's own processes, of this machine only."""
-        return [{**one, "node": node} for node, report in self._each_node() for one in report["processes"]]
+        return self._monitor.processes()
 
     def exporters(self) -> dict[str, str]:
         """The `host:port` at which Prometheus scrapes each node."""
-        return {node: report["exporter"] for node, report in self._each_node()}
+        return {node: report["exporter"] for node, report in self._monitor.node_reports()}
 
-    def _each_node(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        supervisors = self.ask("orchestrator", "status")["tree"]["children"]
-        names = [node["name"] for one in supervisors if one["name"] == "nodes" for node in one["children"]]
-        reports = self.get(self._reports_of(names))
-        return ((name, report) for name, report in zip(names, reports, strict=True) if report is not None)
+    # The registry ---------------------------------------------------------------------------------------------------
 
-    async def _reports_of(self, nodes: list[str]) -> list[Any]:
-        """Ask all nodes at once; None for each that does not answer."""
+    def card(self, address: str) -> SignedCard:
+        from aip.actors.serving.issuer import issuer_of
 
-        async def one(name: str) -> Any:
-            try:
-                async with asyncio.timeout(NODE_TIMEOUT_S):
-                    return msgspec.msgpack.decode(
-                        await self.peers.request_with_retry(name, "metrics", b"", NODE_TIMEOUT_S)
-                    )
-            except (TimeoutError, PlatformUnavailable):
-                return None
+        return cast("SignedCard", issuer_of(self.home).card(address))  # Signed as JSON.
 
-        return await asyncio.gather(*map(one, nodes))
+    def types(self, *, schemas: bool = False) -> list[TypeRow]:
+        return self.get(self.registry.types(schemas=schemas))
 
-    def types(self, *, schemas: bool = False) -> list[dict[str, Any]]:
-        types: list[dict[str, Any]] = self.ask("registry", "types", schemas=schemas)
-        return types
+    # The project and the person are those for whom a gateway asks; by default the platform's owner.
 
-    def reputations(self, project: str = "", person: str = "") -> list[dict[str, Any]]:
-        """The reputations of agents as seen by one person, by default the platform's owner."""
-        found: list[dict[str, Any]] = self.ask("registry", "reputations", project=project, person=person)
-        return found
+    def reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
+        return self.get(self.registry.reputations(project=project, person=person))
 
-    def reputation(self, name: str, person: str = "") -> dict[str, Any]:
-        found: dict[str, Any] = self.ask("registry", "reputation", agent=self._named(name), person=person)
-        return found
+    def reputation(self, name: str, person: str = "") -> ReputationView:
+        return self.get(self.registry.reputation(agent=self._newest(name), person=person))
 
     def rebuild_reputations(self) -> int:
         """Read the evidence of all ended runs again from their journals. Returns their number."""
-        count: int = self.ask("registry", "rebuild")
-        return count
-
-    # The project and the person are those for whom a gateway asks.
+        return self.get(self.registry.rebuild())
 
     def find_agents(
         self, words: str = "", capability: str = "", limit: int = 10, project: str = "", person: str = ""
-    ) -> list[dict[str, Any]]:
-        wanted = {"words": words, "capability": capability, "limit": limit}
-        found: list[dict[str, Any]] = self.ask("registry", "search", **wanted, project=project, person=person)
-        return found
+    ) -> list[FoundAgent]:
+        return self.get(self.registry.search(words, capability, limit, project=project, person=person))
 
-    def announce(self, card: Mapping[str, Any]) -> dict[str, Any]:
-        known: dict[str, Any] = self.ask("registry", "announce", card=msgspec.json.encode(card), by=whoami())
-        return known
+    def announce(self, card: Mapping[str, Any]) -> Announced:
+        return self.get(self.registry.announce(card=msgspec.json.encode(card), by=whoami()))
 
-    def heartbeat(self, agent: str) -> dict[str, Any]:
-        known: dict[str, Any] = self.ask("registry", "heartbeat", agent=agent)
-        return known
+    def heartbeat(self, agent: str) -> Announced:
+        return self.get(self.registry.heartbeat(agent))
 
     def withdraw(self, agent: str) -> None:
-        self.ask("registry", "withdraw", agent=agent, by=whoami())
+        self.get(self.registry.withdraw(agent, by=whoami()))
 
-    def outside_card(self, agent: str) -> dict[str, Any]:
-        card: dict[str, Any] = msgspec.json.decode(self.ask("registry", "outside_card", agent=agent))
+    def outside_card(self, agent: str) -> SignedCard:
+        card: SignedCard = msgspec.json.decode(self.get(self.registry.outside_card(agent)))
         return card
+
+    def _newest(self, name: str) -> str:
+        """A type or an address with its code digest: that of the newest version, if none was given."""
+        from aip.actors.records.name_resolution import resolve
+
+        return name if "@" in name else resolve(name, self.types())
+
+    def _full(self, address: str) -> str:
+        """The same for an address, whose key may have an `@`."""
+        kind, _, key = address.partition("/")
+        if "@" in kind or not key:
+            return address
+        from aip.actors.records.name_resolution import resolve
+
+        return resolve(address, self.types())
 
     # Runs -----------------------------------------------------------------------------------------------------------
 
     def submit(
         self,
         plan_path: Path | str,
-        inputs: dict[str, Any],
+        inputs: Json,
         *,
         idempotency_key: str = "",
         by: str = "",
@@ -440,170 +400,63 @@ class Platform(PlatformAPI):
             from ..deployment.own_agents import continue_own_agents
 
             continue_own_agents(self, spec)
-        plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
-        method, more = ("update", {"of_others": of_others}) if update else ("submit", {})
-        run: str = self.ask("orchestrator", method, spec=plain, is_bound=self.is_bound, **more)
-        return run
+        if update:
+            return self.get(self.orchestrator.update(spec, self.is_bound, of_others))
+        return self.get(self.orchestrator.submit(spec, self.is_bound))
 
-    def run(self, run_id: str) -> dict[str, Any]:
-        view = self._live(run_id, -1, 0.0)
-        if view is None:
-            view = stored_run(self.home, run_id)
-        slots = None if view["state"] in ENDED else self._slots_of(run_id)
-        return {**view, "slots": slots} if slots else view
+    @cached_property
+    def _runs(self) -> LiveRuns:
+        from .local_runs import LiveRuns
 
-    def _slots_of(self, run_id: str) -> dict[str, Any] | None:
-        """What a run waits for or pays on nodes of a kind; None for most runs."""
-        from aip.actors.records.run_spec import ownership
-
-        if not ownership(self.home, run_id).demand.kinds:
-            return None
-        found: dict[str, Any] | None = self.ask("orchestrator", "slots_of", run=run_id)
-        return found
-
-    def _live(self, run_id: str, after: int, wait_s: float) -> dict[str, Any] | None:
-        """The view that the run's own process gives; None if it has no process."""
-        return self._ask_run(run_id, "view", after=after, wait_s=wait_s)
-
-    def _ask_run(self, run_id: str, method: str, /, **arguments: Any) -> dict[str, Any] | None:
-        """The answer of the run's own process; None if it has no process."""
-        if not self.peers.socket(f"run-{run_id}").exists():
-            return None
-        try:
-            answer: dict[str, Any] = self.ask(f"run-{run_id}", method, 0.0, **arguments)
-        except PlatformUnavailable:
-            return None
-        return answer
-
-    def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[dict[str, Any]]:
-        """A short view of each run, newest first. An active run's comes from its process."""
-        return self._run_index.rows(only, self._short_views())
+        return LiveRuns(self)
 
     @property
     def _run_list(self) -> RunList:
         """Pages and counts of runs, which do not read them all. Others get it by `aip.stored_runs.listing.run_list`."""
-        from ..stored_runs.listing import RunList
+        return self._runs._run_list
 
-        return RunList(self.runs, self.home, lambda runs: self._run_index.rows_of(runs, self._short_views()))
+    def run(self, run_id: str) -> RunView:
+        return self._runs.run(run_id)
 
-    def _short_views(self) -> Callable[[str], dict[str, Any] | None]:
-        active = set(self.ask("orchestrator", "status")["active_runs"])
-        return lambda run: self._ask_run(run, "short") if run in active else None
+    def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[RunRow]:
+        """A short view of each run, newest first. An active run's comes from its process."""
+        return self._runs.runs(only)
 
-    @cached_property
-    def _run_index(self) -> RunIndex:
-        from ..stored_runs.index import RunIndex
+    def watch(self, run_id: str) -> Iterator[RunView]:
+        return self._runs.watch(run_id)
 
-        return RunIndex(self.home, keeps=True)
-
-    def watch(self, run_id: str) -> Iterator[dict[str, Any]]:
-        version, began, waiting_since, is_asleep = -1, 0.0, time.monotonic(), False
-        while True:
-            view = self._live(run_id, version, LONG_POLL_S)
-            now = time.monotonic()
-            if view is None:
-                last = last_view(self.home, run_id)
-                if last is not None and last["state"] in ENDED | WAITING:
-                    yield last
-                    return
-                if find(self.home) is None:
-                    raise PlatformUnavailable(
-                        f"the platform in {self.home.root} has ended",
-                        hint=f"run {run_id} continues when it starts again: aip up",
-                    )
-                if last is not None and last.get("wakes_at_s") is not None:  # It sleeps, without a process.
-                    if not is_asleep:
-                        yield last
-                    version, waiting_since, is_asleep = -1, now, True
-                    self.ask("orchestrator", "expect")  # Keeps the platform up for a waiting program.
-                    time.sleep(CHANGES_PAUSE_S)
-                    continue
-                if not has_begun(self.home, run_id) and self._is_queued(run_id):
-                    waiting_since = now
-                if now - waiting_since > LINE_TIMEOUT_S * 2:
-                    raise PlatformUnavailable(f"the process of run {run_id} did not restart")
-                time.sleep(STARTING_POLL_S)
-                continue
-            waiting_since, began, is_asleep = now, began or now, False
-            if view["version"] != version:
-                version = view["version"]
-                yield view
-            if view["state"] in ENDED | WAITING:
-                return
-            # A short run is over before a pause would be; a long one has about ten views a second.
-            time.sleep(min(VIEWS_PAUSE_S, (now - began) / 10))
-
-    def views(self, run_id: str) -> Iterator[dict[str, Any] | None]:
+    def views(self, run_id: str) -> Iterator[RunView | None]:
         """Like `watch`, but never ends by itself: the run may wait for a person, or end and be retried.
 
         Yields None after a while without changes, so that the reader can stop.
         """
-        version, written = -1, -1  # Of the process's view, and of the last view that it left.
-        while True:
-            view = self._live(run_id, version, LEAVE_S)
-            if view is not None:
-                is_new, version, written = view["version"] != version, view["version"], -1
-            else:
-                at = last_view_changed(self.home, run_id)
-                is_new, version, written = at != written, -1, at
-                if is_new:
-                    view = self.run(run_id)
-                elif find(self.home) is None:
-                    raise PlatformUnavailable(f"the platform in {self.home.root} has ended")
-            yield view if is_new else None
-            time.sleep(CHANGES_PAUSE_S)
+        return self._runs.views(run_id)
 
-    def _is_queued(self, run_id: str) -> bool:
-        """Whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
-        from aip.actors.records.run_spec import ownership
+    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
+        return self._runs.events(run_id, after, follow)
 
-        return bool(ownership(self.home, run_id).demand.slots)
-
-    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[dict[str, Any]]:
-        while True:
-            last = after
-            for event in stored_events(self.home, run_id, after):
-                after = event["index"]
-                yield event
-            if not follow or (after == last and self.run(run_id)["state"] in ENDED):
-                return
-            time.sleep(FOLLOW_EVERY_S)
-
-    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[dict[str, Any]]:
-        place = None
-        while True:
-            ended = follow and self.run(run_id)["state"] in ENDED
-            for end, line in log_lines(self.home, run_id, place):
-                place = end
-                if task is None or line["task"] == task:
-                    yield line
-            if not follow or ended:
-                return
-            time.sleep(FOLLOW_EVERY_S)
+    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
+        return self._runs.logs(run_id, task, follow)
 
     def files(self, run_id: str) -> dict[str, str]:
-        return stored_files(self.home, run_id)
+        return self._runs.files(run_id)
 
-    def task(self, run_id: str, task: str, unit: int | None = None) -> dict[str, Any]:
-        return StoredRuns(self.home).task(run_id, task, unit)
+    def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
+        return self._runs.task(run_id, task, unit)
 
     def transcripts(
         self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
-    ) -> dict[str, Any]:
-        """A page of the transcripts of durable work, the latest first (docs/guides/transcripts.md)."""
-        return _transcripts(self.home).transcripts(
-            run=run, task=task, agent=agent, limit=limit, before=before
-        )
+    ) -> TranscriptPage:
+        return self._runs.transcripts(run=run, task=task, agent=agent, limit=limit, before=before)
 
-    def transcript(self, id: str, *, whole: bool = False) -> dict[str, Any]:
-        """The attempts and steps of a piece of work."""
-        return _transcripts(self.home).transcript(id, whole=whole)
+    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
+        return self._runs.transcript(id, whole=whole)
 
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None:
-        self._act(run_id, "cancel", by, reason=reason)
+        self._runs.act(run_id, "cancel", by or whoami(), reason=reason)
 
     def pause(self, run_id: str, by: str = "") -> None:
-        self._act(run_id, "pause", by)
+        self._runs.act(run_id, "pause", by or whoami())
 
     def resume(
         self,
@@ -613,8 +466,7 @@ class Platform(PlatformAPI):
         *,
         current_code: bool = False,
     ) -> None:
-        """Continue a paused run. With `current_code` its agents use the code that is in the plan's folder now."""
-        self._act(run_id, "resume", by, current_code=current_code, budget=budget or {})
+        self._runs.act(run_id, "resume", by or whoami(), current_code=current_code, budget=budget or {})
 
     def decide(
         self,
@@ -627,14 +479,19 @@ class Platform(PlatformAPI):
         *,
         answer: Any = None,
     ) -> None:
-        """Decide a gate, or give the `answer` to a question of an agent.
+        """`role` is the person's role in the run's project; without it, it is looked up."""
+        self._runs.act(
+            run_id,
+            "decide",
+            by or whoami(),
+            task=task,
+            approve=approve,
+            comment=comment,
+            role=role,
+            answer=answer,
+        )
 
-        `role` is the person's role in the run's project; without it, it is looked up.
-        """
-        self._act(run_id, "decide", by, task=task, approve=approve, comment=comment, role=role, answer=answer)
-
-    def approvals(self, *, all: bool = False) -> list[dict[str, Any]]:
-        """This person's open approvals and questions, in runs and messages; with `all` also those of others."""
+    def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
         from . import approvals
 
         found = approvals.waiting(self.home, self._run_list.unfinished(), self.waiting_messages(), whoami())
@@ -642,8 +499,7 @@ class Platform(PlatformAPI):
 
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
-    ) -> dict[str, Any]:
-        """Approve or deny what waits under an id of `approvals`, or give the `answer` to its question."""
+    ) -> Decided:
         from . import approvals
 
         return approvals.decide(self, id, approve, comment=comment, answer=answer, by=whoami())
@@ -651,56 +507,13 @@ class Platform(PlatformAPI):
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
     ) -> None:
-        """Run a task again, and all tasks that depend on it; `current_code` as in `resume`.
-
-        In a `for_each` task, only unfinished items run again. With `all`, or if all have finished, every item does.
-        """
-        self._act(run_id, "retry", by, current_code=current_code, task=task, all=all)
-
-    def _act(
-        self, run_id: str, verb: str, by: str = "", *, current_code: bool = False, **details: Any
-    ) -> None:
-        """Send a person's action to the run's process, which is started again if the run has ended."""
-        stored_run(self.home, run_id)  # Raises `NotFound`.
-        view = self.run(run_id)
-        state = view["state"]
-        if state in ENDED and verb != "retry":
-            raise UsageError(
-                f"run {run_id} has ended: {state}", hint=f"run a task again: aip retry {run_id}/TASK"
-            )
-        fresh = None
-        if current_code:
-            from ..deployment.upgrade import with_current_code
-
-            fresh = with_current_code(self.home, view, details.get("task", ""), self.record.in_force.density)
-        usd_micro = (details.get("budget") or {}).get("usd_micro")
-        self._revive(run_id, verb, usd_micro)
-        if fresh is not None:
-            spec = msgspec.to_builtins(fresh, builtin_types=(bytes,))
-            self.ask("orchestrator", "recode", spec=spec, by=by or whoami())
-            self._revive(run_id, verb, usd_micro)  # `recode` replaced the run's process.
-        self.ask(f"run-{run_id}", "act", verb=verb, by=by or whoami(), **details)
-
-    def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
-        """Start the run's process if it has none. It may have to wait in the queue for slots."""
-        from ..projects import RunQueued
-
-        deadline = time.monotonic() + LINE_TIMEOUT_S
-        asked = {"run": run_id, "verb": verb, "is_bound": self.is_bound, "usd_micro": usd_micro}
-        while True:
-            try:
-                self.ask("orchestrator", "revive", **asked)
-                return
-            except RunQueued:
-                if self.is_bound or time.monotonic() > deadline:
-                    raise  # A gateway must not block a thread: its caller can try again.
-            time.sleep(1.0)
+        self._runs.act(run_id, "retry", by or whoami(), current_code=current_code, task=task, all=all)
 
     # Schedules ------------------------------------------------------------------------------------------------------
 
     def create_schedule(
-        self, plan_path: Path | str, inputs: dict[str, Any], schedule: Schedule, *, by: str = ""
-    ) -> dict[str, Any]:
+        self, plan_path: Path | str, inputs: Json, schedule: Schedule, *, by: str = ""
+    ) -> ScheduleView:
         """Check a plan and ship its code now; the schedule submits it. Raises `PlanInvalid`, `UsageError`."""
         from ..deployment.schedule import prepare_schedule
 
@@ -708,63 +521,62 @@ class Platform(PlatformAPI):
         spec, declared = prepare_schedule(
             self.home, Path(plan_path), inputs, schedule, by or whoami(), density
         )
-        return self._schedule(
-            "create",
-            schedule=msgspec.to_builtins(declared),
-            template=msgspec.to_builtins(spec, builtin_types=(bytes,)),
-        )
+        return self.get(self.orchestrator.schedule_create(declared, spec))
 
-    def schedules(self) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self.ask("orchestrator", "schedules")
-        return found
+    def schedules(self) -> list[ScheduleView]:
+        return self.get(self.orchestrator.schedules())
 
-    def schedule(self, name: str) -> dict[str, Any]:
-        return self._schedule("show", name=name)
+    def schedule(self, name: str) -> ScheduleView:
+        return self.get(self.orchestrator.schedule_show(name))
 
-    def pause_schedule(self, name: str) -> dict[str, Any]:
-        return self._schedule("pause", name=name)
+    def pause_schedule(self, name: str) -> ScheduleView:
+        return self.get(self.orchestrator.schedule_pause(name))
 
-    def resume_schedule(self, name: str) -> dict[str, Any]:
-        return self._schedule("resume", name=name)
+    def resume_schedule(self, name: str) -> ScheduleView:
+        return self.get(self.orchestrator.schedule_resume(name))
 
-    def remove_schedule(self, name: str) -> dict[str, Any]:
-        return self._schedule("remove", name=name)
+    def remove_schedule(self, name: str) -> ScheduleView:
+        return self.get(self.orchestrator.schedule_remove(name))
 
     def run_schedule(self, name: str) -> str:
         """Start one run of a schedule now; the run's id. A request that is repeated after a lost answer starts no second run."""
-        run: str = self.ask("orchestrator", "schedule_run", name=name, at=round(time.time(), 3))
-        return run
-
-    def _schedule(self, verb: str, **arguments: Any) -> dict[str, Any]:
-        shown: dict[str, Any] = self.ask("orchestrator", f"schedule_{verb}", **arguments)
-        return shown
+        return self.get(self.orchestrator.schedule_run(name, round(time.time(), 3)))
 
     # Published plans ------------------------------------------------------------------------------------------------
 
-    def publish_plan(self, plan_path: Path | str, *, by: str = "") -> dict[str, Any]:
+    def publish_plan(self, plan_path: Path | str, *, by: str = "") -> PublishedRow:
         """Check a plan and ship its code now; clients call it as an agent. Raises `PlanInvalid`, `UsageError`."""
         from ..deployment.publish import publish
 
         return publish(self, Path(plan_path), by or whoami(), self.record.in_force.density)
 
-    def unpublish_plan(self, name: str) -> dict[str, Any]:
+    def unpublish_plan(self, name: str) -> PublishedRow:
         """Withdraw a published plan. Its runs continue."""
         from ..deployment.publish import unpublish
 
         return unpublish(self, name)
 
-    def published_plans(self) -> list[dict[str, Any]]:
+    def published_plans(self) -> list[PublishedRow]:
         from ..deployment.publish import published
 
         return published(self)
 
     # Agents ---------------------------------------------------------------------------------------------------------
 
+    @property
+    def _calls(self) -> Caller:
+        with self._making:  # Several threads may make the first call.
+            if self._caller is None:
+                from .local_calls import Caller
+
+                self._caller = Caller(self)
+            return self._caller
+
     def call(
         self,
         target: str,
         capability: str,
-        arguments: dict[str, Any] | None = None,
+        arguments: Json | None = None,
         *,
         timeout_s: float = 60.0,
         idempotency_key: str = "",
@@ -779,106 +591,30 @@ class Platform(PlatformAPI):
         Work that needs an approval, or sleeps, raises `ApprovalNeeded` or `Sleeping`, and continues as the message
         `details["message_id"]`. The same call under `details["idempotency_key"]` gets its outcome.
         """
-        if ":" in target.partition("/")[0]:
-            target = self.deploy(Path.cwd(), target)
-
-        def once(key: str, given: Mapping[str, Any]) -> Any:
-            return self.get(
-                self._call(self._full(target), capability, arguments or {}, timeout_s, key, given)
-            )
-
+        once = partial(self._calls.call, self._calls.deployed(target), capability, arguments or {}, timeout_s)
         return answering(once, on_question, idempotency_key, answers)
 
     def stream(
         self,
         target: str,
         capability: str,
-        arguments: dict[str, Any] | None = None,
+        arguments: Json | None = None,
         *,
         timeout_s: float = 60.0,
         idempotency_key: str = "",
         answers: Mapping[str, Any] | None = None,
         on_question: OnQuestion | None = None,
     ) -> Generator[Any, None, None]:
-        """The parts of an agent's answer as they come, otherwise as `call`. Closing the generator cancels the call."""
-        if ":" in target.partition("/")[0]:
-            target = self.deploy(Path.cwd(), target)
-
-        def once(key: str, given: Mapping[str, Any]) -> Iterator[Any]:
-            address = self._full(target)
-            tenant = project_of(address)
-            fields: dict[str, Any] = {"person": _owner_in(tenant), "tenant": tenant, "idempotency_key": key}
-            cell = self.get(self._joined())
-            return self._each(
-                cell.stream(address, capability, arguments or {}, timeout_s, answers=given, **fields)
-            )
-
-        return answering_parts(once, on_question, idempotency_key, answers)
-
-    def _each(self, parts: AsyncGenerator[Any, None]) -> Iterator[Any]:
-        async def take() -> list[Any]:
-            async for part in parts:
-                return [part]
-            return []
-
-        async def close() -> None:
-            with contextlib.suppress(RuntimeError):  # It still runs if Ctrl-C has just cancelled it.
-                await parts.aclose()
-
-        try:
-            while taken := self.get(take()):
-                yield taken[0]
-        finally:
-            if self._loop.is_running():
-                self.get(close())
-
-    async def _call(
-        self,
-        target: str,
-        capability: str,
-        arguments: Mapping[str, Any],
-        timeout_s: float,
-        key: str,
-        answers: Mapping[str, Any],
-    ) -> Any:
-        tenant = project_of(target)
-        return await (await self._joined()).call(
-            target,
-            capability,
-            arguments,
-            timeout_s,
-            person=_owner_in(tenant),
-            tenant=tenant,
-            idempotency_key=key,
-            answers=answers,
+        once = partial(
+            self._calls.stream, self._calls.deployed(target), capability, arguments or {}, timeout_s
         )
-
-    async def _joined(self) -> ClientCell:
-        """The cell with which this client sends messages, from the first one on."""
-        from aip.actors.clients.client_cell import ClientCell
-        from aip.actors.ipc.platform_keys import credentials_of
-
-        async with self._joining:  # Several threads may make the first call.
-            if self._cell is None:
-                name = f"client-{os.getpid()}-{random.getrandbits(24):06x}"
-                cell = ClientCell(
-                    self._sockets,
-                    name,
-                    Fence(self.home.state / "kill"),
-                    self.record.in_force,
-                    credentials_of(self.home),
-                )
-                await cell.join()
-                self._cell = cell
-            return self._cell
+        return answering_parts(once, on_question, idempotency_key, answers)
 
     # Messages -------------------------------------------------------------------------------------------------------
 
     @property
     def chat(self) -> ChatAPI:
-        from .chat_client import LocalChat
-
-        return LocalChat(self.get(self._joined()), whoami(), self.get, self._each)
+        return self._calls.chat()
 
     def send(
         self,
@@ -888,163 +624,97 @@ class Platform(PlatformAPI):
         *,
         idempotency_key: str = "",
     ) -> str:
-        """Send a durable message to an agent, and return its id once it is on disk."""
-        (id,) = self._send([Sent(target, message, capability, idempotency_key)])
+        (id,) = self._calls.send([Sent(target, message, capability, idempotency_key)])
         if isinstance(id, AIPError):
             raise id
         return id
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
-        """Send messages together, each a map with the arguments of `send`: their ids, or the errors that refuse them.
+        return self._calls.send([Sent(**one) for one in messages])
 
-        That is many times faster than one after the other. They are accepted in their order.
-        """
-        return self._send([Sent(**one) for one in messages])
+    def messages(self, state: str = "") -> list[MessageRow]:
+        return self.get(self.broker.messages(state=state))
 
-    def _send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
-        fields: dict[str, dict[str, Any] | AIPError] = {}  # By target.
-        for target in dict.fromkeys(one.target for one in messages):
-            try:
-                found = self.deploy(Path.cwd(), target) if ":" in target.partition("/")[0] else target
-                address = found if is_channel(found) else self._full(found)
-                tenant = project_of(address)
-                fields[target] = {
-                    "target": address,
-                    "person": _owner_in(tenant),
-                    "tenant": tenant,
-                    "by": whoami(),
-                }
-            except AIPError as error:
-                fields[target] = error
-        given = [
-            known
-            if isinstance(known := fields[one.target], AIPError)
-            else {
-                **known,
-                "message": one.message,
-                "capability": one.capability,
-                "key": one.idempotency_key,
-            }
-            for one in messages
-        ]
+    def message(self, id: str) -> MessageView:
+        return self.get(self.broker.message(id))
 
-        async def send() -> list[str | AIPError]:
-            return await (await self._joined()).send_all(given)
+    def cancel_message(self, id: str) -> MessageView:
+        return self.get(self.broker.cancel(id))
 
-        return self.get(send())
+    def retry_message(self, id: str) -> MessageView:
+        return self.get(self.broker.retry(id))
 
-    def messages(self, state: str = "") -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self._ask_broker("messages", state=state)
-        return found
-
-    def message(self, id: str) -> dict[str, Any]:
-        return self._message("message", id)
-
-    def cancel_message(self, id: str) -> dict[str, Any]:
-        return self._message("cancel", id)
-
-    def retry_message(self, id: str) -> dict[str, Any]:
-        return self._message("retry", id)
-
-    def answer_message(self, id: str, answers: Mapping[str, Any]) -> dict[str, Any]:
-        return self._message("answer", id, answers=answers)
+    def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
+        return self.get(self.broker.answer(id, answers))
 
     def waiting_messages(
         self, by: str = "", role: str = "", project: str | None = None
-    ) -> list[dict[str, Any]]:
+    ) -> list[WaitingMessage]:
         """The approvals and questions for which messages and calls wait, the oldest first. `mine`: this person is asked."""
         if not (self.home.state / "broker").exists():
             return []
-        found: list[dict[str, Any]] = self._ask_broker(
-            "waiting", by=by or whoami(), role=role, tenant=project
-        )
-        return found
+        return self.get(self.broker.waiting(by or whoami(), role, project))
 
     def decide_message(
         self, id: str, approval: str, approve: bool = True, *, comment: str = "", by: str = "", role: str = ""
-    ) -> dict[str, Any]:
+    ) -> MessageDecision:
         """Approve or deny the `approval` that `waiting_messages` names for a message. `role` is as in `decide`.
 
         Raises `Denied` for a person who is no approver, and `UsageError` for a decision that is late or repeated.
         """
-        decision = {"approve": approve, "comment": comment, "by": by or whoami(), "role": role}
-        return self._message("decide", id, approval=approval, **decision)
+        return self.get(self.broker.decide(id, approval, approve, by or whoami(), role, comment))
 
-    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[dict[str, Any]]:
-        taken: list[dict[str, Any]] = self._ask_broker("take", queue=queue, count=count, lease_s=lease_s)
-        return taken
+    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:
+        return self.get(self.broker.take(queue, count, lease_s))
 
-    def settle_message(self, id: str, lease: str, error: str = "") -> dict[str, Any]:
-        return self._message("settle", id, lease=lease, error=error)
+    def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
+        return self.get(self.broker.settle(id, lease, error))
 
-    def subscribe(self, topic: str, to: str, capability: str = "") -> dict[str, Any]:
-        to = to if is_channel(to) or "://" in to else self._full(to)
-        made: dict[str, Any] = self._ask_broker(
-            "subscribe", topic=topic, to=to, capability=capability, by=whoami()
-        )
-        return made
+    def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
+        return self.get(self.broker.subscribe(topic, self._subscriber(to), capability, by=whoami()))
 
     def unsubscribe(self, topic: str, to: str) -> None:
-        to = to if is_channel(to) or "://" in to else self._full(to)
-        self._ask_broker("unsubscribe", topic=topic, to=to)
+        self.get(self.broker.unsubscribe(topic, self._subscriber(to)))
 
-    def subscriptions(self, topic: str = "") -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self._ask_broker("subscriptions", topic=topic)
-        return found
+    def subscriptions(self, topic: str = "") -> list[SubscriptionView]:
+        return self.get(self.broker.subscriptions(topic))
 
-    def _message(self, method: str, id: str, **arguments: Any) -> dict[str, Any]:
-        shown: dict[str, Any] = self._ask_broker(method, id=id, **arguments)
-        return shown
+    def _subscriber(self, to: str) -> str:
+        return to if is_channel(to) or "://" in to else self._full(to)
 
-    def _ask_broker(self, method: str, /, **arguments: Any) -> Any:
-        """Call a method of the broker, which is started by its first use."""
-        self.ask("orchestrator", "want_broker")
-        return self.ask("broker", method, **arguments)
+    # Money and councils ---------------------------------------------------------------------------------------------
 
-    def transfer(
-        self, source: str, target: str, usd_micro: int, purpose: str = "", id: str = ""
-    ) -> dict[str, Any]:
+    def transfer(self, source: str, target: str, usd_micro: int, purpose: str = "", id: str = "") -> Receipt:
         """Move money between accounts of the bank, durably: the payer's balance. The same `id` is the same payment."""
 
-        async def pay() -> dict[str, Any]:
-            return await self._bank.transfer(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
+        async def pay() -> Receipt:
+            return await self.bank.pay(source, target, usd_micro, by=whoami(), purpose=purpose, id=id)
 
         return self.get(pay())
 
-    @cached_property
-    def _bank(self) -> BankClient:
-        from aip.actors.clients.bank import BankClient
+    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
+        return self.get(self.bank.statement(project or "default", since, until))
 
-        return BankClient(self.peers)
-
-    def councils(self) -> list[dict[str, Any]]:
+    def councils(self) -> list[CouncilRow]:
         from ..council.store import CouncilStore
 
         return [msgspec.to_builtins(one) for one in CouncilStore(self.home).all()]
 
-    def council(self, name: str) -> dict[str, Any]:
-        found: dict[str, Any] = self.ask("orchestrator", "council_show", council=name)
-        return found
+    def council(self, name: str) -> CouncilView:
+        return self.get(self.orchestrator.council_show(name))
 
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
-    ) -> dict[str, Any]:
-        vote = {"approve": approve, "by": by or whoami(), "comment": comment}
-        found: dict[str, Any] = self.ask(
-            "orchestrator", "council_vote", council=name, number=number, member=member or "default", vote=vote
-        )
-        return found
+    ) -> QuestionRow:
+        from ..council.agenda import Vote
 
-    def council_decision(self, name: str, number: int) -> dict[str, Any]:
-        found: dict[str, Any] = self.ask("orchestrator", "council_decision", council=name, number=number)
-        return found
+        vote = Vote(approve=approve, by=by or whoami(), comment=comment)
+        return self.get(self.orchestrator.council_vote(name, number, member or "default", vote))
 
-    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> dict[str, Any]:
-        self.ask("orchestrator", "want_bank")
-        found: dict[str, Any] = self.ask(
-            "bank", "statement", project=project or "default", since=since, until=until
-        )
-        return found
+    def council_decision(self, name: str, number: int) -> DecisionView:
+        return self.get(self.orchestrator.council_decision(name, number))
+
+    # Deployment -----------------------------------------------------------------------------------------------------
 
     def deploy(self, folder: Path | str, target: str, isolation: Isolation | None = None) -> str:
         """Deploy `module:Class` of a folder; the address of one of its agents."""
@@ -1053,7 +723,7 @@ class Platform(PlatformAPI):
 
         entry, _, key = target.partition("/")
         spec, manifests = single(self.home, Path(folder), entry, isolation or Isolation.CELL)
-        self.ask("orchestrator", "declare_pool", spec=msgspec.to_builtins(spec), manifests=manifests)
+        self.get(self.orchestrator.declare_pool(spec, manifests))
         return f"{next(iter(spec.types))}/{key or 'any'}"
 
     def upgrade(
@@ -1067,7 +737,7 @@ class Platform(PlatformAPI):
         back: bool = False,
         state: Literal["now", "before"] = "now",
         project: str = "",
-    ) -> list[dict[str, Any]]:
+    ) -> list[UpgradeRow]:
         """Move agents outside of runs to the code that is in a folder now: those of `module:Class`, or of every class there.
         Instead of a folder, the URL of a repository gives its current signed release.
 
@@ -1097,117 +767,62 @@ class Platform(PlatformAPI):
                 self, code, entry, drain=drain, share=share, watch=watch, project=project, by=whoami()
             )
 
-    def trial(self, version: str) -> dict[str, Any]:
+    def trial(self, version: str) -> TrialView:
         """The status of a canary (`to` of an upgrade).
 
         `state`: `watched` (`until_s`), `all` if it got all agents, `back` if it was rolled back, `stays` if a person decides.
         `new` and `before` have the `turns` and `failures` of both versions, `verdict` the reason for the end.
         """
-        found: dict[str, Any] = self.ask("checkpoint-0", "trial", successor=version)
-        return found
-
-    def _named(self, name: str) -> str:
-        """The newest version of a type, or of one of its standing agents."""
-        from aip.actors.records.name_resolution import resolve
-
-        return name if "@" in name else resolve(name, self.types())
-
-    def _full(self, address: str) -> str:
-        """The address with its code digest: that of the newest version, if none was given."""
-        kind, _, key = address.partition("/")
-        if "@" in kind or not key:
-            return address
-        from aip.actors.records.name_resolution import resolve
-
-        return resolve(address, self.types())
+        return self.get(self.shard.trial(version))
 
     # Governance -----------------------------------------------------------------------------------------------------
 
     def kill(
-        self, target: str, reason: str = "", by: str = "", level: Level = Level.TERMINATE, rate: float = 0.0
-    ) -> dict[str, Any]:
+        self, target: str, reason: str = "", by: str = "", level: str = "terminate", rate: float = 0.0
+    ) -> OrderView:
         """Issue a kill order, which is durable and in force on return, even if no actor is alive.
 
         `target` is written as for `aip kill`.
         """
-        from ..governance.kill import operations
+        from ..governance.kill import Level, operations
 
         meant = operations.meant(self.home, target)
-        order = operations.raise_order(self.home, meant, reason, by or whoami(), time.time(), level, rate)
-        return plain_order(order)
+        made = operations.raise_order(
+            self.home, meant, reason, by or whoami(), time.time(), Level(level), rate
+        )
+        order: OrderView = msgspec.to_builtins(made)
+        return order
 
-    def lift(self, target: str, by: str = "") -> dict[str, Any]:
+    def lift(self, target: str, by: str = "") -> OrderView:
         """Revoke a kill order, if one signature is enough. Raises `ResetRefused` if several are needed."""
         from ..governance.kill import operations
 
         operator = (by or whoami()).removeprefix("user:")
         meant = operations.meant(self.home, target)
-        return plain_order(operations.lift_alone(self.home, meant, "lifted", operator, time.time()))
+        order: OrderView = msgspec.to_builtins(
+            operations.lift_alone(self.home, meant, "lifted", operator, time.time())
+        )
+        return order
 
-    def orders(self) -> list[dict[str, Any]]:
-        """The kill orders in force."""
-        return [plain_order(order) for order in Fence(self.home.state / "kill").orders().standing.values()]
+    def orders(self) -> list[OrderView]:
+        return self._kill_switch.orders()
 
+    def kill_status(self) -> KillStatus:
+        return self._kill_switch.kill_status()
 
-class StoredRuns(TaskReader):
-    """The runs of a home, read from their files. Nothing is followed: without a platform no run goes on."""
+    def reset_of(
+        self, target: str, reason: str, life_s: int = 3_600, level: str | None = None, rate: int = 0
+    ) -> ResetView:
+        return self._kill_switch.reset_of(target, reason, life_s, level, rate)
 
-    def __init__(self, home: Home) -> None:
-        self._home = home
-
-    def runs(self) -> list[dict[str, Any]]:
-        from ..stored_runs.index import RunIndex
-
-        return RunIndex(self._home).rows()
+    def submit_reset(self, signed: SignedReset) -> OrderView:
+        return self._kill_switch.submit_reset(signed)
 
     @property
-    def _run_list(self) -> RunList:
-        from ..stored_runs.index import RunIndex
-        from ..stored_runs.listing import RunList
+    def _kill_switch(self) -> KillService:
+        from aip.actors.kill.service import KillService
 
-        return RunList(self.runs, self._home, RunIndex(self._home).rows_of)
-
-    def run(self, run_id: str) -> dict[str, Any]:
-        return stored_run(self._home, run_id)
-
-    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[dict[str, Any]]:
-        return stored_events(self._home, run_id, after)
-
-    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[dict[str, Any]]:
-        return stored_logs(self._home, run_id, task)
-
-    def files(self, run_id: str) -> dict[str, str]:
-        return stored_files(self._home, run_id)
-
-    def task(self, run_id: str, task: str, unit: int | None = None) -> dict[str, Any]:
-        from .stored_task import stored_task
-
-        return stored_task(self._home, run_id, task, unit)
-
-    def transcripts(
-        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
-    ) -> dict[str, Any]:
-        """A page of the transcripts of durable work, the latest first (docs/guides/transcripts.md)."""
-        return _transcripts(self._home).transcripts(
-            run=run, task=task, agent=agent, limit=limit, before=before
-        )
-
-    def transcript(self, id: str, *, whole: bool = False) -> dict[str, Any]:
-        """The attempts and steps of a piece of work."""
-        return _transcripts(self._home).transcript(id, whole=whole)
-
-
-def _transcripts(home: Home) -> TranscriptReader:
-    from ..runtime.transcript_reader import TranscriptReader
-
-    return TranscriptReader(home.state)
-
-
-def _owner_in(tenant: str) -> Claims | None:
-    """The owner of the home acts as an owner of each of its projects. In the home's own one no claims are needed."""
-    from ..runtime.credential import OWNER_ROLE, Claims
-
-    return Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None
+        return KillService(self.home, whoami())
 
 
 def whoami() -> str:
@@ -1215,6 +830,9 @@ def whoami() -> str:
     return f"user:{getpass.getuser()}"
 
 
-def plain_order(order: KillOrder) -> dict[str, Any]:
-    plain: dict[str, Any] = msgspec.to_builtins(order)
-    return plain
+def __getattr__(name: str) -> Any:
+    if name != "StoredRuns":  # Earlier programs import it from here.
+        raise AttributeError(name)
+    from .local_runs import StoredRuns
+
+    return StoredRuns

@@ -13,32 +13,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import random
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-import msgspec
-
 from aip.actors.clients.client_cell import ClientCell
+from aip.actors.clients.registry import Updates
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.actors.launch import launcher
 from aip.actors.launch.detached import start_detached
 from aip.actors.records.deployed_types import TypeRecord, current_types, deployed_types
 from aip.actors.records.platform import PlatformRecord, check_client_version
-from aip.actors.records.running import sockets_of
-from aip.actors.registry.resource_updates import Updates
 
 from ..compute.inspection import find_entries
 from ..errors import AIPError, PlatformUnavailable, UsageError
-from ..governance.kill import Fence
 from ..ids import base_type, check_address
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
 from ..runtime.credential import OWNER_ROLE, Claims
 from ..settings import Home
+from .local_calls import join_cell
 
 if TYPE_CHECKING:
     from aip.actors.records.pool import PoolSpec
@@ -48,9 +43,6 @@ if TYPE_CHECKING:
 # The client decides how long it waits, and cancels. This only bounds what was never cancelled.
 CALL_TIMEOUT_S = 86_400.0
 LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
-
-_decode_types = msgspec.msgpack.Decoder(list[TypeRecord]).decode
-_decode_updates = msgspec.msgpack.Decoder(Updates).decode
 
 
 class LocalAgents:
@@ -93,13 +85,13 @@ class LocalAgents:
     async def revision(self) -> int:
         if (cell := self._joined()) is not None:
             with contextlib.suppress(PlatformUnavailable):
-                self._revision = msgspec.msgpack.decode(await cell.ask("registry", "revision"))
+                self._revision = await cell.registry.revision()
         return self._revision
 
     async def updated(self, after: int) -> Updates:
         if (cell := self._joined()) is None:
             return Updates(self._revision, after)
-        return _decode_updates(await cell.ask("registry", "updates", after=after))
+        return await cell.registry.updates(after)
 
     async def manifests(self) -> Mapping[str, Mapping[str, Any]]:
         offered = await self._offered()
@@ -142,7 +134,7 @@ class LocalAgents:
             return found
         if (cell := self._joined()) is not None:
             with contextlib.suppress(PlatformUnavailable):
-                types = _decode_types(await cell.ask("registry", "manifests"))
+                types = await cell.registry.manifests()
                 return {**self._deployed(types), **found}
         return {**self._deployed(await asyncio.to_thread(self._stored)), **found}
 
@@ -180,15 +172,12 @@ class LocalAgents:
         if record is None:
             raise PlatformUnavailable(f"the platform in {self._home.root} has ended again")
         check_client_version(record)
-        fence, credentials = Fence(self._home.state / "kill"), credentials_of(self._home)
-        self._person = Claims(credentials.owner, (OWNER_ROLE,))  # Named, so that the audit log has the name.
-        name = f"client-mcp-{os.getpid()}-{random.getrandbits(24):06x}"
-        cell = ClientCell(sockets_of(record), name, fence, record.in_force, credentials)
-        await cell.join()
+        # Named, so that the audit log has the name.
+        self._person = Claims(credentials_of(self._home).owner, (OWNER_ROLE,))
+        cell = await join_cell(self._home, record, "client-mcp")
         self._cell, self._record = cell, None
         for spec, manifests in self._pools:
-            plain = msgspec.to_builtins(spec)
-            await cell.ask("orchestrator", "declare_pool", spec=plain, manifests=manifests)
+            await cell.orchestrator.declare_pool(spec, manifests)
         self._record = record  # Not before: a call that comes after a refusal tries all of it again.
         return cell
 

@@ -8,6 +8,9 @@ answer raises `GatewayUnreachable`. Requests that can be repeated (reads, and su
 retried first. A stream of a run that breaks continues where it broke.
 """
 
+# The gateway is trusted to answer as its routes say, so decoded JSON is returned as the declared result.
+# mypy: warn-return-any=False
+
 from __future__ import annotations
 
 import secrets
@@ -15,8 +18,7 @@ import time
 from base64 import b64encode
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn
 from urllib.parse import quote
 
 import httpx2
@@ -30,6 +32,19 @@ from ..runtime.batcher import REQUESTS_MAX
 from .chat import ChatAPI
 from .interface import Json, OnQuestion, Place, PlatformAPI, Sent, answering, answering_parts
 from .remote_chat import RemoteChat
+
+if TYPE_CHECKING:
+    from ..results.agents import AgentView
+    from ..results.approvals import ApprovalRow, Decided
+    from ..results.bank import Statement
+    from ..results.identity import CouncilRow, IssuedKey, SignedCard
+    from ..results.kill import KillReport, KillStatus, OrderView, ResetView
+    from ..results.messages import MessageRow, MessageView, SubscriptionView, TakenMessage
+    from ..results.platform import CouncilView, DecisionView, QuestionRow
+    from ..results.registry import Announced, FoundAgent, ReputationRow, ReputationView, TypeRow
+    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.status import About, ProjectStatus
+    from ..results.transcripts import TranscriptPage, TranscriptView
 
 CONNECT_S = 10.0
 ANSWER_S = 150.0  # Before a submission is answered, the plan's code is imported in a sandbox.
@@ -66,14 +81,6 @@ class RemotePlatform(PlatformAPI):
             transport=transport,
         )
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
-    ) -> None:
-        self.close()
-
     def close(self) -> None:
         self._http.close()
 
@@ -99,7 +106,10 @@ class RemotePlatform(PlatformAPI):
         wanted = {key: value for key, value in parameters.items() if value not in (None, "", False)}
         return self._request("GET", path, params=wanted)
 
-    def _stream(self, path: str, after: int | str = 0, **parameters: Any) -> Iterator[Json]:
+    def _post(self, path: str, body: Any, *, again: bool = False, **sent: Any) -> Any:
+        return self._request("POST", path, again=again, content=msgspec.json.encode(body), **sent)
+
+    def _stream(self, path: str, after: int | str = 0, **parameters: Any) -> Iterator[Any]:
         """The events of a stream until its end; reconnects if the connection breaks. `after`: the id to continue behind."""
         broken_at = None
         while True:
@@ -130,13 +140,13 @@ class RemotePlatform(PlatformAPI):
     def chat(self) -> ChatAPI:
         return RemoteChat(self._request, self._stream)
 
-    def about(self) -> Json:
+    def about(self) -> About:
         """The versions of the platform, and the person, role and project of this key."""
-        found: Json = self._get("/about")
-        return found
+        return self._get("/about")
 
-    def status(self) -> Json:
-        return {**self._get("/status"), "address": self.place.url}
+    def status(self) -> ProjectStatus:
+        status: ProjectStatus = self._get("/status")
+        return {**status, "address": self.place.url}
 
     def answers(self) -> bool:
         try:
@@ -144,77 +154,61 @@ class RemotePlatform(PlatformAPI):
         except AIPError:
             return False
 
-    def types(self, *, schemas: bool = False) -> list[Json]:
-        found: list[Json] = self._get("/types", schemas=schemas)
-        return found
+    def types(self, *, schemas: bool = False) -> list[TypeRow]:
+        return self._get("/types", schemas=schemas)
 
-    def councils(self) -> list[Json]:
-        found: list[Json] = self._get("/councils")
-        return found
+    def councils(self) -> list[CouncilRow]:
+        return self._get("/councils")
 
-    def council(self, name: str) -> Json:
-        found: Json = self._get(f"/councils/{quote(name, safe='')}")
-        return found
+    def council(self, name: str) -> CouncilView:
+        return self._get(f"/councils/{_part(name)}")
 
     def council_vote(
         self, name: str, number: int, approve: bool, *, comment: str = "", member: str = "", by: str = ""
-    ) -> Json:
-        vote = msgspec.json.encode({"approve": approve, "comment": comment, "member": member})
-        path = f"/councils/{quote(name, safe='')}/questions/{number}/vote"
-        found: Json = self._request("POST", path, again=True, content=vote)
-        return found
+    ) -> QuestionRow:
+        vote = {"approve": approve, "comment": comment, "member": member}
+        path = f"/councils/{_part(name)}/questions/{number}/vote"
+        return self._post(path, vote, again=True)
 
-    def council_decision(self, name: str, number: int) -> Json:
-        found: Json = self._get(f"/councils/{quote(name, safe='')}/questions/{number}/decision")
-        return found
+    def council_decision(self, name: str, number: int) -> DecisionView:
+        return self._get(f"/councils/{_part(name)}/questions/{number}/decision")
 
-    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Json:
-        found: Json = self._get("/bank/statement", project=project, since=since, until=until)
-        return found
+    def statement(self, project: str = "", since: float = 0.0, until: float = 0.0) -> Statement:
+        return self._get("/bank/statement", project=project, since=since, until=until)
 
-    def reputations(self) -> list[Json]:
-        found: list[Json] = self._get("/reputation")
-        return found
+    def reputations(self) -> list[ReputationRow]:
+        return self._get("/reputation")
 
-    def reputation(self, name: str) -> Json:
-        found: Json = self._get("/reputation", agent=name)
-        return found
+    def reputation(self, name: str) -> ReputationView:
+        return self._get("/reputation", agent=name)
 
-    def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[Json]:
-        found: list[Json] = self._get("/registry", words=words, capability=capability, limit=limit)
-        return found
+    def find_agents(self, words: str = "", capability: str = "", limit: int = 10) -> list[FoundAgent]:
+        return self._get("/registry", words=words, capability=capability, limit=limit)
 
-    def announce(self, card: Mapping[str, Any]) -> Json:
-        known: Json = self._request("POST", "/registry", again=True, content=msgspec.json.encode(card))
-        return known
+    def announce(self, card: Mapping[str, Any]) -> Announced:
+        return self._post("/registry", card, again=True)
 
-    def heartbeat(self, agent: str) -> Json:
-        known: Json = self._request("POST", f"/registry/{quote(agent, safe='')}/heartbeat", again=True)
-        return known
+    def heartbeat(self, agent: str) -> Announced:
+        return self._request("POST", f"/registry/{_part(agent)}/heartbeat", again=True)
 
     def withdraw(self, agent: str) -> None:
-        self._request("POST", f"/registry/{quote(agent, safe='')}/withdraw")
+        self._request("POST", f"/registry/{_part(agent)}/withdraw")
 
-    def outside_card(self, agent: str) -> Json:
-        card: Json = self._get(f"/registry/{quote(agent, safe='')}")
-        return card
+    def outside_card(self, agent: str) -> SignedCard:
+        return self._get(f"/registry/{_part(agent)}")
 
-    def agents(self, run: str | None = None) -> list[Json]:
-        found: list[Json] = self._get("/agents", run=run)
-        return found
+    def agents(self, run: str | None = None) -> list[AgentView]:
+        return self._get("/agents", run=run)
 
-    def agent(self, address: str) -> Json:
-        found: Json = self._get(f"/agents/{_path(address)}")
-        return found
+    def agent(self, address: str) -> AgentView:
+        return self._get(f"/agents/{_path(address)}")
 
-    def card(self, address: str) -> Json:
-        found: Json = self._get(f"/agents/{_path(address)}/card")
-        return found
+    def card(self, address: str) -> SignedCard:
+        return self._get(f"/agents/{_path(address)}/card")
 
-    def exchange(self, presentation: Json) -> Json:
+    def exchange(self, presentation: Mapping[str, Any]) -> IssuedKey:
         """A short-lived key for the presentation of a credential. It needs no key."""
-        found: Json = self._request("POST", "/keys", content=msgspec.json.encode(presentation))
-        return found
+        return self._post("/keys", presentation)
 
     def console_code(self) -> str:
         """A one-time code with which a browser opens the console as you."""
@@ -282,13 +276,10 @@ class RemotePlatform(PlatformAPI):
     ) -> str:
         body = {"target": target, "message": message, "capability": capability}
         headers = {"Idempotency-Key": idempotency_key or secrets.token_hex(16)}
-        sent = self._request(
-            "POST", "/messages", again=True, content=msgspec.json.encode(body), headers=headers
-        )
+        sent = self._post("/messages", body, again=True, headers=headers)
         return str(sent["message"])
 
     def send_all(self, messages: Iterable[Mapping[str, Any]]) -> list[str | AIPError]:
-        """Send messages together, each a map with the arguments of `send`: their ids, or the errors that refuse them."""
         answers: list[str | AIPError] = []
         for some in _portions([_encoded(Sent(**one)) for one in messages]):
             body = b"[%s]" % b",".join(some)
@@ -299,50 +290,35 @@ class RemotePlatform(PlatformAPI):
                 answers += [error] * len(some)
         return answers
 
-    def messages(self, state: str = "") -> list[Json]:
-        found: list[Json] = self._get("/messages", state=state)
-        return found
+    def messages(self, state: str = "") -> list[MessageRow]:
+        return self._get("/messages", state=state)
 
-    def message(self, id: str) -> Json:
-        found: Json = self._get(f"/messages/{quote(id, safe='')}")
-        return found
+    def message(self, id: str) -> MessageView:
+        return self._get(f"/messages/{_part(id)}")
 
-    def cancel_message(self, id: str) -> Json:
-        return self._change_message(id, "cancel")
+    def cancel_message(self, id: str) -> MessageView:
+        return self._post(f"/messages/{_part(id)}/cancel", {})
 
-    def retry_message(self, id: str) -> Json:
-        return self._change_message(id, "retry")
+    def retry_message(self, id: str) -> MessageView:
+        return self._post(f"/messages/{_part(id)}/retry", {})
 
-    def answer_message(self, id: str, answers: Mapping[str, Any]) -> Json:
-        return self._change_message(id, "answers", answers=answers)
+    def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
+        return self._post(f"/messages/{_part(id)}/answers", {"answers": answers})
 
-    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[Json]:
-        taken: list[Json] = self._ask_channels("POST", "/take", queue=queue, count=count, lease_s=lease_s)
-        return taken
+    def take_messages(self, queue: str, count: int = 1, lease_s: float = 60.0) -> list[TakenMessage]:
+        return self._post("/messages/take", {"queue": queue, "count": count, "lease_s": lease_s})
 
-    def settle_message(self, id: str, lease: str, error: str = "") -> Json:
-        found: Json = self._ask_channels("POST", f"/{quote(id, safe='')}/settle", lease=lease, error=error)
-        return found
+    def settle_message(self, id: str, lease: str, error: str = "") -> MessageView:
+        return self._post(f"/messages/{_part(id)}/settle", {"lease": lease, "error": error})
 
-    def subscribe(self, topic: str, to: str, capability: str = "") -> Json:
-        made: Json = self._ask_channels("POST", "/subscriptions", topic=topic, to=to, capability=capability)
-        return made
+    def subscribe(self, topic: str, to: str, capability: str = "") -> SubscriptionView:
+        return self._post("/subscriptions", {"topic": topic, "to": to, "capability": capability})
 
     def unsubscribe(self, topic: str, to: str) -> None:
-        self._request("DELETE", f"{self._channels}/subscriptions", params={"topic": topic, "to": to})
+        self._request("DELETE", "/subscriptions", params={"topic": topic, "to": to})
 
-    def subscriptions(self, topic: str = "") -> list[Json]:
-        found: list[Json] = self._get(f"{self._channels}/subscriptions", topic=topic)
-        return found
-
-    def _ask_channels(self, method: str, path: str, **body: Any) -> Any:
-        """Call `/acp/messages`, which has queues and topics."""
-        return self._request(method, f"{self._channels}{path}", content=msgspec.json.encode(body))
-
-    def _change_message(self, id: str, verb: str, **details: Any) -> Json:
-        path = f"/messages/{quote(id, safe='')}/{verb}"
-        found: Json = self._request("POST", path, content=msgspec.json.encode(details))
-        return found
+    def subscriptions(self, topic: str = "") -> list[SubscriptionView]:
+        return self._get("/subscriptions", topic=topic)
 
     def upgrade(
         self, folder: Path | str, entry: str = "", *, drain: bool = False, **options: Any
@@ -352,7 +328,7 @@ class RemotePlatform(PlatformAPI):
     def trial(self, version: str) -> NoReturn:
         raise _works_locally("an upgrade")
 
-    def ask(self, name: str, method: str, timeout_s: float = 0.0, /, **arguments: Any) -> Any:
+    def ask(self, name: str, method: str, timeout_s: float = 0.0, /, **arguments: Any) -> NoReturn:
         raise _works_locally(f"{name}.{method}")
 
     def metrics(self) -> NoReturn:
@@ -387,27 +363,24 @@ class RemotePlatform(PlatformAPI):
             **({"update": True} if update else {}),
         }
         key = idempotency_key or ("" if update else secrets.token_hex(16))  # An update is safe to repeat.
-        made = self._request(
-            "POST",
+        made = self._post(
             "/runs",
+            body,
             again=True,
-            content=msgspec.json.encode(body),
             headers={"Idempotency-Key": key} if key else {},
         )
         return str(made["run"])
 
-    def run(self, run_id: str) -> Json:
-        view: Json = self._get(f"/runs/{run_id}")
-        return view
+    def run(self, run_id: str) -> RunView:
+        return self._get(f"/runs/{run_id}")
 
-    def runs(self) -> list[Json]:
-        found: list[Json] = self._get("/runs")
-        return found
+    def runs(self) -> list[RunRow]:
+        return self._get("/runs")
 
-    def watch(self, run_id: str) -> Iterator[Json]:
+    def watch(self, run_id: str) -> Iterator[RunView]:
         return self._stream(f"/runs/{run_id}/watch")
 
-    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[Json]:
+    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
         if follow:
             yield from self._stream(f"/runs/{run_id}/events", after, follow="true")
             return
@@ -415,30 +388,24 @@ class RemotePlatform(PlatformAPI):
             yield from found
             after = found[-1]["index"]
 
-    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[Json]:
+    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
         if follow:
             return self._stream(f"/runs/{run_id}/logs", task=task or "", follow="true")
         return iter(self._get(f"/runs/{run_id}/logs", task=task))
 
     def files(self, run_id: str) -> dict[str, str]:
-        found: dict[str, str] = self._get(f"/runs/{run_id}/files")
-        return found
+        return self._get(f"/runs/{run_id}/files")
 
-    def task(self, run_id: str, task: str, unit: int | None = None) -> Json:
-        found: Json = self._get(f"/runs/{run_id}/tasks/{quote(task, safe='')}", unit=unit)
-        return found
+    def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
+        return self._get(f"/runs/{run_id}/tasks/{_part(task)}", unit=unit)
 
     def transcripts(
         self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
-    ) -> Json:
-        found: Json = self._get(
-            "/transcripts", run=run, task=task, agent=agent, limit=str(limit), before=before
-        )
-        return found
+    ) -> TranscriptPage:
+        return self._get("/transcripts", run=run, task=task, agent=agent, limit=str(limit), before=before)
 
-    def transcript(self, id: str, *, whole: bool = False) -> Json:
-        found: Json = self._get(f"/transcripts/{quote(id, safe='')}", whole=whole)
-        return found
+    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
+        return self._get(f"/transcripts/{_part(id)}", whole=whole)
 
     def cancel(self, run_id: str, reason: str = "", by: str = "") -> None:
         self._act(run_id, "cancel", reason=reason)
@@ -464,18 +431,15 @@ class RemotePlatform(PlatformAPI):
         given = {} if answer is None else {"answer": answer}
         self._act(run_id, "approve", task=task, approve=approve, comment=comment, **given)
 
-    def approvals(self, *, all: bool = False) -> list[Json]:
-        found: list[Json] = self._get("/approvals", all=all)
-        return found
+    def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
+        return self._get("/approvals", all=all)
 
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
-    ) -> Json:
+    ) -> Decided:
         work, _, name = id.partition("/")
-        body = msgspec.json.encode({"approve": approve, "comment": comment, "answer": answer})
-        path = f"/approvals/{quote(work, safe='')}/{quote(name, safe='')}"
-        decided: Json = self._request("POST", path, content=body)
-        return decided
+        body = {"approve": approve, "comment": comment, "answer": answer}
+        return self._post(f"/approvals/{_part(work)}/{_part(name)}", body)
 
     def retry(
         self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
@@ -485,7 +449,7 @@ class RemotePlatform(PlatformAPI):
         self._act(run_id, "retry", task=task, **({"all": True} if all else {}))
 
     def _act(self, run_id: str, verb: str, **details: Any) -> None:
-        self._request("POST", f"/runs/{run_id}/{verb}", content=msgspec.json.encode(details))
+        self._post(f"/runs/{run_id}/{verb}", details)
 
     # Kill orders ----------------------------------------------------------------------------------------------------
 
@@ -496,44 +460,34 @@ class RemotePlatform(PlatformAPI):
         level: str = "terminate",
         rate: float = 0.0,
         *,
+        by: str = "",
         local: bool = False,
-    ) -> Json:
+    ) -> KillReport:
         """Raise an order, as an admin of the project `default`. Retried if there is no answer: raising an order is idempotent."""
         if local:
             raise _works_locally("--local")
         body = {"target": target, "reason": reason, "level": str(level), "rate": rate}
-        order: Json = self._request("POST", "/kill", again=True, content=msgspec.json.encode(body))
-        return order
+        return self._post("/kill", body, again=True)
 
-    def lift(self, target: str, reason: str = "lifted", operator: str = "") -> Json:
+    def lift(self, target: str, reason: str = "lifted", operator: str = "", *, by: str = "") -> OrderView:
         """Lower an order for which one signature is enough: the gateway signs."""
         body = {"target": target, "reason": reason}
-        order: Json = self._request("POST", "/kill/lift", content=msgspec.json.encode(body))
-        return order
+        return self._post("/kill/lift", body)
 
-    def kill_status(self) -> Json:
-        found: Json = self._get("/kill")
-        return found
+    def kill_status(self) -> KillStatus:
+        return self._get("/kill")
 
-    def orders(self) -> list[Json]:
-        found: list[Json] = self.kill_status()["orders"]
-        return found
+    def orders(self) -> list[OrderView]:
+        return self.kill_status()["orders"]
 
     def reset_of(
-        self,
-        target: str,
-        reason: str,
-        life_s: int = LIFE_DEFAULT_S,
-        level: str | None = None,
-        rate: int = 0,
-    ) -> Json:
+        self, target: str, reason: str, life_s: int = LIFE_DEFAULT_S, level: str | None = None, rate: int = 0
+    ) -> ResetView:
         body = {"target": target, "reason": reason, "life_s": life_s, "level": level, "rate": rate}
-        made: Json = self._request("POST", "/kill/reset", content=msgspec.json.encode(body))
-        return made
+        return self._post("/kill/reset", body)
 
-    def submit_reset(self, signed: SignedReset) -> Json:
-        order: Json = self._request("POST", "/kill/reset/submit", content=signed.encode())
-        return order
+    def submit_reset(self, signed: SignedReset) -> OrderView:
+        return self._request("POST", "/kill/reset/submit", content=signed.encode())
 
 
 def _refuse_code(current: bool) -> None:
@@ -567,6 +521,10 @@ def _call_request(
         ),
         "timeout": timeout_s + CONNECT_S,
     }
+
+
+def _part(name: str) -> str:
+    return quote(name, safe="")
 
 
 def _path(address: str) -> str:
@@ -609,9 +567,8 @@ def _portions(messages: Sequence[bytes]) -> Iterator[list[bytes]]:
 
 
 def _error(value: Any) -> AIPError:
-    problem = (
-        value.get("data", value) if isinstance(value, dict) else {}
-    )  # ACP has a form of its own around it.
+    # ACP has a form of its own around it.
+    problem = value.get("data", value) if isinstance(value, dict) else {}
     return from_record(
         ErrorRecord(
             str(problem.get("code", GatewayUnreachable.code)),

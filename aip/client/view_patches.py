@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import NotRequired
 
-Json = dict[str, Any]
+from ..results.runs import RunView, TaskView
+
+
+class Patch(RunView):
+    gone: NotRequired[list[str]]
 
 
 class ViewPatches:
     """Sends views of a run as patches (`patch`), and restores them on the other side (`whole`)."""
 
     def __init__(self) -> None:
-        self._tasks: Json = {}
+        self._tasks: dict[str, TaskView] = {}
 
-    def patch(self, view: Json) -> Json:
+    def patch(self, view: RunView) -> Patch:
         """The view with only the tasks that changed since the last one."""
         tasks = view.get("tasks") or {}
         changed = {name: task for name, task in tasks.items() if self._tasks.get(name) != task}
         gone = [name for name in self._tasks if name not in tasks]
         self._tasks = tasks
-        return {**view, "tasks": changed, **({"gone": gone} if gone else {})}
+        patch: Patch = {**view, "tasks": changed, "gone": gone}
+        if not gone:
+            del patch["gone"]
+        return patch
 
-    def whole(self, patch: Json) -> Json:
-        gone = patch.get("gone") or ()
+    def whole(self, patch: Patch) -> RunView:
+        whole = patch.copy()
+        gone = whole.pop("gone", ())
         kept = {name: task for name, task in self._tasks.items() if name not in gone}
-        self._tasks = {**kept, **patch["tasks"]}
-        return {**{key: value for key, value in patch.items() if key != "gone"}, "tasks": self._tasks}
+        whole["tasks"] = self._tasks = {**kept, **patch["tasks"]}
+        return whole

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from aip.actors.records.platform import PlatformRecord
-from aip.client import Platform, local
+from aip.client import Platform, local, local_runs
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE, last_view
@@ -42,16 +42,16 @@ def test_changes_of_a_run_go_on_while_it_waits_and_after_its_end(
         None,
         None,
     ]
-    monkeypatch.setattr(local, "CHANGES_PAUSE_S", 0.0)
-    monkeypatch.setattr(local, "find", lambda home: "a platform")
+    monkeypatch.setattr(local_runs, "CHANGES_PAUSE_S", 0.0)
+    monkeypatch.setattr(local_runs, "find", lambda home: "a platform")
 
     def live(run: str, after: int, wait_s: float) -> dict[str, Any] | None:
         now = said.pop(0)
         return None if now is None else {"state": now[0], "version": now[1]}
 
     with Platform(home, PlatformRecord("p", "", "", 0, 0.0, str(tmp_path))) as platform:
-        monkeypatch.setattr(platform, "_live", live)
-        monkeypatch.setattr(platform, "run", lambda run: last_view(home, run))
+        monkeypatch.setattr(platform._runs, "_live", live)
+        monkeypatch.setattr(platform._runs, "run", lambda run: last_view(home, run))
         views = platform.views("r-1")
         seen = [next(views), next(views)]
         last.write_text('{"state": "held"}')

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from aip.actors.clients.audit import AuditClient
+from aip.actors.clients.bank import BankClient
+from aip.actors.clients.broker import BrokerClient
+from aip.actors.clients.effects import EffectsClient
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.shard import ShardClient
 from aip.client.interface import OnQuestion
 from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.runtime.question import Question
@@ -57,6 +66,31 @@ def run_view(
 
 def failed(code: str = "agent.failed", message: str = "ValueError: no page", **details: Any) -> Json:
     return {"code": code, "message": message, "retryable": True, "hint": "", "details": details}
+
+
+CLIENTS: dict[str, Any] = {
+    "audit": AuditClient,
+    "bank": BankClient,
+    "broker": BrokerClient,
+    "effects": EffectsClient,
+    "orchestrator": OrchestratorClient,
+    "shard": ShardClient,
+}
+
+
+class AskingPeers:
+    """The peers of a double's clients."""
+
+    def __init__(self, double: Double) -> None:
+        self._double = double
+
+    async def request(self, name: str, method: str, payload: bytes, timeout_s: float = 0.0) -> bytes:
+        return msgspec.msgpack.encode(self._double.ask(name, method, **msgspec.msgpack.decode(payload)))
+
+    request_with_retry = request
+
+    def is_connected(self, name: str) -> bool:
+        return False
 
 
 class Double:
@@ -115,7 +149,16 @@ class Double:
     # PlatformAPI
 
     def ask(self, name: str, method: str, timeout_s: float = 30.0, /, **arguments: Any) -> Any:
+        """Every request of the clients below arrives here, decoded."""
         raise PlatformUnavailable(f"{name} does not answer {method}")
+
+    def get(self, request: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run(request)
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in CLIENTS:
+            raise AttributeError(name)
+        return CLIENTS[name](AskingPeers(self))
 
     def close(self) -> None:
         self.acts.append(("close",))

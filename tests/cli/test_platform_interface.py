@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,7 +16,7 @@ from aip.cli.framework.session import Client
 from aip.cli.submit import JobPlatform
 from aip.client import Platform, RemotePlatform, connect
 from aip.client.interface import KillSwitch, PlatformAPI, RunWatcher, TaskReader
-from aip.client.local import StoredRuns
+from aip.client.local_runs import StoredRuns
 
 IMPLEMENTED = [
     (TaskReader, StoredRuns),
@@ -53,3 +54,60 @@ def test_a_class_has_the_methods_of_its_interface(interface: type, kind: type, n
 
 def test_a_platform_can_be_started_with_what_aip_up_asks_for() -> None:
     assert {"options", "idle_stop_s"} <= parameters(connect).keys()
+
+
+# These need this machine's files or sockets, or act as its owner, for whom a gateway has no routes.
+ONLY_LOCAL = {
+    "requests to processes": "get ask audit bank broker effects registry shard",
+    "code on this machine": "deploy upgrade trial submit_spec publish_plan unpublish_plan published_plans",
+    "schedules": "create_schedule schedules schedule pause_schedule resume_schedule remove_schedule run_schedule",
+    "monitoring": "metrics processes exporters breakers",
+    "the owner's": "transfer rebuild_reputations",
+    "parts of the gateway's routes": "views waiting_messages decide_message",
+}
+ONLY_REMOTE = {"about", "exchange", "console_code"}  # They are about access keys.
+# With these the gateway says for whom it asks. Over HTTP the key says that.
+FOR_THE_GATEWAY = {
+    "decide": {"role"},
+    "find_agents": {"project", "person"},
+    "reputation": {"person"},
+    "reputations": {"project", "person"},
+    "runs": {"only"},
+}
+# Remotely these also take the arguments of `KillSwitch`, in its order.
+OF_THE_KILL_SWITCH = {"kill", "lift"}
+
+
+def offered(kind: type) -> dict[str, Any]:
+    """The public members of a class, without methods that only say that they work on the platform's own machine."""
+    found = {name: inspect.getattr_static(kind, name) for name in dir(kind) if not name.startswith("_")}
+    return {name: one for name, one in found.items() if returned(one) != "NoReturn"}
+
+
+def returned(member: Any) -> str:
+    return str(getattr(member, "__annotations__", {}).get("return"))
+
+
+def test_local_and_remote_platforms_offer_the_same() -> None:
+    local, remote = offered(Platform), offered(RemotePlatform)
+    assert local.keys() - remote.keys() == set(" ".join(ONLY_LOCAL.values()).split())
+    assert remote.keys() - local.keys() == ONLY_REMOTE
+    for name in local.keys() & remote.keys():
+        if not inspect.isfunction(local[name]):
+            continue
+        here, there = parameters(local[name]), parameters(remote[name])
+        if name in OF_THE_KILL_SWITCH:
+            assert {one: it.default for one, it in here.items()}.items() <= {
+                one: it.default for one, it in there.items()
+            }.items(), name
+            continue
+        assert [it for one, it in here.items() if one not in FOR_THE_GATEWAY.get(name, ())] == [
+            *there.values()
+        ], name
+        assert returned(local[name]) == returned(remote[name]).replace("ProjectStatus", "Status"), name
+
+
+@pytest.mark.parametrize("kind", [PlatformAPI, KillSwitch, Platform, RemotePlatform])
+def test_no_method_returns_an_untyped_dict(kind: type) -> None:
+    untyped = re.compile(r"\bJson\b|\[str, Any\]")
+    assert [name for name, one in offered(kind).items() if untyped.search(returned(one))] == []

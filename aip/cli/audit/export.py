@@ -16,7 +16,7 @@ from ...system.private_file import private_file
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Session, current_session, person
+from ..framework.session import Session, person
 from .log import PATH, LogReader, disclosure, filters, log_of, selection_of, times, trust, verifiers_of
 from .query import message_fields
 from .verify import PROBLEMS_SHOWN_MAX, verify_log
@@ -58,7 +58,14 @@ FRAMEWORKS = ("ai-act", "soc2", "iso42001")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 @filters
 def export(
-    path: Path | None, form: str, out: Path, witnessed: bool, personal: bool, force: bool, **options: Any
+    session: Session,
+    path: Path | None,
+    form: str,
+    out: Path,
+    witnessed: bool,
+    personal: bool,
+    force: bool,
+    **options: Any,
 ) -> None:
     """Write entries to a file, with a proof that they are from the log.
 
@@ -71,7 +78,6 @@ def export(
     from ...governance.audit_export.export import ExportRequest
     from ...governance.audit_export.export import write_export as make
 
-    session = current_session()
     found = log_of(session, path)
     log = SignedLog(found, witnessed=witnessed)
     order = ExportRequest(selection_of(options), form, out.name, session.clock(), person())
@@ -124,11 +130,10 @@ def _personal_writer(session: Session, log: Path, out: BinaryIO) -> Callable[[di
     default=0,
     help="The number of trusted witnesses that must have cosigned.",
 )
-def verify_export(file: Path, keys: tuple[str, ...], witnesses: int) -> None:
+def verify_export(session: Session, file: Path, keys: tuple[str, ...], witnesses: int) -> None:
     """Verify an export, or the proof of one entry, with a key and no platform. Exit code 8 if the verification fails."""
     from ...governance.audit_export.entry_proof import SUFFIX
 
-    session = current_session()
     trusted = verifiers_of(keys)
     if not trusted:
         raise UsageError("--trust is missing", hint="get the log's key from its platform: `aip audit key`")
@@ -213,6 +218,7 @@ def _verify_entry(session: Session, file: Path, trusted: list[Verifier], witness
 @click.option("--root", type=PATH, help="Prove it under the root in this folder (`aip audit root`).")
 @click.option("--force", is_flag=True, help="Replace an existing file.")
 def prove(
+    session: Session,
     index: int,
     path: Path | None,
     message: str,
@@ -226,7 +232,6 @@ def prove(
     from ...governance.audit_export.entry_proof import prove as make
     from ...governance.audit_export.entry_proof import prove_under
 
-    session = current_session()
     found = SignedLog(log_of(session, path), witnessed=witnessed)
     if root is None:
         proof = make(found, index, message)
@@ -274,6 +279,7 @@ def _root_of(folder: Path, origin: str) -> tuple[str, ShardProof, str]:
 @times
 @trust
 def report(
+    session: Session,
     path: Path | None,
     framework: str,
     out: Path | None,
@@ -289,7 +295,6 @@ def report(
 
     if out is not None and out.suffix not in (".md", ".html"):
         raise UsageError(f"--out: {out.name} is neither .md nor .html", hint="the ending selects the format")
-    session = current_session()
     selection = selection_of({"since": since, "until": until})
     basis = _basis(session, log_of(session, path), selection.since, selection.until, verifiers_of(keys))
     made = make(KNOWN[framework], basis)

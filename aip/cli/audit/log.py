@@ -20,7 +20,7 @@ import click
 from ...errors import Corrupt, NotFound, UsageError
 from ...ids import LAST
 from ..framework.arguments import TIME, find_run
-from ..framework.session import Json, Session, current_session, person
+from ..framework.session import Session, current_session, person
 
 if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
@@ -33,7 +33,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 Change = tuple[str, str, dict[str, Any]]  # Its kind, subject and detail.
 PATH = click.Path(path_type=Path)
 KEY_FILE_BYTES_MAX = 64 * 2**10  # Some hundred public keys, one a line.
-AUDIT_LOG = "audit"  # The actor that writes the log.
 
 
 # Options --------------------------------------------------------------------------------------------------------------
@@ -153,7 +152,7 @@ class LogReader:
                 log._enter(file, line, file.seek(0, io.SEEK_END))
         return log
 
-    def new(self) -> Iterator[Json]:
+    def new(self) -> Iterator[dict[str, Any]]:
         from ...governance.audit.segments import open_segments
 
         reached = not self._first_line
@@ -181,7 +180,7 @@ class LogReader:
     def _inode_of(self, file: BinaryIO) -> int:
         return os.fstat(file.fileno()).st_ino if file.name == str(self._path) else 0
 
-    def _read_on(self, file: BinaryIO) -> Iterator[Json]:
+    def _read_on(self, file: BinaryIO) -> Iterator[dict[str, Any]]:
         from ...governance.audit import LINE_BYTES_MAX
 
         file.seek(self._offset)
@@ -189,7 +188,7 @@ class LogReader:
             self._offset += len(line)
             yield self.parse(line)
 
-    def parse(self, line: bytes) -> Json:
+    def parse(self, line: bytes) -> dict[str, Any]:
         try:
             entry = json.loads(line)
             return {**entry, "kind": str(entry["kind"]), "subject": str(entry["subject"])}
@@ -239,14 +238,12 @@ def recorder(session: Session) -> Callable[[Sequence[Change]], None]:
     """
 
     def record(changes: Sequence[Change]) -> None:
-        import msgspec
-
         from ...governance.audit.entry import batch_by
 
         batch = batch_by(person(), changes, session.clock())
         with session.platform_if_any() as platform:
             if platform is not None:
-                platform.ask(AUDIT_LOG, "enter", batch=msgspec.to_builtins(batch))
+                platform.get(platform.audit.enter(batch))
                 return
         with offline_log(session) as log:
             log.enter(batch)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -18,7 +19,7 @@ from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
 from ..framework.output import Column, show_rows
-from ..framework.session import Json, Session, current_session
+from ..framework.session import Json, Session
 from .log import PATH, LogReader, disclosure, filters, log_of, selection_of
 
 if TYPE_CHECKING:
@@ -61,13 +62,14 @@ ENTRY_COLUMNS = (
 @click.option("--kind", "kinds", multiple=True, help="Only kinds that begin with this; repeatable.")
 @click.option("--subject", default="", help="Only entries whose subject contains this.")
 @click.option("-f", "--follow", is_flag=True, help="Continue with new entries until Ctrl-C.")
-def tail(path: Path | None, limit: int, kinds: tuple[str, ...], subject: str, follow: bool) -> None:
+def tail(
+    session: Session, path: Path | None, limit: int, kinds: tuple[str, ...], subject: str, follow: bool
+) -> None:
     """Print the last entries of the log."""
     from ...governance.audit import select
     from ...governance.audit.lookup import lines_of_kinds
     from ...governance.audit.segments import last_index
 
-    session = current_session()
     found = log_of(session, path)
     first = max(0, (last_index(found) or 0) + 1 - max(limit, TAIL_ENTRIES))
     log, disclosed = LogReader(found, first), disclosure(session, found)
@@ -118,12 +120,11 @@ def _show_entry(session: Session, entry: Json) -> None:
 @click.option(
     "--messages", is_flag=True, help="Print single messages of the `flush` entries, as long as they are kept."
 )
-def query(path: Path | None, limit: int, messages: bool, **options: Any) -> None:
+def query(session: Session, path: Path | None, limit: int, messages: bool, **options: Any) -> None:
     """Print the entries that match, oldest first by the time that their producer recorded.
 
     Personal values are shown if their keys are in AIP_HOME/keys/persons, and as erased if their key was destroyed.
     """
-    session = current_session()
     log, selection = log_of(session, path), selection_of(options)
     if messages:
         found = find_messages(session, log, selection, limit)
@@ -142,12 +143,11 @@ def query(path: Path | None, limit: int, messages: bool, **options: Any) -> None
     """,
 )
 @click.argument("address", metavar="RUN", type=RUN)
-def trace(address: RunAddress) -> None:
+def trace(session: Session, address: RunAddress) -> None:
     """Print all entries about a run, including kill orders; `aip run trace` shows causes and effects."""
     from ...governance.audit.entry_fields import Selection
     from ...governance.audit.lookup import about_run
 
-    session = current_session()
     with session.runs() as known:
         # The log outlasts a run that was removed.
         run = address.run if WHOLE_ID.match(address.run) else address.find(known)
@@ -164,7 +164,7 @@ class _NotIndexed(Exception):
     """The reason why the index cannot answer a query."""
 
 
-def find_entries(session: Session, log: Path, selection: Selection, limit: int) -> list[Json]:
+def find_entries(session: Session, log: Path, selection: Selection, limit: int) -> Sequence[Json]:
     """The last entries that match, oldest first. If the index cannot answer, says why and reads the whole log."""
     try:
         return _find_in_index(log, selection, limit)
@@ -178,7 +178,7 @@ def _time_and_index(entry: Json) -> tuple[float, int]:
     return float(entry["at"]), int(entry["index"])
 
 
-def _find_in_index(log: Path, selection: Selection, limit: int) -> list[Json]:
+def _find_in_index(log: Path, selection: Selection, limit: int) -> Sequence[Json]:
     import sqlite3
 
     from ...governance.audit import log_path
@@ -215,7 +215,7 @@ def _find_in_index(log: Path, selection: Selection, limit: int) -> list[Json]:
 # Messages -------------------------------------------------------------------------------------------------------------
 
 
-def find_messages(session: Session, log: Path, selection: Selection, limit: int) -> list[Json]:
+def find_messages(session: Session, log: Path, selection: Selection, limit: int) -> Sequence[Json]:
     """The last messages that match, oldest first, in the form of entries with the `index` and `at` of their `flush` entry.
 
     Each message is verified against the root hash in its `flush` entry.

@@ -6,7 +6,7 @@ Both are recorded in it, and cannot be undone.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,13 +14,11 @@ from ...errors import NotFound, UsageError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Json, Session, current_session, person
-from .log import AUDIT_LOG, log_of, offline_log, vault_of
+from ..framework.session import Session, person
+from .log import log_of, offline_log, vault_of
 
 if TYPE_CHECKING:
     from ...governance.audit.log_writer import OfflineLog
-
-SHARD = "checkpoint-0"
 
 
 @click.command(
@@ -40,7 +38,7 @@ SHARD = "checkpoint-0"
 )
 @click.option("--dry-run", is_flag=True, help="Only print what would be erased.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
+def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) -> None:
     """Erase a person's values in the log by destroying their key, and remove their transcripts.
 
     PERSON is the name that agents gave with the values, or that the person has at the gateway, in any case and with or without
@@ -51,7 +49,6 @@ def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
     from ...governance.audit.segments import lines
     from ...runtime.transcript_reader import TranscriptReader
 
-    session = current_session()
     log = log_of(session, None)
     keys = vault_of(session).spellings(name, lines(log))
     stored = TranscriptReader(session.home.state)
@@ -69,11 +66,9 @@ def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
         with session.platform_if_any() as platform:
             if platform is not None:
                 for spelling in keys:
-                    platform.ask(AUDIT_LOG, "erase", person=spelling, by=person(), reason=reason)
+                    platform.get(platform.audit.erase(spelling, person(), reason))
                 if has_transcripts:
-                    transcripts = platform.ask(
-                        SHARD, "erase_transcripts", person=name, tenant=None, by=person()
-                    )
+                    transcripts = platform.get(platform.shard.erase_transcripts(name, None, person()))
             else:
                 with offline_log(session) as writer:
                     for spelling in keys:
@@ -89,7 +84,7 @@ def erase(name: str, reason: str, dry_run: bool, yes: bool) -> None:
             session.write(f"{text.count(transcripts, 'transcript')} {done} erased")
 
     first, *others = keys.values() or [None]
-    more: Json = {"other_keys": others} if others else {}
+    more: dict[str, Any] = {"other_keys": others} if others else {}
     if has_transcripts:
         more["transcripts"] = transcripts
     show_value(session, {"key": first, **more, "entries": entries, "erased": not dry_run}, render)
@@ -124,7 +119,7 @@ def _erase_transcripts(session: Session, log: OfflineLog, name: str) -> int:
 @click.option("--short", is_flag=True, help="Allow less than the six months that the EU AI Act requires.")
 @click.option("--dry-run", is_flag=True, help="Only print what would be deleted.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def retain(days: float, short: bool, dry_run: bool, yes: bool) -> None:
+def retain(session: Session, days: float, short: bool, dry_run: bool, yes: bool) -> None:
     """Delete the content of older entries, one closed segment at a time.
 
     Hashes are kept, so all proofs stay valid. Only entries under the log's own checkpoint are deleted. Export first what you have
@@ -133,7 +128,6 @@ def retain(days: float, short: bool, dry_run: bool, yes: bool) -> None:
     from ...governance.audit.log_writer import droppable_segments
     from ...governance.audit.segments import Retention
 
-    session = current_session()
     log = log_of(session, None)
     retention = Retention(days, short)
     segments = droppable_segments(log, retention, session.clock())
@@ -143,8 +137,7 @@ def retain(days: float, short: bool, dry_run: bool, yes: bool) -> None:
         _confirm(session, yes, f"Delete the content of {text.count(entries, 'record')}?")
         with session.platform_if_any() as platform:
             if platform is not None:
-                request = {"keep_days": days, "short": short, "by": person()}
-                while more := platform.ask(AUDIT_LOG, "retain", **request)["dropped"]:
+                while more := platform.get(platform.audit.retain(days, short, person()))["dropped"]:
                     dropped += more
             else:
                 with offline_log(session) as writer:

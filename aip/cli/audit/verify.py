@@ -19,7 +19,7 @@ from ...system import usable_cpus
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Json, current_session
+from ..framework.session import Json, Session
 from .log import PATH, log_of, trust, verifiers_of
 
 if TYPE_CHECKING:
@@ -48,13 +48,12 @@ NOTE_BYTES_MAX = 64 * 2**10
     type=PATH,
     help="A signed checkpoint from another place, which the log must continue; repeatable.",
 )
-def verify(path: Path | None, keys: tuple[str, ...], checkpoints: tuple[Path, ...]) -> None:
+def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoints: tuple[Path, ...]) -> None:
     """Verify the whole log: hash chain, Merkle tree and signed checkpoint.
 
     With --trust the log's checkpoint must be signed with that key; by default the key beside the log is used, which proves less.
     With --checkpoint a truncated, restored or rewritten log is detected too. Exit code 8 if the verification fails.
     """
-    session = current_session()
     found = log_of(session, path)
     report = verify_log(found, verifiers_of(keys), checkpoints)
 
@@ -124,14 +123,13 @@ def _read_checkpoint(path: Path, keys: list[Verifier]) -> Checkpoint:
 @click.option(
     "--witnesses", is_flag=True, help="Print the keys of the platform's witnesses instead, one a node."
 )
-def key(path: Path | None, witnesses: bool) -> None:
+def key(session: Session, path: Path | None, witnesses: bool) -> None:
     """Print the log's public key, for --trust.
 
     Hand it to others in a way that the log's operator does not control.
     """
     from ...governance.audit.signed_log import verifiers, witness_verifiers
 
-    session = current_session()
     log = log_of(session, path)
     found = (witness_verifiers if witnesses else verifiers)(log)
     if not found and witnesses:
@@ -163,7 +161,7 @@ def key(path: Path | None, witnesses: bool) -> None:
     help="The witness's folder, with its key and the checkpoints it saw.",
 )
 @trust
-def witness(path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
+def witness(session: Session, path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
     """Check that the log continues the checkpoint that this witness saw last, and cosign the new one.
 
     Run it regularly, preferably on another machine with a copy of the log. A log that was truncated, restored or rewritten since
@@ -176,7 +174,6 @@ def witness(path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
     from ...governance.audit.signed_note import signer_of
     from ...governance.audit.witness import Inconsistent, NotTheLog, Witness, WitnessFolder
 
-    session = current_session()
     found = log_of(session, path)
     log = SignedLog(found)
     folder = WitnessFolder(memory)
@@ -223,7 +220,7 @@ def witness(path: Path | None, memory: Path, keys: tuple[str, ...]) -> None:
     "--memory", type=PATH, required=True, help="The root's folder, with its key and the logs it has."
 )
 @trust
-def root(paths: tuple[Path, ...], memory: Path, keys: tuple[str, ...]) -> None:
+def root(session: Session, paths: tuple[Path, ...], memory: Path, keys: tuple[str, ...]) -> None:
     """Combine the checkpoints of several platforms' logs under one signed root.
 
     Then one signature has to be kept elsewhere, and one key verifies entries of all these logs. A log that does not continue its
@@ -235,7 +232,6 @@ def root(paths: tuple[Path, ...], memory: Path, keys: tuple[str, ...]) -> None:
     from ...governance.audit.signed_note import Unverified
     from ...governance.audit.witness import WitnessFolder
 
-    session = current_session()
     trusted, known = verifiers_of(keys), WitnessFolder(memory / "keys")
     with RootFolder(memory, os.urandom) as folder:
         for path in paths:

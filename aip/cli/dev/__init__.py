@@ -168,7 +168,7 @@ class _OwnPlatform:
 
         if self._ends:
             home = self._session.home
-            active = self.platform.ask("orchestrator", "status")["active_runs"]
+            active = self.platform.get(self.platform.orchestrator.status())["active_runs"]
             specs = [read_spec(home, one) for one in active if one != run]
             has_work = any(not one.serves and not one.submitted_by.startswith("run/") for one in specs)
             if has_work or serving.read(home) is not None or not self._is_alone():

@@ -8,9 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import read_spec
 from aip.actors.records.running import find
 
@@ -145,7 +142,7 @@ class Loop:
 
     def _service_named(self, plan: str) -> str:
         """The run of the service of this name in the home's own project; "" if there is none."""
-        for pool in msgspec.convert(self._platform.ask("orchestrator", "declared"), list[PoolSpec]):
+        for pool in self._platform.get(self._platform.orchestrator.declared()):
             if pool.run and not project_of_pool(pool.pool):
                 kind, config = next(iter(pool.configs.items()))
                 if kind.partition("@")[0] == f"{plan}.{config['agent']}":
@@ -218,7 +215,8 @@ class Loop:
         self._check_platform()
         if not self.run_id:
             return
-        self._platform.ask("orchestrator", "expect")  # An editor may be idle for longer than a platform.
+        # An editor may be idle for longer than a platform.
+        self._platform.get(self._platform.orchestrator.expect())
         json = self._platform.run(self.run_id)
         old, self._view = self._view, read(json)
         if self._is_service and (old is None or old.state == "accepted") and not self._view.terminal:

@@ -33,7 +33,7 @@ from . import text
 from .session import Session
 
 if TYPE_CHECKING:
-    from ...client.interface import RunReader
+    from ...client.interface import TaskReader
 
 COMPLETIONS_MAX = 50
 VALUES_MAX = 1_000  # On a command line; larger inputs come from a file.
@@ -63,12 +63,12 @@ class RunAddress:
     run: str
     task: str | None = None
 
-    def find(self, runs: RunReader) -> str:
+    def find(self, runs: TaskReader) -> str:
         """The run's id. Raises `NotFound`, or `UsageError` if several runs match."""
         return find_run(self.run, runs)
 
 
-def find_run(typed: str, runs: RunReader) -> str:
+def find_run(typed: str, runs: TaskReader) -> str:
     """The id of the run that an id, an abbreviation or `last` stands for."""
     from ...stored_runs.listing import run_list
 
@@ -104,7 +104,7 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
         except (AIPError, OSError):
             return []  # The command itself will report the error.
 
-    def _completions(self, known: RunReader, incomplete: str) -> list[CompletionItem]:
+    def _completions(self, known: TaskReader, incomplete: str) -> list[CompletionItem]:
         run, slash, task = incomplete.partition("/")
         if slash and self.with_task is not False:
             view = known.run(find_run(run, known))

@@ -184,7 +184,10 @@ def shared_options(output: click.ParamType | None = None, output_help: str = "")
 
 
 class Command(click.Command):
-    """A command with examples. `outputs` and `output_endings` are values that its `-o` takes beside the formats."""
+    """A command with examples. `outputs` and `output_endings` are values that its `-o` takes beside the formats.
+
+    A function with a parameter `session: Session` gets the session.
+    """
 
     def __init__(
         self,
@@ -201,7 +204,8 @@ class Command(click.Command):
         self.examples = examples.strip().splitlines()
 
     def invoke(self, ctx: click.Context) -> Any:
-        context, place = ctx.ensure_object(Session).place
+        session = ctx.ensure_object(Session)
+        context, place = session.place
         if place is not None:
             from .platforms import refuse_if_local_only
 
@@ -209,7 +213,9 @@ class Command(click.Command):
         elif lease := os.environ.get("AIP_LEASE"):
             from .in_pod import refuse_in_pod
 
-            refuse_in_pod(ctx.command_path.split()[1:], ctx.ensure_object(Session).home, lease)
+            refuse_in_pod(ctx.command_path.split()[1:], session.home, lease)
+        if self.callback and self.callback.__annotations__.get("session") in (Session, Session.__name__):
+            ctx.params["session"] = session
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -151,7 +151,7 @@ class LocalClient:
         return connect(home, **options)
 
     def stored_runs(self, home: Home) -> TaskReader:
-        from ...client.local import StoredRuns
+        from ...client.local_runs import StoredRuns
 
         return StoredRuns(home)
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ...client import Place, Platform
     from ...client.interface import KillSwitch, PlatformAPI, TaskReader
 
-Json = dict[str, Any]
+Json = Mapping[str, Any]
 
 
 class Format(StrEnum):
@@ -204,6 +204,12 @@ class Session:
             return
         with closing(platform):
             yield platform
+
+    @contextmanager
+    def started_local_platform(self, before_start: Callable[[], object] = lambda: None) -> Iterator[Platform]:
+        """`started_platform`, for the commands of `local_platform`."""
+        with self.started_platform(before_start) as platform:
+            yield cast("Platform", platform)
 
     @contextmanager
     def runs(self) -> Iterator[TaskReader]:

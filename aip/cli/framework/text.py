@@ -20,9 +20,6 @@ import re
 import time
 from typing import Any
 
-from ...formats.amounts import figure as amount
-from ...formats.amounts import unit_name
-
 LINE_CHARS_MAX = 400  # `-o json` has the whole text.
 BLOCK_CHARS_MAX = 4_000
 
@@ -127,20 +124,13 @@ def clock_time(at_s: float) -> str:
     return time.strftime("%H:%M:%S", time.localtime(at_s))
 
 
-__all__ = [
-    "BLOCK_CHARS_MAX",
-    "LINE_CHARS_MAX",
-    "amount",
-    "block",
-    "clock_time",
-    "compact_json",
-    "count",
-    "duration",
-    "exact_json",
-    "line",
-    "moment",
-    "piece",
-    "pretty_json",
-    "size",
-    "unit_name",
-]
+def amount(unit: str, value: int) -> str:
+    from ...formats.amounts import figure  # Not for `aip --help`.
+
+    return figure(unit, value)
+
+
+def unit_name(unit: str) -> str:
+    from ...formats import amounts
+
+    return amounts.unit_name(unit)

@@ -16,7 +16,7 @@ from ...ids import LAST
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import Column, show_rows, show_value
-from ..framework.session import Json, Session, current_session, person
+from ..framework.session import Json, Session, person
 from ..platform import show_nodes
 
 LEVELS = ("throttle", "pause", "quarantine", "drain", "terminate", "revoke", "lockdown")
@@ -54,12 +54,7 @@ def target_of(typed: str | None, everything: bool) -> str:
 
 
 @click.command(
-    "raise",
-    cls=Command,
-    hidden=True,
-    examples="""
-    aip kill raise greeter/ada --level throttle --rate 2
-    """,
+    "raise", cls=Command, hidden=True, examples="aip kill raise greeter/ada --level throttle --rate 2"
 )
 @click.argument("target", metavar="[TARGET]", required=False)
 @click.option("--all", "everything", is_flag=True, help="The whole platform.")
@@ -74,6 +69,7 @@ def target_of(typed: str | None, everything: bool) -> str:
 @click.option("--lift", is_flag=True, help="Revoke the kill order, if one signature is enough.")
 @click.option("--list", "listing", is_flag=True, help="List the kill orders in force.")
 def raise_order(
+    session: Session,
     target: str | None,
     everything: bool,
     level: str,
@@ -84,7 +80,6 @@ def raise_order(
     listing: bool,
 ) -> None:
     """Issue a kill order, as `aip kill TARGET` does."""
-    session = current_session()
     if listing:
         with session.kill_switch() as switch:
             show_rows(session, switch.orders(), ORDER_COLUMNS, nothing="no kill order is in force")
@@ -139,13 +134,12 @@ def _raise(session: Session, target: str, level: str, rate: float, reason: str, 
     aip kill status -o json
     """,
 )
-def status() -> None:
+def status(session: Session) -> None:
     """Show kill orders in force, nodes that do not respond, and effects whose outcome is unknown.
 
     Reads files only, so it works if no process responds. A node is unreachable if its lease has expired; its effects have stopped
     by then. ORDERS is the last order that a node has received.
     """
-    session = current_session()
     with session.kill_switch() as switch:
         found = switch.kill_status()
 
@@ -206,12 +200,11 @@ def _level_of(row: Json) -> str:
 @click.option(
     "--rate", type=click.FloatRange(1, 10_000), default=500.0, help="Effects a second of each (default: 500)."
 )
-def drill(live: bool, rounds: int, workers: int, rate: float) -> None:
+def drill(session: Session, live: bool, rounds: int, workers: int, rate: float) -> None:
     """Measure how fast the kill switch stops test processes. Real work is not affected."""
     from ...governance.kill import DRILL, operations
     from ...governance.kill import drill as drills
 
-    session = current_session()
     if live:
         report = drills.run(
             session.home.state / "kill",

@@ -50,11 +50,10 @@ def reset() -> None:
 @click.option(
     "--key", "key_path", type=FILE, help="The file for the private key (default: beside the public one)."
 )
-def make_key(name: str, key_path: Path | None) -> None:
+def make_key(session: Session, name: str, key_path: Path | None) -> None:
     """Register an operator and create a key pair."""
     from ...governance.kill import reset, settings
 
-    session = current_session()
     private = reset.create_operator(session.home, name, key_path)
     result = {
         "operator": name,
@@ -66,19 +65,13 @@ def make_key(name: str, key_path: Path | None) -> None:
         session.say(text.line(lacking))
 
 
-@reset.command(
-    "operators",
-    examples="""
-    aip kill reset operators
-    """,
-)
-def list_operators() -> None:
+@reset.command("operators", examples="aip kill reset operators")
+def list_operators(session: Session) -> None:
     """List the operators whose signatures count."""
     import base64
 
     from ...governance.kill import reset, settings
 
-    session = current_session()
     keys = reset.operator_keys(session.home)
     rows = [{"operator": name, "public_key": base64.b64encode(key).decode()} for name, key in keys.items()]
     show_rows(session, rows, OPERATOR_COLUMNS, nothing="no operator is registered")
@@ -114,6 +107,7 @@ def list_operators() -> None:
     "--key", "key_path", type=FILE, help="The private key (default: the one in AIP_HOME/operators)."
 )
 def make(
+    session: Session,
     target: str | None,
     everything: bool,
     level: str | None,
@@ -131,7 +125,6 @@ def make(
     from ...governance.kill import reset
     from ...governance.kill.reset import Reset, SignedReset
 
-    session = current_session()
     full_target = target_of(target, everything)
     with session.kill_switch() as switch:
         made = switch.reset_of(full_target, reason, life_s, level, rate or 0)
@@ -157,39 +150,27 @@ def make(
 @click.option(
     "--key", "key_path", type=FILE, help="The private key (default: the one in AIP_HOME/operators)."
 )
-def sign(file: Path, name: str | None, key_path: Path | None) -> None:
+def sign(session: Session, file: Path, name: str | None, key_path: Path | None) -> None:
     """Add your signature to a reset, and show it. Check it with `show` first."""
     from ...governance.kill import reset
 
-    session = current_session()
     who = name or operator()
     signed = _read(file).signed(who, reset.operator_private_key(session.home, who, key_path))
     file.write_bytes(signed.encode())
     _show(session, signed, file)
 
 
-@reset.command(
-    "show",
-    examples="""
-    aip kill reset show reset.json
-    """,
-)
+@reset.command("show", examples="aip kill reset show reset.json")
 @click.argument("file", type=FILE)
 def show(file: Path) -> None:
     """Show a reset and its signatures."""
     _show(current_session(), _read(file), file)
 
 
-@reset.command(
-    "submit",
-    examples="""
-    aip kill reset submit reset.json
-    """,
-)
+@reset.command("submit", examples="aip kill reset submit reset.json")
 @click.argument("file", type=FILE)
-def submit(file: Path) -> None:
+def submit(session: Session, file: Path) -> None:
     """Apply a reset. A reset works once, and is refused if it is incomplete, expired or changed."""
-    session = current_session()
     with session.kill_switch() as switch:
         order = switch.submit_reset(_read(file))
     left = f"lowered to {order['remains']}" if order["remains"] else "the kill order is revoked"

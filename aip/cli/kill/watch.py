@@ -13,7 +13,7 @@ import click
 from ..framework import text
 from ..framework.command import Command
 from ..framework.server import LOOPBACK, http_server, listen, url_of
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 
 if TYPE_CHECKING:
     from ...governance.notify.events import FenceEvents
@@ -49,7 +49,7 @@ SHUTDOWN_S = 1  # Streams do not end by themselves.
     show_default=True,
     help="With --serve: the name of the secret that requests send as bearer token.",
 )
-def watch(after: int | None, serve: bool, host: str, port: int, secret_name: str) -> None:
+def watch(session: Session, after: int | None, serve: bool, host: str, port: int, secret_name: str) -> None:
     """Print each kill order that is issued, lowered or revoked, until Ctrl-C.
 
     With --serve, clients that reconnect continue after their last event (Last-Event-ID). The token is sent unencrypted: on other
@@ -60,7 +60,6 @@ def watch(after: int | None, serve: bool, host: str, port: int, secret_name: str
     from ...governance.kill import operations
     from ...governance.notify.events import EventStream, FenceEvents
 
-    session = current_session()
     watching = FenceEvents(operations.fence_of(session.home))
     with contextlib.suppress(KeyboardInterrupt):
         if not serve:

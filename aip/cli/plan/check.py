@@ -128,7 +128,7 @@ def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[st
 )
 @click.argument("path", metavar="PLAN", type=PLAN)
 @click.option("--no-code", is_flag=True, help="Check only the file, not the capabilities of its agents.")
-def check(path: Path, no_code: bool) -> None:
+def check(session: Session, path: Path, no_code: bool) -> None:
     """Check a plan and every call in it, and show its models with their prices.
 
     Warnings, such as a task that may receive null or a model's key that is not set, do not change the exit code.
@@ -137,7 +137,6 @@ def check(path: Path, no_code: bool) -> None:
     from ...orchestration.parse import render
     from ...orchestration.parse.check import cautions, unknown_connectors, unused_keys
 
-    session = current_session()
     plan = parse_file(path) if no_code else check_file(path, session.client)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
     models: dict[str, Any] = {}
@@ -193,7 +192,7 @@ def schema() -> None:
 @click.option(
     "--format", "form", type=click.Choice(["tree", "mermaid", "dot"]), default="tree", help="The same as -o."
 )
-def graph(path: Path, form: str) -> None:
+def graph(session: Session, path: Path, form: str) -> None:
     """Draw the dependencies of a plan's tasks, with the critical path."""
     from ...orchestration import graph as graphs
 
@@ -204,7 +203,6 @@ def graph(path: Path, form: str) -> None:
         "dot": graphs.as_dot,
     }
     draw = drawings[chosen_output(click.get_current_context()) or form]
-    session = current_session()
     plan = parse_file(path)
     longest, _ = graphs.critical_path(plan)
     result = {

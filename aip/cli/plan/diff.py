@@ -15,11 +15,11 @@ from ..framework.arguments import YAML_ENDINGS, find_run
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import show_value
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 from .check import parse_file
 
 if TYPE_CHECKING:
-    from ...client.interface import RunReader
+    from ...client.interface import TaskReader
     from ...orchestration.plan import Plan
     from ...orchestration.planner import Difference
 
@@ -46,7 +46,7 @@ class Side:
 )
 @click.argument("first", metavar="A")
 @click.argument("second", metavar="B")
-def diff(first: str, second: str) -> None:
+def diff(session: Session, first: str, second: str) -> None:
     """Compare two plans: files, or the plans of runs.
 
     If A is a run, the tasks of B that would run again with its results are listed too. Exit code 0 if the plans are equivalent,
@@ -55,7 +55,6 @@ def diff(first: str, second: str) -> None:
     from ...orchestration.planner import difference, runs_again
     from ...orchestration.planner.difference import as_json
 
-    session = current_session()
     left, right = read_side(session, first), read_side(session, second)
     found = difference(left.plan, right.plan)
     again = runs_again(left.plan, right.plan, left.finished) if left.run else None
@@ -85,7 +84,7 @@ def read_side(session: Session, typed: str) -> Side:
     return Side(plan_of_run(known, run), run, finished)
 
 
-def plan_of_run(known: RunReader, run: str) -> Plan:
+def plan_of_run(known: TaskReader, run: str) -> Plan:
     """The plan in a run's journal; of a service, the one after its last update."""
     from ...orchestration.parse import parse
 

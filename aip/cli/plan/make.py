@@ -18,7 +18,7 @@ from ..framework import text
 from ..framework.arguments import KEY_VALUE, YAML_ENDINGS, collect_inputs, parse_value, schema_types
 from ..framework.command import Command, chosen_output
 from ..framework.output import show_value
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 
 if TYPE_CHECKING:
     from ...orchestration.planner import Capabilities, MadePlan, Method
@@ -79,6 +79,7 @@ MODEL_TOKENS_MAX = 8_000
 @click.option("--api-key", metavar="secret:NAME", default="", help="The name of the secret with the API key.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
 def make(
+    session: Session,
     goal: str,
     inputs: tuple[tuple[str, str], ...],
     sources: tuple[str, ...],
@@ -98,7 +99,6 @@ def make(
     from ...orchestration.planner import capabilities_of, capabilities_of_registry
     from ...orchestration.planner import make as make_plan
 
-    session = current_session()
     typed = collect_inputs(inputs)
     if origin and sources:
         raise UsageError("--agents and --from registry exclude each other", hint="keep one of them")

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
 
 import click
 
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import Column, show_rows, show_value
-from ..framework.session import current_session, person
+from ..framework.session import Session, person
 from .check import PLAN, check_file
-
-if TYPE_CHECKING:
-    from ...client import Platform
 
 COLUMNS = (
     Column("PLAN", lambda row: row["plan"]),
@@ -35,15 +31,14 @@ COLUMNS = (
     """,
 )
 @click.argument("path", metavar="PLAN", type=PLAN)
-def publish(path: Path) -> None:
+def publish(session: Session, path: Path) -> None:
     """Offer a plan to MCP clients as a tool, and to programs as an agent. Each call is a run.
 
     The plan's inputs are the arguments, its outputs the answer, and metadata.description says what it is for. The plan is checked
     and its code packed now: publish it again after a change. Relative paths among the arguments begin in the current folder.
     """
-    session = current_session()
-    with session.started_platform(lambda: check_file(path, session.client)) as platform:
-        made = cast("Platform", platform).publish_plan(path.absolute(), by=person())
+    with session.started_local_platform(lambda: check_file(path, session.client)) as platform:
+        made = platform.publish_plan(path.absolute(), by=person())
     show_value(
         session,
         made,
@@ -61,9 +56,8 @@ def publish(path: Path) -> None:
     aip plan published -o json
     """,
 )
-def published() -> None:
+def published(session: Session) -> None:
     """List the published plans."""
-    session = current_session()
     with session.local_platform() as platform:
         rows = platform.published_plans()
     show_rows(session, rows, COLUMNS, nothing="no published plans; publish one: aip plan publish plan.yaml")
@@ -78,9 +72,8 @@ def published() -> None:
     """,
 )
 @click.argument("name")
-def unpublish(name: str) -> None:
+def unpublish(session: Session, name: str) -> None:
     """Withdraw a published plan. Its runs continue."""
-    session = current_session()
     with session.local_platform() as platform:
         gone = platform.unpublish_plan(name)
     show_value(session, gone, lambda: session.say(f"{name} is no longer published"))

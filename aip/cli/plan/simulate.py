@@ -14,7 +14,7 @@ from ..framework import text
 from ..framework.arguments import KEY_VALUE, collect_inputs, parse_value
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 from .check import parse_file
 from .diff import plan_of_run
 
@@ -65,7 +65,13 @@ RANKS = ("hops", MEASURED)
     help="Start tasks on the longest path first, measured by durations in earlier runs or by the number of tasks.",
 )
 def simulate(
-    path: Path, inputs: tuple[tuple[str, str], ...], runs: int, seed: int, workers: int | None, rank_by: str
+    session: Session,
+    path: Path,
+    inputs: tuple[tuple[str, str], ...],
+    runs: int,
+    seed: int,
+    workers: int | None,
+    rank_by: str,
 ) -> None:
     """Forecast how long a plan takes and what it costs.
 
@@ -75,7 +81,6 @@ def simulate(
     from ...orchestration.planner import weights
     from ...orchestration.planner.simulate import forecast
 
-    session = current_session()
     plan = parse_file(path)
     texts = {name for name, spec in plan.inputs.items() if spec.schema.get("type") == "string"}
     given = {

@@ -147,9 +147,8 @@ def _load_engine(bundle: Bundle, *, tests: bool) -> LocalEngine:
 )
 @click.argument("path", metavar="[DIR]", type=PATH, required=False)
 @CONFIG
-def test(path: Path | None, config: Path | None) -> None:
+def test(session: Session, path: Path | None, config: Path | None) -> None:
     """Run the tests of a policy. Exit code 3 if one fails."""
-    session = current_session()
     engine, results = run_tests_of(read_bundle(path, config))
     rows = [
         {"name": test.name, "file": test.file, "passed": test.passed, "problem": test.problem}
@@ -178,7 +177,7 @@ def test(path: Path | None, config: Path | None) -> None:
 @click.option(
     "--trust", type=PATH, help="The public key that must have signed it; the file's name is the key's id."
 )
-def check(path: Path | None, config: Path | None, trust: Path | None) -> None:
+def check(session: Session, path: Path | None, config: Path | None, trust: Path | None) -> None:
     """Check a policy as a platform does before it uses one.
 
     Checks the layout, limits, signature, syntax, functions and tests, and that the fast engine decides like the reference engine.
@@ -186,7 +185,6 @@ def check(path: Path | None, config: Path | None, trust: Path | None) -> None:
     """
     from ...governance.policy.load_gate import prepare
 
-    session = current_session()
     bundle = read_bundle(path, config)
     signed_by = _verify_signature(bundle, trust) if trust else ""
     with rejections_shown(session):
@@ -249,12 +247,16 @@ def _verify_signature(bundle: Bundle, key: Path) -> str:
 @CONFIG
 @click.option("--exit-code", "by_code", is_flag=True, help="Exit with code 4 if the decision is deny.")
 def explain(
-    path: str | None, from_audit: str | None, asked: Path | None, config: Path | None, by_code: bool
+    session: Session,
+    path: str | None,
+    from_audit: str | None,
+    asked: Path | None,
+    config: Path | None,
+    by_code: bool,
 ) -> None:
     """Decide about one input, and show the rules that decided it."""
     from ...governance.policy.input import plain, read_input
 
-    session = current_session()
     if (path is None) == (from_audit is None):
         raise UsageError("one input is required", hint="give a file, - for stdin, or --from-audit ID")
     document = _recorded_input(session, from_audit) if from_audit else _read_input(str(path))

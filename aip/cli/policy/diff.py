@@ -21,7 +21,7 @@ from ..framework import text
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import show_value
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 from .check import INPUT_BYTES_MAX, PATH, load
 
 INPUTS_MAX = 100_000  # An engine takes minutes for them.
@@ -54,6 +54,7 @@ SHOWN_MAX = 10  # `-o json` has all that are kept.
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same inputs.")
 def diff(
+    session: Session,
     old: Path,
     new: Path,
     old_config: Path | None,
@@ -69,7 +70,6 @@ def diff(
     from ...governance.policy.input_generator import generate
     from ...governance.policy.rollout import read
 
-    session = current_session()
     before, after = load(read(old, old_config)), load(read(new, new_config))
     if given is not None:
         inputs: Iterable[Any] = documents(given)

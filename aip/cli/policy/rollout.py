@@ -11,7 +11,7 @@ from ...errors import NotFound, UsageError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
-from ..framework.session import Session, current_session
+from ..framework.session import Session
 from .check import CONFIG, PATH, describe, read_bundle, rejections_shown
 
 if TYPE_CHECKING:
@@ -29,11 +29,10 @@ if TYPE_CHECKING:
 @click.argument("path", metavar="[DIR]", type=PATH, required=False)
 @CONFIG
 @click.option("--out", type=PATH, required=True, help="The archive to write.")
-def build(path: Path | None, config: Path | None, out: Path) -> None:
+def build(session: Session, path: Path | None, config: Path | None, out: Path) -> None:
     """Pack a policy into one archive. The same files always give the same archive."""
     from ...governance.policy.bundle import pack
 
-    session = current_session()
     bundle = read_bundle(path, config)
     out.write_bytes(pack(bundle))
     line = f"{out}: {text.count(len(bundle.files), 'file')}, {bundle.digest}"
@@ -42,7 +41,7 @@ def build(path: Path | None, config: Path | None, out: Path) -> None:
 
 @click.command("key", cls=Command, examples="aip policy key ops.pem")
 @click.argument("path", metavar="FILE", type=PATH)
-def key(path: Path) -> None:
+def key(session: Session, path: Path) -> None:
     """Create a key that signs policies (Ed25519), and write the public key beside it.
 
     Copy the public key into policy/trust/ of the data directory. From then on the platform accepts only policies that are signed
@@ -50,7 +49,6 @@ def key(path: Path) -> None:
     """
     from ...crypto.key_pair import create, name_of
 
-    session = current_session()
     public = create(path)
     line = f"{path} is the private key, {public} the public key; its id is {name_of(path)}"
     result = {"key": str(path), "public": str(public), "id": name_of(path)}
@@ -73,13 +71,12 @@ def key(path: Path) -> None:
     "--key-id", "name", default="", help="The key's id (default: the file's name without its endings)."
 )
 @click.option("--out", type=PATH, required=True, help="The signed archive to write.")
-def sign(path: Path, signer: Path, name: str, out: Path) -> None:
+def sign(session: Session, path: Path, signer: Path, name: str, out: Path) -> None:
     """Pack and sign a policy. The signature covers every file."""
     from ...crypto.key_pair import name_of
     from ...governance.policy import bundle as bundles
     from ...governance.policy.signature import sign as sign_files
 
-    session = current_session()
     name = name or name_of(signer)
     signed = bundles.from_files(sign_files(bundles.read(path).files, _read_private_key(signer), name))
     out.write_bytes(bundles.pack(signed))
@@ -117,11 +114,10 @@ def _read_private_key(path: Path) -> PrivateKey:
 )
 @click.argument("path", metavar="[DIR]", type=PATH, required=False)
 @CONFIG
-def reload(path: Path | None, config: Path | None) -> None:
+def reload(session: Session, path: Path | None, config: Path | None) -> None:
     """Bring a policy into force. If it is invalid, the current one stays."""
     from ...governance.policy import rollout
 
-    session = current_session()
     with rejections_shown(session):
         version, ready = rollout.activate(session.home, path or rollout.shipped(), config)
     result = {
@@ -137,11 +133,10 @@ def reload(path: Path | None, config: Path | None) -> None:
 
 
 @click.command("rollback", cls=Command, examples="aip policy rollback")
-def rollback() -> None:
+def rollback(session: Session) -> None:
     """Bring the previous policy back into force; repeat it for the one before."""
     from ...governance.policy import rollout
 
-    session = current_session()
     version = rollout.roll_back(session.home)
     result = {"revision": version.revision, "digest": version.digest}
     show_value(session, result, lambda: session.say(text.line(f"{version.revision} is in force again")))
@@ -157,12 +152,11 @@ def rollback() -> None:
     """,
 )
 @click.option("--schema", is_flag=True, help="Print the JSON Schema of a policy's input instead.")
-def show(schema: bool) -> None:
+def show(session: Session, schema: bool) -> None:
     """Show the policy in force, and those that a rollback can restore."""
     from ...governance.policy import opa_client, rollout
     from ...governance.policy.input import SCHEMA
 
-    session = current_session()
     if schema:
         session.write(text.pretty_json(SCHEMA))
         return

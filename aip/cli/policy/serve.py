@@ -14,7 +14,7 @@ import click
 from ..framework import text
 from ..framework.command import Command
 from ..framework.server import LOOPBACK, http_server, listen, url_of
-from ..framework.session import current_session
+from ..framework.session import Session
 
 if TYPE_CHECKING:
     import socket
@@ -56,7 +56,7 @@ SHUTDOWN_S = 10  # The limit of one request.
 @click.option(
     "--log-decisions", is_flag=True, help="Print each decision with its input, as JSON on one line."
 )
-def serve(host: str, port: int, secret_name: str, log_decisions: bool) -> None:
+def serve(session: Session, host: str, port: int, secret_name: str, log_decisions: bool) -> None:
     """Serve OPA's REST API with the policy in force, until Ctrl-C.
 
     A newer policy is served as soon as it is in force. The token is sent unencrypted: on other interfaces than loopback put a TLS
@@ -68,7 +68,6 @@ def serve(host: str, port: int, secret_name: str, log_decisions: bool) -> None:
     from ...protocols.opa import app
     from ...protocols.opa.server import PolicyFollower
 
-    session = current_session()
     token = secret.resolve(secret.PREFIX + secret_name, session.home)
     found = PolicyFollower(session.home, {"id": "aip"})
 

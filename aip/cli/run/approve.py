@@ -13,7 +13,7 @@ from ..framework import text
 from ..framework.arguments import RUN_OR_TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import show_rows, show_value
-from ..framework.session import Format, Json, Session, current_session, person
+from ..framework.session import Format, Json, Session, person
 from .view import check_task
 
 if TYPE_CHECKING:
@@ -44,7 +44,9 @@ if TYPE_CHECKING:
     help="A comment, for the record. With --deny, the agent reads it.",
 )
 @click.option("--all", "of_all", is_flag=True, help="Also list other people's pending approvals.")
-def approve(address: RunAddress | None, deny: bool, answer: str | None, comment: str, of_all: bool) -> None:
+def approve(
+    session: Session, address: RunAddress | None, deny: bool, answer: str | None, comment: str, of_all: bool
+) -> None:
     """List your pending approvals, or approve or deny one.
 
     ID is from the list. The id of a run, a service or a message is enough if it awaits only one approval. The question of
@@ -54,7 +56,6 @@ def approve(address: RunAddress | None, deny: bool, answer: str | None, comment:
         raise UsageError("a decision needs an ID", hint="`aip approve` lists your pending approvals")
     if address is not None and of_all:
         raise UsageError("--all only applies to the list", hint="decide each approval by its ID")
-    session = current_session()
     with session.platform() as platform:
         if address is None:
             _list(session, platform.approvals(all=of_all))
@@ -116,9 +117,9 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
     """The approval or question that was named, or the only one of the run or message. Several are listed, with a `UsageError`."""
     if is_of_message(address.run):
         id = f"{address.run}/{address.task}" if address.task else address.run
-        for row in platform.approvals(all=True):
-            if id in (row["id"], row["message"]):
-                return row
+        for held in platform.approvals(all=True):
+            if id in (held["id"], held["message"]):
+                return held
         raise not_waiting(id)
     run = address.find(platform)
     view = platform.run(run)

@@ -25,10 +25,10 @@ from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import Column, Row, show_rows, show_value
-from ..framework.session import Json, Session, current_session
+from ..framework.session import Json, Session
 
 if TYPE_CHECKING:
-    from ...client.interface import RunReader
+    from ...client.interface import TaskReader
 
 DIFFERENCES_MAX = 20  # Of one value.
 DEPTH_MAX = 64  # The limit of a payload (`Limits.payload_depth_max`).
@@ -276,12 +276,11 @@ def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -
 )
 @click.argument("a", metavar="RUN_A", type=RUN)
 @click.argument("b", metavar="RUN_B", type=RUN)
-def diff(a: RunAddress, b: RunAddress) -> None:
+def diff(session: Session, a: RunAddress, b: RunAddress) -> None:
     """Compare two runs: their plans, inputs, and the outcome of each task.
 
     Exit code 0 if the outcomes are the same, else 1. Attempts, durations and spending are shown but do not count.
     """
-    session = current_session()
     with session.runs() as known:
         found = compare(_read(known, a), _read(known, b), opener(session.home))
     show_value(session, found, lambda: show(session, found))
@@ -289,7 +288,7 @@ def diff(a: RunAddress, b: RunAddress) -> None:
         click.get_current_context().exit(ExitCode.FAILED)
 
 
-def _read(known: RunReader, address: RunAddress) -> RunRecord:
+def _read(known: TaskReader, address: RunAddress) -> RunRecord:
     run_id = address.find(known)
     return fold(run_id, known.events(run_id))
 

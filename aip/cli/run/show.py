@@ -13,7 +13,7 @@ from ..framework import text
 from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
 from ..framework.output import Column, Row, show_rows, show_value
-from ..framework.session import Format, Session, current_session
+from ..framework.session import Format, Session
 from .view import check_task, log_line
 
 VALUE_CHARS_MAX = 4_000  # Of an input or output on a terminal; `-o json` has more.
@@ -72,12 +72,11 @@ RUN_COLUMNS = (
 @click.option(
     "-n", "--limit", type=click.IntRange(1, 10_000), default=20, show_default=True, help="How many to list."
 )
-def list_runs(states: tuple[str, ...], search: str, by: str, limit: int) -> None:
+def list_runs(session: Session, states: tuple[str, ...], search: str, by: str, limit: int) -> None:
     """List runs, newest first."""
     from ...stored_runs.index import RunFilter
     from ...stored_runs.listing import run_list
 
-    session = current_session()
     wanted = RunFilter(frozenset(states), search, by)
     with session.runs() as known:
         runs, total = run_list(known).page(wanted, limit)
@@ -96,12 +95,11 @@ def list_runs(states: tuple[str, ...], search: str, by: str, limit: int) -> None
     """,
 )
 @click.argument("address", metavar="RUN[/TASK]", type=RUN_OR_TASK)
-def show(address: RunAddress) -> None:
+def show(session: Session, address: RunAddress) -> None:
     """Show a run: its tasks, its spending, and the errors of failed tasks; or one task with its input and output.
 
     For a for_each task, the first failed item is shown.
     """
-    session = current_session()
     with session.runs() as known:
         json = known.run(address.find(known))
         if address.task is not None:
@@ -150,9 +148,8 @@ def task_lines(task: Mapping[str, Any]) -> Iterator[str]:
 @click.argument("address", metavar="RUN", type=RUN)
 @click.option("-f", "--follow", is_flag=True, help="Continue until the run ends.")
 @click.option("--after", type=click.IntRange(0), default=0, help="Skip this many events at the beginning.")
-def events(address: RunAddress, follow: bool, after: int) -> None:
+def events(session: Session, address: RunAddress, follow: bool, after: int) -> None:
     """Print the journal of a run, one event a line."""
-    session = current_session()
     with session.runs() as known:
         found = known.events(address.find(known), after, follow=follow)
         if session.format is Format.JSON and not follow:
@@ -183,9 +180,8 @@ def event_line(event: Mapping[str, Any]) -> str:
 )
 @click.argument("address", metavar="RUN[/TASK]", type=RUN_OR_TASK)
 @click.option("-f", "--follow", is_flag=True, help="Continue until the run ends.")
-def logs(address: RunAddress, follow: bool) -> None:
+def logs(session: Session, address: RunAddress, follow: bool) -> None:
     """Print the logs of a run's agents."""
-    session = current_session()
     with session.runs() as known:
         run_id = address.find(known)
         if address.task is not None:
@@ -219,12 +215,11 @@ FILE_COLUMNS = (
     type=click.Path(file_okay=False, path_type=Path),
     help="Write the files into this folder.",
 )
-def files(address: RunAddress, folder: Path | None) -> None:
+def files(session: Session, address: RunAddress, folder: Path | None) -> None:
     """List the files that a run's tasks returned, or write them into a folder.
 
     These are the results of tasks with `output: {files: FIELD}` in the plan.
     """
-    session = current_session()
     with session.runs() as known:
         found = known.files(address.find(known))
     if folder is not None:

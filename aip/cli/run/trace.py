@@ -13,7 +13,7 @@ from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command, chosen_output
 from ..framework.output import show_value
-from ..framework.session import Json, Session, current_session
+from ..framework.session import Json, Session
 
 if TYPE_CHECKING:
     from ...telemetry.otel import Span
@@ -41,14 +41,13 @@ NO_MESSAGES = "single messages are missing: the audit log has no `messages` entr
 @click.option(
     "--content", is_flag=True, help="Put prompts, answers, and tools' arguments and results into the spans."
 )
-def trace(address: RunAddress, send: bool, content: bool) -> None:
+def trace(session: Session, address: RunAddress, send: bool, content: bool) -> None:
     """Show a run as a tree of causes: tasks, attempts, messages, effects, refusals and spending.
 
     The tree is made from the run's journal and the audit log. Spans follow OpenTelemetry's conventions for generative AI. Their
     ids are derived from the run's id, so exporting them twice creates no duplicates. Steps of durable work come from its
     transcripts.
     """
-    session = current_session()
     is_otlp = chosen_output(click.get_current_context()) == OTLP
     if content and not (send or is_otlp):
         raise UsageError(

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from ...formats.text_file import nearest
 from ...ids import COUNCIL
 from ...runtime.backoff import Backoff
-from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
 from ..expression import Template
 from ..plan import (
     CREDITS,
@@ -259,6 +258,8 @@ def _may(found: Section) -> tuple[str, ...]:
     """The capabilities that the work is limited to. An empty list is refused, since it could be read as "no limit"."""
     if "may" not in found:
         return ()
+    from ...runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX  # Few plans need it.
+
     reader, node, what = found.reader, found["may"], found.path("may")
     names = found.texts("may")
     for name, item in names:

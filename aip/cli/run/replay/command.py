@@ -15,7 +15,7 @@ from ...framework.arguments import RUN_OR_TASK, RunAddress
 from ...framework.command import Command
 from ...framework.exit_code import ExitCode
 from ...framework.output import show_value
-from ...framework.session import Format, Session, current_session
+from ...framework.session import Format, Session
 from ..diff import DIFFERENCES_MAX, difference_lines, differences, digest
 from ..view import check_task
 
@@ -38,14 +38,13 @@ if TYPE_CHECKING:
     "--pdb", "debug", is_flag=True, help="Start the debugger: at the exception, or at the first line."
 )
 @click.option("--attempt", "number", type=click.IntRange(1), help="Which attempt (default: the last).")
-def replay(address: RunAddress, debug: bool, number: int | None) -> None:
+def replay(session: Session, address: RunAddress, debug: bool, number: int | None) -> None:
     """Replay a run from its journal, or one attempt of a task in this process.
 
     For a run: print every event with its changes, and verify the stored state (exit code 8 if it differs). For a task: call
     its agent again with the original code and arguments (exit code 1 if the outcome differs). No `ctx.effect` is performed,
     but anything that an agent does without one is done again.
     """
-    session = current_session()
     with session.runs() as known:
         run_id = address.find(known)
         if address.task is None:

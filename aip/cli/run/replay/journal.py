@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from aip.actors.clients.shard import ShardClient
 from aip.actors.records.run_spec import RunSpec, folder, read_spec
 
 from ....at_rest import read_file
@@ -40,7 +41,6 @@ from ..diff import DIFFERENCES_MAX, difference_lines, differences
 
 # Keys of the view that describe the run's process, and are not in the journal.
 NOT_IN_JOURNAL = frozenset({"version", "fsyncs", "plan_file", "stale_reports"})
-SHARD = "checkpoint-0"
 ARTIFACTS_MAX = 256  # Kept in memory.
 
 
@@ -76,7 +76,7 @@ class StoredRun:
 def recorded_effects(home: Home) -> CheckpointTable:
     """The state of the checkpoint shard, from its journal."""
     state = ShardState()
-    state_journal.replay(open_copy(home.state / SHARD, FORM), state)
+    state_journal.replay(open_copy(home.state / ShardClient.process, FORM), state)
     return state.table
 
 

@@ -1,0 +1,137 @@
+"""A program's calls and messages. They come from a cell of its own, as `client/…`, and pass the same guard as an agent's."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from aip.actors.clients.client_cell import ClientCell, Rights
+from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.records.platform import PlatformRecord
+from aip.actors.records.running import sockets_of
+
+from ..errors import AIPError
+from ..governance.kill import Fence
+from ..ids import is_channel, project_of
+from ..runtime.credential import OWNER_ROLE, Claims
+from ..settings import Home
+from .interface import Json, Sent
+from .local import Platform, whoami
+
+if TYPE_CHECKING:
+    from ..runtime.new_message import NewMessage
+    from .chat import ChatAPI
+
+
+async def join_cell(home: Home, record: PlatformRecord, prefix: str = "client") -> ClientCell:
+    """A new cell for this process, which has joined the platform."""
+    name = f"{prefix}-{os.getpid()}-{random.getrandbits(24):06x}"
+    fence = Fence(home.state / "kill")
+    cell = ClientCell(sockets_of(record), name, fence, record.in_force, credentials_of(home))
+    await cell.join()
+    return cell
+
+
+class Caller:
+    """Its cell joins the platform with the first message."""
+
+    def __init__(self, platform: Platform) -> None:
+        self._platform = platform
+        self._cell: ClientCell | None = None
+        self._joining = asyncio.Lock()
+
+    async def _joined(self) -> ClientCell:
+        async with self._joining:
+            if self._cell is None:
+                self._cell = await join_cell(self._platform.home, self._platform.record)
+            return self._cell
+
+    async def leave(self) -> None:
+        if self._cell is not None:
+            await self._cell.leave()
+
+    def deployed(self, target: str) -> str:
+        """The address of `module:Class[/key]` of the current folder, which this deploys. Other targets stay as they are."""
+        return self._platform.deploy(Path.cwd(), target) if ":" in target.partition("/")[0] else target
+
+    def call(
+        self,
+        target: str,
+        capability: str,
+        arguments: Json,
+        timeout_s: float,
+        key: str,
+        answers: Mapping[str, Any],
+    ) -> Any:
+        address = self._platform._full(target)
+
+        async def call() -> Any:
+            cell, fields = await self._joined(), _as_owner(address)
+            return await cell.call(
+                address, capability, arguments, timeout_s, idempotency_key=key, answers=answers, **fields
+            )
+
+        return self._platform.get(call())
+
+    def stream(
+        self,
+        target: str,
+        capability: str,
+        arguments: Json,
+        timeout_s: float,
+        key: str,
+        answers: Mapping[str, Any],
+    ) -> Iterator[Any]:
+        address = self._platform._full(target)
+        cell, fields = self._platform.get(self._joined()), _as_owner(address)
+        return self._platform._each(
+            cell.stream(
+                address, capability, arguments, timeout_s, idempotency_key=key, answers=answers, **fields
+            )
+        )
+
+    def chat(self) -> ChatAPI:
+        from .chat_client import LocalChat
+
+        platform = self._platform
+        return LocalChat(platform.get(self._joined()), whoami(), platform.get, platform._each)
+
+    def send(self, messages: Sequence[Sent]) -> list[str | AIPError]:
+        found = {target: self._addressed(target) for target in dict.fromkeys(one.target for one in messages)}
+        by = whoami()
+
+        def made(cell: ClientCell, one: Sent) -> NewMessage | AIPError:
+            if isinstance(known := found[one.target], AIPError):
+                return known
+            address, rights = known
+            try:
+                return cell.new_message(
+                    address, one.message, one.capability, by=by, key=one.idempotency_key, **rights
+                )
+            except AIPError as error:
+                return error
+
+        async def send() -> list[str | AIPError]:
+            cell = await self._joined()
+            return await cell.broker.submit_all(made(cell, one) for one in messages)
+
+        return self._platform.get(send())
+
+    def _addressed(self, target: str) -> tuple[str, Rights] | AIPError:
+        """The address of a target and the rights of messages to it, or the error that refuses them."""
+        try:
+            found = self.deployed(target)
+            address = found if is_channel(found) else self._platform._full(found)
+            return address, _as_owner(address)
+        except AIPError as error:
+            return error
+
+
+def _as_owner(address: str) -> Rights:
+    """The owner of the home acts as an owner of each of its projects. In the home's own one no claims are needed."""
+    tenant = project_of(address)
+    return {"person": Claims(whoami(), (OWNER_ROLE,), project=tenant) if tenant else None, "tenant": tenant}

@@ -1,0 +1,280 @@
+"""The runs of this machine's home. Those that have a process are asked; the others are read from their files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+
+from aip.actors.ipc.request import TIMEOUT_S
+from aip.actors.records.running import find
+
+from ..errors import PlatformUnavailable, UsageError
+from ..orchestration.run_lifecycle import ENDED
+from ..settings import Home
+from ..stored_runs import (
+    has_begun,
+    last_view,
+    last_view_changed,
+    log_lines,
+    stored_events,
+    stored_files,
+    stored_logs,
+    stored_run,
+)
+from .interface import TaskReader
+
+if TYPE_CHECKING:
+    from aip.actors.clients.run import RunClient
+
+    from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
+    from ..results.transcripts import TranscriptPage, TranscriptView
+    from ..runtime.transcript_reader import TranscriptReader
+    from ..stored_runs.index import RunIndex
+    from ..stored_runs.listing import RunList
+    from .local import Platform
+
+LONG_POLL_S = 10.0
+FOLLOW_EVERY_S = 0.2
+STARTING_POLL_S = 0.02  # Until a run's process has a socket. Each poll looks for two files.
+VIEWS_PAUSE_S = 0.05
+CHANGES_PAUSE_S = 0.25  # A person reads no faster.
+LEAVE_S = 1.0  # A reader of `views` who has left is noticed after it.
+# These wait for a person or for calls; after a while such a run has no process.
+WAITING = frozenset({"held", "paused", "serving"})
+
+
+class StoredRuns(TaskReader):
+    """The runs of a home, read from their files. Nothing is followed: without a platform no run goes on."""
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+
+    def runs(self) -> list[RunRow]:
+        from ..stored_runs.index import RunIndex
+
+        return RunIndex(self._home).rows()
+
+    @property
+    def _run_list(self) -> RunList:
+        from ..stored_runs.index import RunIndex
+        from ..stored_runs.listing import RunList
+
+        return RunList(self.runs, self._home, RunIndex(self._home).rows_of)
+
+    def run(self, run_id: str) -> RunView:
+        return stored_run(self._home, run_id)
+
+    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
+        return stored_events(self._home, run_id, after)
+
+    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
+        return stored_logs(self._home, run_id, task)
+
+    def files(self, run_id: str) -> dict[str, str]:
+        return stored_files(self._home, run_id)
+
+    def task(self, run_id: str, task: str, unit: int | None = None) -> TaskDetail:
+        from .stored_task import stored_task
+
+        return stored_task(self._home, run_id, task, unit)
+
+    def transcripts(
+        self, *, run: str = "", task: str = "", agent: str = "", limit: int = 50, before: str = ""
+    ) -> TranscriptPage:
+        return self._transcripts().transcripts(run=run, task=task, agent=agent, limit=limit, before=before)
+
+    def transcript(self, id: str, *, whole: bool = False) -> TranscriptView:
+        return self._transcripts().transcript(id, whole=whole)
+
+    def _transcripts(self) -> TranscriptReader:
+        from ..runtime.transcript_reader import TranscriptReader
+
+        return TranscriptReader(self._home.state)
+
+
+class _Details(TypedDict, total=False):
+    """The arguments of `RunClient.act` that only some verbs have."""
+
+    reason: str
+    budget: Mapping[str, int]
+    task: str
+    all: bool
+    approve: bool
+    comment: str
+    answer: Any
+    role: str
+
+
+class LiveRuns(StoredRuns):
+    """The runs of a running platform."""
+
+    def __init__(self, platform: Platform) -> None:
+        super().__init__(platform.home)
+        self._platform = platform
+        self._get = platform.get
+        self._orchestrator = platform.orchestrator
+
+    def run(self, run_id: str) -> RunView:
+        view = self._live(run_id, -1, 0.0) or stored_run(self._home, run_id)
+        if view["state"] in ENDED:
+            return view
+        from aip.actors.records.run_spec import ownership
+
+        # Few runs wait for, or pay on, nodes of a kind.
+        kinds = ownership(self._home, run_id).demand.kinds
+        slots = self._get(self._orchestrator.slots_of(run_id)) if kinds else None
+        return {**view, "slots": slots} if slots else view
+
+    def _live(self, run_id: str, after: int, wait_s: float) -> RunView | None:
+        return self._view_from(run_id, lambda run: run.view(after, wait_s))
+
+    def _view_from(
+        self, run_id: str, ask: Callable[[RunClient], Coroutine[Any, Any, RunView]]
+    ) -> RunView | None:
+        """The answer of the run's own process; None if it has no process."""
+        from aip.actors.clients.run import RunClient
+
+        run = RunClient(self._platform.peers, run_id, timeout_s=0.0)
+        try:
+            return self._get(ask(run)) if run.peers.socket(run.process).exists() else None
+        except PlatformUnavailable:
+            return None
+
+    def runs(self, only: Callable[[str], bool] = lambda run: True) -> list[RunRow]:
+        return self._index.rows(only, self._short_views())
+
+    @property
+    def _run_list(self) -> RunList:
+        from ..stored_runs.listing import RunList
+
+        return RunList(self.runs, self._home, lambda runs: self._index.rows_of(runs, self._short_views()))
+
+    def _short_views(self) -> Callable[[str], RunView | None]:
+        active = set(self._get(self._orchestrator.status())["active_runs"])
+        return lambda run_id: self._view_from(run_id, lambda run: run.short()) if run_id in active else None
+
+    @cached_property
+    def _index(self) -> RunIndex:
+        from ..stored_runs.index import RunIndex
+
+        return RunIndex(self._home, keeps=True)
+
+    def watch(self, run_id: str) -> Iterator[RunView]:
+        version, began, waiting_since, is_asleep = -1, 0.0, time.monotonic(), False
+        while True:
+            view = self._live(run_id, version, LONG_POLL_S)
+            now = time.monotonic()
+            if view is None:
+                last = last_view(self._home, run_id)
+                if last is not None and last["state"] in ENDED | WAITING:
+                    yield last
+                    return
+                if find(self._home) is None:
+                    raise PlatformUnavailable(
+                        f"the platform in {self._home.root} has ended",
+                        hint=f"run {run_id} continues when it starts again: aip up",
+                    )
+                if last is not None and last.get("wakes_at_s") is not None:  # It sleeps, without a process.
+                    if not is_asleep:
+                        yield last
+                    version, waiting_since, is_asleep = -1, now, True
+                    self._get(self._orchestrator.expect())  # Keeps the platform up for a waiting program.
+                    time.sleep(CHANGES_PAUSE_S)
+                    continue
+                if not has_begun(self._home, run_id) and self._is_queued(run_id):
+                    waiting_since = now
+                if now - waiting_since > TIMEOUT_S * 2:
+                    raise PlatformUnavailable(f"the process of run {run_id} did not restart")
+                time.sleep(STARTING_POLL_S)
+                continue
+            waiting_since, began, is_asleep = now, began or now, False
+            if view["version"] != version:
+                version = view["version"]
+                yield view
+            if view["state"] in ENDED | WAITING:
+                return
+            # A short run is over before a pause would be; a long one has about ten views a second.
+            time.sleep(min(VIEWS_PAUSE_S, (now - began) / 10))
+
+    def views(self, run_id: str) -> Iterator[RunView | None]:
+        version, written = -1, -1  # Of the process's view, and of the last view that it left.
+        while True:
+            view = self._live(run_id, version, LEAVE_S)
+            if view is not None:
+                is_new, version, written = view["version"] != version, view["version"], -1
+            else:
+                at = last_view_changed(self._home, run_id)
+                is_new, version, written = at != written, -1, at
+                if is_new:
+                    view = self.run(run_id)
+                elif find(self._home) is None:
+                    raise PlatformUnavailable(f"the platform in {self._home.root} has ended")
+            yield view if is_new else None
+            time.sleep(CHANGES_PAUSE_S)
+
+    def _is_queued(self, run_id: str) -> bool:
+        """Whether a run without a process may be waiting for slots (`actors/root/run_queue.py`)."""
+        from aip.actors.records.run_spec import ownership
+
+        return bool(ownership(self._home, run_id).demand.slots)
+
+    def events(self, run_id: str, after: int = 0, follow: bool = False) -> Iterator[RunEvent]:
+        while True:
+            last = after
+            for event in stored_events(self._home, run_id, after):
+                after = event["index"]
+                yield event
+            if not follow or (after == last and self.run(run_id)["state"] in ENDED):
+                return
+            time.sleep(FOLLOW_EVERY_S)
+
+    def logs(self, run_id: str, task: str | None = None, follow: bool = False) -> Iterator[LogLine]:
+        place = None
+        while True:
+            ended = follow and self.run(run_id)["state"] in ENDED
+            for end, line in log_lines(self._home, run_id, place):
+                place = end
+                if task is None or line["task"] == task:
+                    yield line
+            if not follow or ended:
+                return
+            time.sleep(FOLLOW_EVERY_S)
+
+    def act(
+        self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Unpack[_Details]
+    ) -> None:
+        """Send a person's action to the run's process, which is started again if the run has ended."""
+        from aip.actors.clients.run import RunClient
+
+        stored_run(self._home, run_id)  # Raises `NotFound`.
+        view = self.run(run_id)
+        if view["state"] in ENDED and verb != "retry":
+            hint = f"run a task again: aip retry {run_id}/TASK"
+            raise UsageError(f"run {run_id} has ended: {view['state']}", hint=hint)
+        fresh = None
+        if current_code:
+            from ..deployment.upgrade import with_current_code
+
+            density = self._platform.record.in_force.density
+            fresh = with_current_code(self._home, view, details.get("task", ""), density)
+        usd_micro = details.get("budget", {}).get("usd_micro")
+        self._revive(run_id, verb, usd_micro)
+        if fresh is not None:
+            self._get(self._orchestrator.recode(fresh, by))
+            self._revive(run_id, verb, usd_micro)  # `recode` replaced the run's process.
+        self._get(RunClient(self._platform.peers, run_id).act(verb, by, **details))
+
+    def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
+        """Start the run's process if it has none. It may have to wait in the queue for slots."""
+        from ..projects import RunQueued
+
+        deadline, is_bound = time.monotonic() + TIMEOUT_S, self._platform.is_bound
+        while True:
+            try:
+                return self._get(self._orchestrator.revive(run_id, verb, is_bound, usd_micro))
+            except RunQueued:
+                if is_bound or time.monotonic() > deadline:
+                    raise  # A gateway must not block a thread: its caller can try again.
+            time.sleep(1.0)

@@ -1,0 +1,41 @@
+"""Signed cards, access keys, and the public keys of councils (docs/advanced/identity.md)."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+
+class SignedCard(TypedDict, total=False):
+    """`id` is the agent's DID, and `owner` that of the signer. The card of another platform may lack keys."""
+
+    id: str
+    address: str
+    description: str
+    version: str
+    project: str
+    owner: str
+    capabilities: dict[str, dict[str, Any]]
+    endpoints: dict[str, str]
+    authentication: dict[str, str]
+    credentials: list[dict[str, Any]]
+    proof: dict[str, Any]
+
+
+class IssuedKey(TypedDict):
+    """A short-lived access key. `key` is the secret."""
+
+    key: str
+    id: str
+    project: str
+    role: str
+    person: str
+    expires_at_s: float
+
+
+class CouncilRow(TypedDict):
+    """Each member has a `project` and a `key`. Keys are in base64."""
+
+    name: str
+    members: list[dict[str, str]]
+    needed: int
+    clerk_key: str

@@ -1,0 +1,64 @@
+"""The status of a platform, as `aip status` shows it."""
+
+from __future__ import annotations
+
+from typing import Any, NotRequired, TypedDict
+
+from .platform import ConsensusSummary, ProcessTree
+
+
+class ProcessCost(TypedDict):
+    """A process on the platform's own machine. `ray` marks those of Ray itself."""
+
+    role: str
+    pid: int
+    rss_bytes: int
+    pss_bytes: int | None
+    cpu_s: float
+    ray: bool
+
+
+class Status(TypedDict):
+    """`runs` counts them by state. A gateway shows the optional keys only to admins of the owner's project."""
+
+    platform_id: str
+    address: str
+    since_s: float
+    idle_stop_s: float
+    agents: int
+    runs: dict[str, int]
+    checks: list[str]
+    kill_orders: list[dict[str, Any]]
+    not_ready: NotRequired[dict[str, str] | None]
+    tree: NotRequired[ProcessTree]
+    processes: NotRequired[list[ProcessCost]]
+    nodes: NotRequired[dict[str, dict[str, Any]]]
+    nodes_refused: NotRequired[dict[str, str]]
+    clocks_off: NotRequired[dict[str, float]]
+    headquarters: NotRequired[dict[str, Any] | None]
+    consensus: NotRequired[ConsensusSummary | None]
+    slot_markets: NotRequired[dict[str, dict[str, int]]]
+    active_runs: NotRequired[list[str]]
+    epoch: NotRequired[int]
+    is_guest: NotRequired[bool]
+    dashboard_url: NotRequired[str | None]
+
+
+class ProjectStatus(Status):
+    """The status as a gateway shows it to the members of a project."""
+
+    project: str
+
+
+class About(TypedDict):
+    """The versions of a platform behind a gateway, and the holder of the key that asks."""
+
+    api: str
+    aip: str
+    python: str
+    ray: str
+    platform_id: str
+    project: str
+    role: str
+    person: str
+    scopes: list[str]
