@@ -26,6 +26,7 @@ from aip.errors import AIPError, NotFound, PlatformUnavailable
 from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
+from aip.results.runs import RunView
 from aip.runtime.journal import DiskFull
 from aip.settings import Home
 from aip.stored_runs import USD, has_begun, stored_run
@@ -170,7 +171,7 @@ def today_s(now: float) -> float:
     return now - now % DAY_S
 
 
-def end_of(home: Home, run: str) -> dict[str, Any] | None:
+def end_of(home: Home, run: str) -> RunView | None:
     """The view of a run that has ended; None for any other, and for one that cannot be read."""
     try:
         view = stored_run(home, run)

@@ -138,7 +138,7 @@ class Remover:
         if (view := end_of(home, run)) is None:
             is_leftover = not (place / SPEC_FILE).exists() and not has_begun(home, run)
             return "" if is_leftover and before_s is None else _why_not_ended(home, run)
-        if before_s is not None and view["finished_at_s"] >= before_s:
+        if before_s is not None and (view["finished_at_s"] or 0.0) >= before_s:
             return "it has ended again since"
         if relative := self._keeper.catalog.open_relative(run):
             return f"it belongs with {relative}, which has not ended"
