@@ -44,7 +44,6 @@ from .paid_calls import PaidCalls
 from .sales import Sales
 from .slot_payments import SlotPayments
 
-NAME = BankClient.process
 UPKEEP_EVERY_S = 5.0
 LEAVE_AFTER_S = 30.0  # Without a sale.
 

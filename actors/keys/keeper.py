@@ -19,7 +19,6 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -106,9 +105,6 @@ class Keeper:
         """Answer `KeeperClient.keys`."""
         arguments = msgspec.msgpack.decode(action)
         return await self._actions[arguments.pop("action")](encode(arguments))
-
-    async def answer(self, **request: Any) -> Any:
-        return msgspec.msgpack.decode(await self.serve(encode(request)))
 
     @handles(KeeperClient.nodes)
     async def _nodes(self) -> dict[str, dict[str, str]]:

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from aip.actors.clients.bank import BankClient
+from aip.actors.clients.bank import BankClient, Order
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.peers import Peers
 from aip.actors.ipc.platform_keys import credentials_of
@@ -172,9 +172,20 @@ async def _sales(cell: ClientCell, echo: str) -> Row:
         key = f"bench-{next(numbers)}"
         await cell.call(address, "echo", {"n": 1}, 60.0, person=PERSON, idempotency_key=key)
 
+    bank = BankClient(cell.peers)
+
     async def sold() -> None:
         key = f"bench-{next(numbers)}"
-        await cell.buy("default/echo", "beta", key, 60.0, arguments={"n": 1}, by="user:bench")
+        await bank.purchase(
+            Order(
+                offer="default/echo",
+                buyer="beta",
+                key=key,
+                arguments={"n": 1},
+                timeout_s=60.0,
+                by="user:bench",
+            )
+        )
 
     for _ in range(CALLS):
         await alone()

@@ -16,7 +16,7 @@ from processes_kit import POOL, Log, Processes, Waiter, processes
 
 import aip.testing
 from aip import offers
-from aip.actors.bank.process import NAME, Bank
+from aip.actors.bank.process import Bank
 from aip.actors.bank.sales import PriceTooHigh, _name
 from aip.actors.bank.stakes import OfferClosed, PromiseBroken
 from aip.actors.clients.bank import BankClient
@@ -36,22 +36,22 @@ OWNER, ACME, DEFAULT = "outside:owner", "project:acme", "project:default"
 class Client:
     def __init__(self, made: Processes, cell: ClientCell) -> None:
         self.made, self.cell, self.banks = made, cell, list[Bank]()
-        self.bank = BankClient(cell._peers)
+        self.bank = BankClient(cell.peers)
 
     async def start(self) -> Bank:
         if self.banks:  # As kill -9 does, which also frees the journal's lock.
             last = self.banks[-1]
-            self.cell._peers.forget(NAME)
+            self.cell.peers.forget(BankClient.process)
             for task in list(last._tasks):
                 task.cancel()
             await last.endpoint.close()
             last.books.journal.journal.close()
-        self.banks.append(Bank(self.made.site, NAME, len(self.banks) + 1))
+        self.banks.append(Bank(self.made.site, BankClient.process, len(self.banks) + 1))
         await self.banks[-1].open()
         return self.banks[-1]
 
     async def ask(self, method: str, **arguments: Any) -> Any:
-        return msgspec.msgpack.decode(await self.cell.ask(NAME, method, **arguments))
+        return await getattr(self.bank, method)(**arguments)
 
     async def pay(self, source: str, target: str, usd_micro: int, **more: Any) -> Any:
         return await self.bank.pay(source, target, usd_micro, by="user:ada", **more)
@@ -108,7 +108,7 @@ async def test_the_code_of_agents_cannot_pay(client: Client) -> None:
     cell = client.made.cell_processes()[0]
     asked = msgspec.msgpack.encode([Payment("p", OWNER, ACME, 1, "user:eve")])
     with pytest.raises(SenderNotAllowed):
-        await cell.peers.request_with_retry(NAME, "transfer", asked)
+        await cell.peers.request_with_retry(BankClient.process, "transfer", asked)
     with pytest.raises(UsageError):
         await client.pay(OWNER, ACME, -1)
     assert await client.ask("accounts") == []
@@ -145,7 +145,8 @@ def shop(client: Client) -> Callable[..., Awaitable[Any]]:
 
     async def buy(offer: str, key: str, buyer: str = "beta", **more: Any) -> Any:
         more.setdefault("arguments", {"n": 7})
-        return await client.cell.buy(f"default/{offer}", buyer, key, 30.0, by="user:bob", **more)
+        order = {"offer": f"default/{offer}", "buyer": buyer, "key": key, "timeout_s": 30.0, "by": "user:bob"}
+        return await client.bank.purchase({**order, **more})
 
     return buy
 
@@ -236,7 +237,7 @@ async def test_a_late_answer_is_paid_for_by_its_seller(client: Client, shop: Cal
     assert await balances() == [90, 10, 10]
     log = next(one for one in client.made._opened if isinstance(one, Log))
     assert log.kinds["bank.promise_broken"] == 3
-    shown = client.made.registry._records.shown(f"waiter@{POOL}", "user:bob")
+    shown = await client.cell.registry.reputation(f"waiter@{POOL}", "user:bob")
     assert shown["factors"]["responsiveness"]["mean"] < 0.5
 
     sell()
@@ -260,7 +261,7 @@ async def test_an_answer_that_breaks_its_schema_is_paid_for_by_its_seller(
         await shop("echo", "2")
     assert (broken.value.details["reason"], broken.value.details["usd_micro"]) == ("schema", 40)
     assert (await client.ask("statement", project="beta"))["usd_micro"] == 46
-    shown = client.made.registry._records.shown(f"echo@{POOL}", "user:bob")
+    shown = await client.cell.registry.reputation(f"echo@{POOL}", "user:bob")
     assert shown["factors"]["quality"]["mean"] == 0.5  # The good answer counts as well.
 
 

@@ -19,6 +19,7 @@ from x402_facilitator import Answer, Facilitator, Wallet, decoded, encoded, serv
 from aip import secret
 from aip.actors.bank import paid_calls
 from aip.actors.bank.process import Bank
+from aip.actors.clients.bank import BankClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.gateway import auth, settings
@@ -52,8 +53,8 @@ class Shop:
                 task.cancel()
             await last.endpoint.close()
             last.books.journal.journal.close()
-            for cell in (self.cell, self.gateway._cell):
-                cell._peers.forget("bank")
+            for cell in (self.cell, self.gateway.cell):
+                cell.peers.forget("bank")
         self.banks.append(Bank(self.made.site, "bank", len(self.banks) + 1))
         await self.banks[-1].open()
         return self.banks[-1]
@@ -71,8 +72,7 @@ class Shop:
         return self.facilitator.balances.get(PAY_TO, 0), account.usd_micro
 
     async def doubts(self) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = msgspec.msgpack.decode(await self.cell.ask("bank", "doubts"))
-        return found
+        return await BankClient(self.cell.peers).doubts()
 
 
 @pytest.fixture
@@ -362,6 +362,6 @@ async def test_a_refusal_after_a_doubt_proves_nothing_so_the_owner_decides(shop:
     assert (await shop.call(payment)).status_code == 503
     (doubt,) = await shop.doubts()
     assert doubt["word"] == "invalid_exact_evm_nonce_already_used"
-    await shop.cell.ask("bank", "decide", id=doubt["id"], is_paid=is_paid, by="user:ada")
+    await BankClient(shop.cell.peers).decide(id=doubt["id"], is_paid=is_paid, by="user:ada")
     assert shop.moved() == (2_000, 2_000 if is_paid else 0)
     assert (await shop.call(payment)).status_code == (200 if is_paid else 402)

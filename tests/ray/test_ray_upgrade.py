@@ -9,6 +9,9 @@ from typing import Any
 import pytest
 from ray_kit import at_work, kill9, pids, until
 
+from aip.actors.clients.orchestrator import OrchestratorClient
+from aip.actors.clients.registry import RegistryClient
+from aip.actors.clients.shard import ShardClient
 from aip.client import Platform
 from aip.client.local import whoami
 from aip.deployment.upgrade import upgrade
@@ -108,16 +111,23 @@ class Until:
     """The platform as a command sees it that ends before its request `count`, of those that change something."""
 
     def __init__(self, platform: Platform, count: int) -> None:
-        self.home = platform.home
         self._platform = platform
         self._left = count
+        self.orchestrator, self.registry, self.shard = (
+            OrchestratorClient(self),
+            RegistryClient(self),
+            ShardClient(self),
+        )
 
-    def ask(self, name: str, method: str, timeout_s: float = 30.0, /, **arguments: Any) -> Any:
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._platform, name)
+
+    async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         if method in ("declare_pool", "succeed", "retract"):
             self._left -= 1
             if not self._left:
                 raise Interrupted
-        return self._platform.ask(name, method, timeout_s, **arguments)
+        return await self._platform.peers.request_with_retry(name, method, payload, timeout_s)
 
 
 @pytest.mark.slow
