@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
@@ -39,10 +39,6 @@ def deal(home: Home, action: str, holders: int, without: Sequence[str], by: str)
         return changes[action](holders, without, by)
 
     return with_keeper(home, send)
-
-
-def ask_keeper(home: Home, action: str, **arguments: Any) -> Any:
-    return deal(home, action, **arguments) if arguments else with_keeper(home, lambda keeper: keeper.nodes())
 
 
 class SpreadKey:
