@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import AIPError
-from ..formats.amounts import dollars
 from .framework import text
 from .framework.arguments import DURATION, NODES
 from .framework.command import Command
@@ -310,9 +309,8 @@ def show_status(session: Session, status: Json) -> None:
     for node, why in (status.get("nodes_refused") or {}).items():
         write("refused", f"{node} does not get the platform's keys: {why}")
     for kind, market in (status.get("slot_markets") or {}).items():
-        bids = (
-            f"{text.count(market['waiting'], 'bid')} waiting, up to {dollars(market['highest_bid'])} an hour"
-        )
+        highest = text.amount("usd_micro", market["highest_bid"])
+        bids = f"{text.count(market['waiting'], 'bid')} waiting, up to ${highest} an hour"
         bought = f"bought by {text.count(market['running'], 'run')}"
         write("slots", f"{kind}: {bought}, {bids}" if market["waiting"] else f"{kind}: {bought}")
     if group := status.get("consensus"):

@@ -149,7 +149,10 @@ class LiveRuns(StoredRuns):
     def _run_list(self) -> RunList:
         from ..stored_runs.listing import RunList
 
-        return RunList(self.runs, self._home, lambda runs: self._index.rows_of(runs, self._short_views()))
+        return RunList(self.runs, self._home, self._rows_of)
+
+    def _rows_of(self, runs: list[str]) -> list[RunRow]:
+        return self._index.rows_of(runs, self._short_views()) if runs else []
 
     def _short_views(self) -> Callable[[str], RunView | None]:
         active = set(self._get(self._orchestrator.status())["active_runs"])

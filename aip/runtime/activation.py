@@ -21,14 +21,16 @@ from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..agent import Agent, agent_of, configuration
 from ..errors import AIPError, UserError
-from ..results.agents import AgentView
 from ..settings import Limits
 from .envelope import Envelope
 from .mailbox import Mailbox
+
+if TYPE_CHECKING:
+    from ..results.agents import AgentView
 
 
 class State(Enum):

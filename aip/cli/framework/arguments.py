@@ -26,7 +26,6 @@ import click
 from click.shell_completion import CompletionItem
 
 from ...errors import AIPError, NotFound, PlanInvalid, UsageError
-from ...formats.text_file import NotText, decoded, stray_in
 from ...ids import LAST
 from ...settings import DEFAULT_LIMITS
 from . import text
@@ -260,6 +259,8 @@ def _input_value(name: str, given: str) -> Any:
 
 
 def _read_text(name: str, path: Path) -> str:
+    from ...formats.text_file import NotText, decoded
+
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -285,6 +286,8 @@ def _read_text(name: str, path: Path) -> str:
 
 
 def _parse_json(name: str, path: Path, content: str) -> Any:
+    from ...formats.text_file import stray_in
+
     def refuse(constant: str) -> Any:
         raise UsageError(f"{name}: {path}: {constant} is not valid JSON", input=name)
 
@@ -368,9 +371,11 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, float) and value:
+            return value  # A default.
         from ...formats.amounts import duration_s
 
-        seconds = value if isinstance(value, float) else duration_s(str(value))
+        seconds = duration_s(str(value))
         if not seconds:
             self.fail(f"{value!r} is not a duration; write it like 90s, 30m or 1h30m", param, ctx)
         return float(seconds)
