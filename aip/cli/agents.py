@@ -19,6 +19,7 @@ from .framework.arguments import (
     RUN,
     RunAddress,
     collect_inputs,
+    input_option,
     parse_arguments,
 )
 from .framework.command import Command, CommandGroup
@@ -211,7 +212,7 @@ def _type(schema: Mapping[str, Any]) -> str:
 )
 @click.argument("target", metavar="TARGET[.CAPABILITY]")
 @click.argument("capability", metavar="[CAPABILITY]", required=False)
-@click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help="An argument; repeatable.")
+@input_option("An argument; repeatable.")
 @click.option(
     "--answer",
     "answers",

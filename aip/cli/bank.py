@@ -107,9 +107,9 @@ def transfer(payer: str, payee: str, amount: int, purpose: str, id: str) -> None
 @bank.command("credit", examples="aip bank credit acme 100")
 @click.argument("project")
 @click.argument("amount", type=DOLLARS)
-def credit(project: str, amount: int) -> None:
+def credit(session: Session, project: str, amount: int) -> None:
     """Set a project's credit limit: how far its account may go below 0."""
-    session, account = current_session(), _account(project)
+    account = _account(project)
     with session.started_local_platform() as platform:
         balance = platform.get(platform.bank.allow(account, amount, person()))
     _show_balance(session, balance)

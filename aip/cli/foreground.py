@@ -26,6 +26,7 @@ from concurrent.futures import CancelledError
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import psutil
 
@@ -265,7 +266,7 @@ def _vital_processes(record: PlatformRecord) -> list[tuple[psutil.Process, str]]
 class _OwnHealth(LogReader):
     """Parses only the entries that are logged: most entries are of messages."""
 
-    def parse(self, line: bytes) -> Json:
+    def parse(self, line: bytes) -> dict[str, Any]:
         return super().parse(line) if _LOGGED.search(line) else {}
 
 

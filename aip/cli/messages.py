@@ -10,7 +10,7 @@ import click
 from ..errors import UsageError
 from ..ids import is_channel
 from .framework import text
-from .framework.arguments import DURATION, KEY_VALUE, collect_inputs, parse_arguments
+from .framework.arguments import DURATION, collect_inputs, input_option, parse_arguments
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session
@@ -84,7 +84,7 @@ def messages() -> None:
 )
 @click.argument("target")
 @click.argument("words", metavar="[TEXT]", required=False)
-@click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help="An argument; repeatable.")
+@input_option("An argument; repeatable.")
 @click.option(
     "--capability", default="", help="The capability to call (default: the agent's only one, else `ask`)."
 )

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from .framework import text
-from .framework.arguments import DURATION, KEY_VALUE, collect_inputs
+from .framework.arguments import DURATION, collect_inputs, input_option
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
 from .framework.session import Json, Session, person
@@ -61,9 +61,7 @@ def schedule() -> None:
 @click.option("--cron", required=True, help="The times: minute hour day month weekday.")
 @click.option("--timezone", default="UTC", show_default=True, help="The time zone, such as Europe/Zurich.")
 @click.option("--name", default="", help="The schedule's name (default: the plan's name).")
-@click.option(
-    "-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help="An input of the plan; repeatable."
-)
+@input_option("An input of the plan; repeatable.")
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "queue", "allow"]),

@@ -24,7 +24,7 @@ import click
 
 from ..errors import AIPError, PlatformUnavailable, UsageError
 from .framework import text
-from .framework.arguments import KEY_VALUE, collect_inputs
+from .framework.arguments import collect_inputs, input_option
 from .framework.command import Command
 from .framework.exit_code import ExitCode
 from .framework.output import show_value
@@ -56,14 +56,7 @@ CHAOS_POLL_S = 0.05
     """,
 )
 @click.argument("plan", type=click.Path(path_type=Path))
-@click.option(
-    "-i",
-    "--input",
-    "inputs",
-    type=KEY_VALUE,
-    multiple=True,
-    help="An input of the plan; @FILE for a file's content; repeatable.",
-)
+@input_option()
 @click.option("-d", "--detach", is_flag=True, help="Print the run's id and do not follow it.")
 @click.option(
     "--update",

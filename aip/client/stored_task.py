@@ -13,6 +13,7 @@ from aip.actors.records.run_spec import folder, read_spec
 
 from ..orchestration.stored_journal import journaled_drawing, journaled_task, journaled_values
 from ..orchestration.task_detail import TaskValues
+from ..results.runs import TaskDetail
 from ..settings import Home
 from ..stored_runs import has_begun
 
@@ -23,7 +24,7 @@ SOURCE_BYTES_MAX = 2**20
 LINE_CHARS_MAX = 400
 
 
-def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> Json:
+def stored_task(home: Home, run: str, task: str, unit: int | None = None) -> TaskDetail:
     """The task in detail. Raises `NotFound`."""
     found = journaled_task(_begun(home, run), home.artifacts, task, unit)
     failed = (one["error"]["location"] for one in found["attempts"] if one["error"])

@@ -164,7 +164,7 @@ class _NotIndexed(Exception):
     """The reason why the index cannot answer a query."""
 
 
-def find_entries(session: Session, log: Path, selection: Selection, limit: int) -> Sequence[Json]:
+def find_entries(session: Session, log: Path, selection: Selection, limit: int) -> list[dict[str, Any]]:
     """The last entries that match, oldest first. If the index cannot answer, says why and reads the whole log."""
     try:
         return _find_in_index(log, selection, limit)
@@ -178,7 +178,7 @@ def _time_and_index(entry: Json) -> tuple[float, int]:
     return float(entry["at"]), int(entry["index"])
 
 
-def _find_in_index(log: Path, selection: Selection, limit: int) -> Sequence[Json]:
+def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str, Any]]:
     import sqlite3
 
     from ...governance.audit import log_path

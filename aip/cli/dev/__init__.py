@@ -21,7 +21,7 @@ import click
 
 from ...errors import NotFound, PlatformUnavailable, UsageError
 from ..framework import text
-from ..framework.arguments import KEY_VALUE, collect_inputs
+from ..framework.arguments import KEY_VALUE, collect_inputs, input_option
 from ..framework.command import Command
 from ..framework.session import Format, Session, current_session
 
@@ -45,14 +45,7 @@ _KIND_PLAN = re.compile(rb"""^["']?kind["']?\s*:\s*["']?Plan\b""", re.MULTILINE)
     """,
 )
 @click.argument("path", metavar="[FOLDER|PLAN]", type=click.Path(path_type=Path), default=".")
-@click.option(
-    "-i",
-    "--input",
-    "inputs",
-    type=KEY_VALUE,
-    multiple=True,
-    help="An input of the plan; @FILE for a file's content; repeatable.",
-)
+@input_option()
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),

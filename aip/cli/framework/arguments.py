@@ -16,11 +16,11 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from click.shell_completion import CompletionItem
@@ -33,6 +33,8 @@ from .session import Session
 
 if TYPE_CHECKING:
     from ...client.interface import TaskReader
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 COMPLETIONS_MAX = 50
 VALUES_MAX = 1_000  # On a command line; larger inputs come from a file.
@@ -152,6 +154,13 @@ class KeyValueType(click.ParamType):  # type: ignore[type-arg]  # Generic in new
 
 
 KEY_VALUE = KeyValueType()
+
+
+def input_option(
+    help: str = "An input of the plan; @FILE for a file's content; repeatable.",
+) -> Callable[[F], F]:
+    """`-i NAME=VALUE`, as the parameter `inputs` for `collect_inputs`."""
+    return click.option("-i", "--input", "inputs", type=KEY_VALUE, multiple=True, help=help)
 
 
 def collect_inputs(pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:

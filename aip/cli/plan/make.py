@@ -15,7 +15,13 @@ from ... import secret
 from ...errors import NotFound, UsageError
 from ...settings import Home
 from ..framework import text
-from ..framework.arguments import KEY_VALUE, YAML_ENDINGS, collect_inputs, parse_value, schema_types
+from ..framework.arguments import (
+    YAML_ENDINGS,
+    collect_inputs,
+    input_option,
+    parse_value,
+    schema_types,
+)
 from ..framework.command import Command, chosen_output
 from ..framework.output import show_value
 from ..framework.session import Session
@@ -44,14 +50,7 @@ MODEL_TOKENS_MAX = 8_000
     """,
 )
 @click.argument("goal", metavar="GOAL")
-@click.option(
-    "-i",
-    "--input",
-    "inputs",
-    type=KEY_VALUE,
-    multiple=True,
-    help="An input for the plan; @FILE for a file's content; repeatable.",
-)
+@input_option("An input for the plan; @FILE for a file's content; repeatable.")
 @click.option(
     "--agents",
     "sources",

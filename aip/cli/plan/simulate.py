@@ -11,7 +11,7 @@ import click
 
 from ...errors import AIPError
 from ..framework import text
-from ..framework.arguments import KEY_VALUE, collect_inputs, parse_value
+from ..framework.arguments import collect_inputs, input_option, parse_value
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session
@@ -40,14 +40,7 @@ RANKS = ("hops", MEASURED)
     """,
 )
 @click.argument("path", metavar="PLAN", type=click.Path(path_type=Path))
-@click.option(
-    "-i",
-    "--input",
-    "inputs",
-    type=KEY_VALUE,
-    multiple=True,
-    help="An input of the plan; @FILE for a file's content; repeatable.",
-)
+@input_option()
 @click.option(
     "--runs",
     type=click.IntRange(1, 10_000),
