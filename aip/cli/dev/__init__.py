@@ -21,7 +21,7 @@ import click
 
 from ...errors import NotFound, PlatformUnavailable, UsageError
 from ..framework import text
-from ..framework.arguments import KEY_VALUE, collect_inputs, input_option
+from ..framework.arguments import collect_inputs, input_option
 from ..framework.command import Command
 from ..framework.session import Format, Session, current_session
 
