@@ -209,13 +209,6 @@ class MemoryStore:
                 self._compact(self._journal)
             return erasure
 
-    def clear(self) -> int:
-        """Forget everything, and remove the folder."""
-        with self._changing():
-            gone = len(self.contents.items) + len(self.contents.relations)
-            self._clear()
-            return gone
-
     def read(self, choose: Callable[[Contents], list[Item]]) -> list[Item]:
         """Items as `choose` finds them."""
         with self._lock:

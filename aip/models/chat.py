@@ -395,11 +395,6 @@ class EventStream(ABC):
             if object_in(data.decode(errors="replace")) is not None:
                 list(self._event(data))
 
-    @property
-    def streamed(self) -> bool:
-        """Whether the endpoint streams. One that does not sends the whole answer at once."""
-        return self._plain is None
-
     @abstractmethod
     def _event(self, data: bytes) -> Iterator[str]:
         """The texts in the data of one event."""

@@ -62,7 +62,6 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-import msgspec
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from ..agent import Agent, Context, capability, turn_of
@@ -85,7 +84,7 @@ from ..runtime.recorder import ENDS_THE_ATTEMPT
 from ..runtime.tool_list import ToolList, ends_the_ask
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
-from .chat import ToolCall
+from .chat import ToolCall, object_in
 from .conversation import Conversation, Turn
 from .errors import PromptTooLong
 from .summary import summarised
@@ -318,7 +317,11 @@ class LLMAgent(Agent):
             checked = limits.check(calls)
             for call in calls:
                 yield {
-                    "call": {"id": call.id, "name": call.name, "arguments": _arguments(call.arguments) or {}}
+                    "call": {
+                        "id": call.id,
+                        "name": call.name,
+                        "arguments": object_in(call.arguments or "{}") or {},
+                    }
                 }
             results = await self._act(ctx, children, limits, checked, pictures)
             made = list(zip(calls, results, strict=True))
@@ -740,7 +743,7 @@ class AskLimits:
             return CheckedCall(
                 call, reply=f"refused: there is no tool {call.name[:80]!r}. There are: {names}"
             )
-        arguments = _arguments(call.arguments)
+        arguments = object_in(call.arguments or "{}")
         if arguments is None:
             self._strike(tool, "its arguments are not a JSON object")
             return CheckedCall(call, reply="error: the arguments must be one JSON object")
@@ -774,11 +777,3 @@ class AskLimits:
                 tool=tool.name,
                 steps=self.steps,
             )
-
-
-def _arguments(text: str) -> dict[str, Any] | None:
-    try:
-        value = msgspec.json.decode(text or "{}")
-    except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
-        return None
-    return value if isinstance(value, dict) else None

@@ -37,7 +37,6 @@ class SimulatedPlatform(Protocol):
 
 WORLD: ContextVar[SimulatedPlatform] = ContextVar("world")
 
-CALL_TIMEOUT_S = 6.0
 EFFECT_PAUSE_S = 0.01
 
 

@@ -88,7 +88,6 @@ class Tell:
 class Effect:
     """An effect, as the outside world saw it."""
 
-    starts: int = 0
     open: int = 0
     raised: int = 0
     done: int = 0
@@ -198,9 +197,6 @@ class Checker:
                     life.running[incarnation] = left
                 else:
                     del life.running[incarnation]
-
-    def served_by(self, place: Place) -> list[Out]:
-        return [out for out in self.out.values() if out.served_by is place]
 
     def answered(self, place: Place, envelope: Envelope, code: str) -> None:
         """A cell has answered a call. A cell on the way may have reported it lost before: the caller gets one outcome."""
@@ -334,7 +330,6 @@ class Checker:
         if not idempotent:
             self.check("E2", not effect.done, f"{agent} did {key} again, which was done")
             self.check("E3", not effect.open, f"{agent} did {key} again, whose outcome is not known")
-        effect.starts += 1
         effect.open += 1
 
         def ended(how: str) -> None:

@@ -102,10 +102,9 @@ class Tally:
 class CheckedAudit:
     """`Audit` of a cell: reports every note to the checker as long as the process lives."""
 
-    def __init__(self, process: Process, checker: Checker, network: Network) -> None:
+    def __init__(self, process: Process, checker: Checker) -> None:
         self._process = process
         self._checker = checker
-        self._network = network
 
     def admitted(self, envelope: Envelope) -> None:
         """Counted by `Tally`."""
@@ -195,7 +194,7 @@ class CellProcess(Process):
             locator=self.placement,
             transport=SimulatedTransport(self, network, find),
             checkpoints=ShardCheckpoints(self, network, lambda: find("checkpoint-0")),
-            audit=CheckedAudit(self, checker, network),
+            audit=CheckedAudit(self, checker),
             guard=Guard(kill_check, [self.tally]),
             clock=clock,
             rng=rng,
@@ -271,7 +270,6 @@ class CheckpointShard(Process):
 
     def __init__(self, generation: int, disk: SimulatedDisk, checker: Checker) -> None:
         super().__init__("checkpoint-0", generation)
-        self.disk = disk
         self._checker = checker
         self._journal = open_journal(disk)
         self._commit = commit_of(self._journal, NoThreads())
@@ -465,7 +463,6 @@ class RunProcess(CellProcess):
     ) -> None:
         super().__init__(name, generation, hosts=False, **options)
         self.run = name.removeprefix("run-")
-        self.disk = disk
         self._kill_check: KillCheck = options["kill_check"]
         self._clock: Callable[[], float] = options["clock"]
         self._run_rng: random.Random = options["rng"]
@@ -651,7 +648,6 @@ class SimulatedProcesses:
 class Orchestrator(Process):
     def __init__(self, world: Platform, disk: SimulatedDisk, rng: random.Random, after: int = 0) -> None:
         """Its term comes `after` one that a lost disk had, since simulated clients outlive a restore. Real ones end."""
-        self.disk = disk
         self._world = world
         self._rng = rng
         self._journal = Journal(disk)

@@ -31,7 +31,7 @@ from aip.governance.audit.message_records import MessageRecords
 from aip.governance.audit.segments import checkpoint_path, witnessed_path
 from aip.governance.audit.signed_log import verifiers, witness_verifiers
 from aip.governance.audit.signed_note import Verifier, signer_of
-from aip.governance.audit.witness import seen_by_witnesses
+from aip.governance.audit.witness import WitnessFolder
 from aip.governance.kill import Fence
 from aip.governance.kill.nodes import NodeReports
 from aip.runtime.audit_note import personal
@@ -100,6 +100,11 @@ async def until(holds: Callable[[], object]) -> None:
     async with asyncio.timeout(60):
         while not holds():
             await asyncio.sleep(0.01)
+
+
+def seen_by_witnesses(state, log):
+    kept = [WitnessFolder(folder).kept(log.name) for folder in sorted(state.glob("witness-*"))]
+    return [signed_note.verify(note, [log]) for note in kept if note is not None]
 
 
 async def test_a_durable_batch_is_on_disk_and_a_checkpoint_over_it_verifies(site, start):

@@ -14,7 +14,19 @@ from audit_kit import LOG_KEY, Log
 from aip.cli.audit.log import LogReader
 from aip.consensus.home_files import Treatment, treatment_of
 from aip.errors import Corrupt
-from aip.governance.audit import Batch, Note, compressed, index, lookup, read, segments, verification, verify
+from aip.governance.audit import (
+    Batch,
+    Note,
+    archive,
+    compressed,
+    index,
+    lookup,
+    read,
+    segments,
+    verification,
+    verify,
+)
+from aip.governance.audit.entry import ARCHIVED
 from aip.governance.audit.entry_fields import effects_in_doubt
 from aip.governance.audit.index import AuditIndex, Query
 from aip.governance.audit.log_writer import OfflineLog
@@ -131,10 +143,13 @@ def test_readers_go_on_while_their_segments_are_sealed_and_compressed(log):
 
 
 def archived(log, keep_days, dry_run=False):
-    log.writer.close()
-    with OfflineLog(log.folder, LOG_KEY, None) as offline:
-        found = offline.archive(keep_days, "user:ada", 1_030.0 + DAY_S, dry_run)
-    log.open()
+    now = 1_030.0 + DAY_S
+    going = archive.due(log.path, keep_days, now, log.writer.signed)
+    found = archive.summary(log.path, going)
+    if going and not dry_run:
+        log.writer.enter(now, ARCHIVED, log.writer.origin, archive.detail(going, "user:ada"))
+        log.sign()
+        archive.move(log.path, going)
     return found
 
 

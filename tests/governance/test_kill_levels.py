@@ -10,7 +10,6 @@ import pytest
 from kill_kit import Board, envelope, order
 
 from aip.governance.kill import LEVEL_RULES, Level, LevelRules, Treatment
-from aip.governance.kill.orders import level_table
 
 SEMANTICS = Path(__file__).parents[2] / "docs" / "reference" / "semantics.md"
 
@@ -37,6 +36,16 @@ def test_no_column_ever_gets_milder_from_rung_to_rung(column):
 def test_each_rung_is_stricter_somewhere_than_the_one_below():
     for lower, higher in pairwise(LEVEL_RULES.values()):
         assert lower != higher
+
+
+def level_table() -> list[str]:
+    """The table of levels in docs/reference/semantics.md."""
+    columns = [field.name.replace("_", " ") for field in fields(LevelRules)]
+    lines = [f"| level | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
+    for level, rules in LEVEL_RULES.items():
+        cells = [getattr(rules, field.name).words for field in fields(LevelRules)]
+        lines.append(f"| {level} | {' | '.join(cells)} |")
+    return lines
 
 
 def test_the_semantics_page_shows_the_table_as_the_guard_reads_it():

@@ -54,7 +54,7 @@ def test_entries_come_across_segments_from_any_first_to_any_last(log):
     total = log.writer.size
     assert indexes(entries(log.folder)) == list(range(total))
     for first in range(0, total, 3):
-        assert indexes(entries(log.folder, first, first + 4)) == list(range(first, min(first + 5, total)))
+        assert indexes(entries(log.folder, first)) == list(range(first, total))
     assert indexes(read(log.path)) == list(range(total))
 
 
@@ -251,7 +251,7 @@ def test_bodies_are_dropped_by_whole_segments_and_only_with_an_entry_about_it(lo
     old = signed_note.parse(log.sign())
     # A leaf whose body is gone is still in the tree, for whoever kept the line.
     verify_inclusion(
-        log.writer.tree.leaf(1), 1, old.size, inclusion_proof(log.writer.tree, 1, old.size), old.root
+        log.writer.tree.leaves(1, 1)[0], 1, old.size, inclusion_proof(log.writer.tree, 1, old.size), old.root
     )
     assert verify(log.path).ok
 

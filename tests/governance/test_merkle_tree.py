@@ -86,11 +86,11 @@ def test_every_leaf_of_every_small_tree_is_proved_and_no_other_is():
         root = tree.root(size)
         for index in range(size):
             proof = inclusion_proof(tree, index, size)
-            verify_inclusion(tree.leaf(index), index, size, proof, root)
+            verify_inclusion(tree.leaves(index, 1)[0], index, size, proof, root)
             for other in range(size):
                 if other != index:
                     with pytest.raises(Unverified):
-                        verify_inclusion(tree.leaf(index), other, size, proof, root)
+                        verify_inclusion(tree.leaves(index, 1)[0], other, size, proof, root)
 
 
 def test_every_small_tree_is_proved_to_be_the_beginning_of_every_later_one():
@@ -136,7 +136,7 @@ def test_no_changed_proof_holds(data):
     else:
         proof[at] = proof[at][:31]
     with pytest.raises(Unverified):
-        verify_inclusion(tree.leaf(37), 37, 100, proof, tree.root())
+        verify_inclusion(tree.leaves(37, 1)[0], 37, 100, proof, tree.root())
 
 
 def test_an_empty_tree_has_the_rfcs_root_and_proves_nothing():

@@ -30,6 +30,7 @@ from aip.runtime.notifications import (
     encode_record,
 )
 from aip.settings import Home
+from aip.settings.file import section
 
 SECRET = "a shared secret of twenty-four bytes and more"
 BODY = encode(event_of(order("greeter", reason="x\r\nBcc: all@example.com", epoch=3), "f00d"))
@@ -40,7 +41,7 @@ def parsed(**receivers):
     with tempfile.TemporaryDirectory() as folder:
         home = Home(Path(folder))
         (home.root / "aip.yaml").write_text(json.dumps({"notify": {"receivers": receivers}}))
-        return settings.load(home)
+        return section(home, settings.NAME, settings.NotifySettings)
 
 
 @asynccontextmanager

@@ -7,8 +7,14 @@ import dataclasses
 import pytest
 
 from aip.governance.audit import signed_note
-from aip.governance.audit.merkle_tree import Tree, consistency_proof, inclusion_proof, leaf_hash
-from aip.governance.audit.root_log import RootLog, verify_entry, verify_shard
+from aip.governance.audit.merkle_tree import (
+    Tree,
+    consistency_proof,
+    inclusion_proof,
+    leaf_hash,
+    verify_inclusion,
+)
+from aip.governance.audit.root_log import RootLog, verify_shard
 from aip.governance.audit.signed_note import Checkpoint, Signer, Unverified
 
 ROOT = Signer("root.example", bytes(32))
@@ -46,11 +52,13 @@ def test_every_entry_of_every_shard_is_proved_up_to_the_root(root, shards):
     point = signed_note.verify(signed_note.sign(root.checkpoint(), ROOT), [ROOT.verifier])
     assert point.size == 9
     for shard in shards:
-        proof = root.prove(shard.key.name)
+        seen = verify_shard(root.prove(shard.key.name), point)
         for index, line in enumerate(shard.lines):
-            verify_entry(line, index, inclusion_proof(shard.tree, index), proof, point)
+            verify_inclusion(leaf_hash(line), index, seen.size, inclusion_proof(shard.tree, index), seen.root)
         with pytest.raises(Unverified):
-            verify_entry(b"another line", 3, inclusion_proof(shard.tree, 3), proof, point)
+            verify_inclusion(
+                leaf_hash(b"another line"), 3, seen.size, inclusion_proof(shard.tree, 3), seen.root
+            )
 
 
 def test_a_shards_other_checkpoint_is_not_in_the_root(root, shards):

@@ -34,7 +34,7 @@ POINT = Checkpoint(LOG.name, 5, b"r" * 32)
 def signed(*witnesses):
     text = signed_note.sign(POINT, LOG)
     for at, witness in enumerate(witnesses, 100):
-        text = signed_note.cosign(text, witness, at)
+        text += witness.line(signed_note.parse(text).text, at)
     return text
 
 
@@ -80,7 +80,8 @@ def test_what_was_signed_verifies_and_counts_its_witnesses():
 
 
 def test_a_witness_that_signs_twice_counts_once():
-    text = signed_note.cosign(signed(WITNESSES[0]), WITNESSES[0], 200)
+    text = signed(WITNESSES[0])
+    text += WITNESSES[0].line(signed_note.parse(text).text, 200)
     with pytest.raises(Unverified):
         signed_note.verify(text, keys(LOG, WITNESSES[0]), witnesses_min=2)
 

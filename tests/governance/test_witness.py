@@ -19,7 +19,6 @@ from aip.governance.audit.witness import (
     UnknownLog,
     Witness,
     WitnessFolder,
-    seen_by_witnesses,
 )
 
 TREE = Tree.of(leaf_hash(b"%d" % n) for n in range(40))
@@ -161,7 +160,7 @@ def test_a_memory_in_files_outlives_its_witness_and_keeps_the_first_key(tmp_path
         add(Witness(WITNESS_KEY, again), 20, 20, OTHER)
     assert next(folder.glob("*.evidence")).read_text().count(LOG_KEY.name) >= 4
     assert again.trusted(Signer(LOG_KEY.name, b"x" * 32).verifier) == LOG_KEY.verifier
-    assert [one.size for one in seen_by_witnesses(tmp_path, LOG_KEY.verifier)] == [20]
+    assert signed_note.verify(again.kept(LOG_KEY.name), [LOG_KEY.verifier]).size == 20
 
 
 def test_unknown_logs_cannot_fill_a_witness(tmp_path, monkeypatch):

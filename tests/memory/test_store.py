@@ -134,7 +134,7 @@ def test_a_memory_without_contents_has_no_folder(tmp_path: Path) -> None:
     store.close()
     assert not (tmp_path / "m").exists()
     store.remember(["something"], item())
-    assert store.clear() == 1
+    assert store.erase("user:ada", "user:ada").is_whole
     assert not (tmp_path / "m").exists()
 
 

@@ -284,7 +284,7 @@ def test_the_nearest_entry_is_the_one_with_the_rarer_word() -> None:
         "print the page"
     )
     assert found[0].name == "b"
-    assert found[0].coverage == 1.0
+    assert found[0].matched == ("print", "page")
 
 
 @pytest.mark.parametrize(

@@ -30,25 +30,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from ...formats.canonical_json import canonical
-from .entry import GENESIS, LINE_BYTES_MAX, AuditChain, Batch, Note, entry_hash, line_hash
+from .entry import LINE_BYTES_MAX, AuditChain, Batch, Note
 from .segments import entries, log_path, read, resume
 
 if TYPE_CHECKING:
-    from .verification import PROBLEMS_MAX, Report, verify
+    from .verification import Report, verify
 
 __all__ = [
-    "GENESIS",
     "LINE_BYTES_MAX",
-    "PROBLEMS_MAX",
     "AuditChain",
     "Batch",
     "Note",
     "Report",
-    "canonical",
     "entries",
-    "entry_hash",
-    "line_hash",
     "log_path",
     "read",
     "resume",
@@ -69,7 +63,7 @@ def select(
 
 def __getattr__(name: str) -> Any:
     """Import what verifies the log on first use: every process writes entries, and few verify them."""
-    if name in {"PROBLEMS_MAX", "Report", "verify"}:
+    if name in {"Report", "verify"}:
         from . import verification
 
         return getattr(verification, name)

@@ -88,12 +88,8 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 decode_head = msgspec.json.Decoder(Head).decode
 
 
-def entry_hash(entry: Mapping[str, Any]) -> str:
-    return hashlib.sha256(canonical({k: v for k, v in entry.items() if k != "hash"})).hexdigest()
-
-
 def line_hash(line: bytes) -> str:
-    """`entry_hash` of a line without its newline, from its bytes.
+    """The hash of an entry, from the bytes of its line without the newline.
 
     All members behind `hash` are numbers and strings, and in a string the quotes of `,"hash":"` would be escaped: the last
     occurrence is the member itself.
@@ -114,12 +110,10 @@ def line_hashes(lines: Iterable[bytes]) -> list[str]:
 class AuditChain:
     """Turns notes into chained lines, which the caller writes in order. Pure."""
 
-    def __init__(
-        self, index: int = 0, head: str = GENESIS, producers: Mapping[str, int] | None = None
-    ) -> None:
+    def __init__(self, index: int = 0) -> None:
         self.index = index
-        self.head = head
-        self._producers = dict(producers or {})
+        self.head = GENESIS
+        self._producers: dict[str, int] = {}
 
     def segment(self, at: float, after: str) -> bytes:
         """The first line of a segment, with all that is needed to continue the chain without reading earlier segments."""

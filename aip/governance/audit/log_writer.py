@@ -31,7 +31,6 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NoReturn, Self
 
 import msgspec
@@ -41,8 +40,7 @@ from ...runtime.audit_note import PERSONAL
 from ...settings import Home
 from ...system import sync_data
 from ...system.private_file import cut_file, sync_folder, write_private
-from . import archive
-from .entry import ARCHIVED, DROPPED, ERASED, AuditChain, Batch
+from .entry import DROPPED, ERASED, AuditChain, Batch
 from .erasure import Vault
 from .merkle_tree import FileLevels, Tree
 from .message_records import MessageRecordWriter
@@ -130,16 +128,12 @@ class LogWriter:
         return self._signed
 
     @property
-    def head(self) -> str:
-        return self._chain.head
-
-    @property
     def tree(self) -> Tree:
         return self._tree
 
     def append(self, batch: Batch) -> int:
         """Write the new notes of a batch. Returns the number of entries."""
-        self._check()
+        self.check()
         if not batch.notes:
             return 0
         self._make_room(batch.notes[-1].at)
@@ -148,7 +142,7 @@ class LogWriter:
 
     def enter(self, at: float, kind: str, subject: str, detail: dict[str, Any]) -> bytes:
         """Write an entry of the log itself. Returns its line."""
-        self._check()
+        self.check()
         self._make_room(at)
         mark = self._chain.mark("")
         line = self._chain.own(at, kind, subject, detail)
@@ -158,12 +152,13 @@ class LogWriter:
     def sync(self) -> int:
         """Make all entries durable that were written before the call. Returns their number."""
         with self._switching:
-            self._check()
+            self.check()
             return self._sync_locked()
 
     def check(self) -> None:
         """Raise `LogUnwritable` if the disk has failed under this writer."""
-        self._check()
+        if self._failed:
+            raise LogUnwritable(f"the audit log failed earlier: {self._failed}")
 
     @property
     def note(self) -> str:
@@ -369,10 +364,6 @@ class LogWriter:
         self._failed = str(error)
         raise LogUnwritable(f"the disk failed under the audit log: {error}") from error
 
-    def _check(self) -> None:
-        if self._failed:
-            raise LogUnwritable(f"the audit log failed earlier: {self._failed}")
-
     def _check_leaves(self, first: int, end: int) -> None:
         at = first
         with open_sealed(self._path, first) as file:
@@ -422,9 +413,7 @@ class OfflineLog:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None:
                 self._sign()
@@ -454,18 +443,6 @@ class OfflineLog:
         if going:
             MessageRecordWriter(self._path, 0).drop(going[-1].end)
         return sum(segment.end - segment.first for segment in going)
-
-    def archive(self, keep_days: float, by: str, now: float, dry_run: bool = False) -> dict[str, int]:
-        """Archive some of the segments that are old enough: repeat until there are no `segments`. A `dry_run` counts all."""
-        going = archive.due(self._path, keep_days, now, self._writer.signed)
-        if not dry_run:
-            going = going[: archive.SEGMENTS_AT_ONCE_MAX]
-        found = archive.summary(self._path, going)
-        if going and not dry_run:
-            self._writer.enter(now, ARCHIVED, self._writer.origin, archive.detail(going, by))
-            self._writer.sync()
-            archive.move(self._path, going)
-        return found
 
     def _sign(self) -> None:
         _sign_durable(self._writer, self._path.parent)

@@ -215,13 +215,8 @@ class Tree:
         self._size = size
         self._complete()
 
-    def leaf(self, index: int) -> bytes:
-        if not 0 <= index < self._size:
-            raise UsageError(f"leaf {index} of a tree of {self._size}")
-        return self._levels.read(0, index, 1)
-
     def leaves(self, first: int, count: int) -> list[bytes]:
-        return _hashes(self._levels.read(0, first, count))
+        return split_hashes(self._levels.read(0, first, count))
 
     def root(self, size: int | None = None) -> bytes:
         """The root of the whole tree, or of its first `size` leaves."""
@@ -250,7 +245,7 @@ class Tree:
             raise Corrupt(
                 f"the tree's level {level} is shorter than its size says", hint="`aip audit verify`"
             )
-        return root_of(_hashes(read))
+        return root_of(split_hashes(read))
 
     def _complete(self) -> None:
         """Add the hash of every complete tile to the level above."""
@@ -260,7 +255,7 @@ class Tree:
             made = []
             for tile in range(self._levels.size(level + 1), wanted):
                 read = self._levels.read(level, tile * TILE_HASHES, TILE_HASHES)
-                made.append(root_of(_hashes(read)))
+                made.append(root_of(split_hashes(read)))
             if made:
                 self._levels.append(level + 1, b"".join(made))
             level, below = level + 1, wanted
@@ -457,5 +452,5 @@ def _split(count: int) -> int:
     return 1 << ((count - 1).bit_length() - 1)
 
 
-def _hashes(joined: bytes) -> list[bytes]:
+def split_hashes(joined: bytes) -> list[bytes]:
     return [joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES)]

@@ -7,7 +7,7 @@ other: one signature to keep elsewhere, for any number of logs (shards).
     entry ──inclusion──► a shard's checkpoint ──inclusion──► the root log's checkpoint
 
 A checkpoint is accepted only if it continues the last one of its shard, by the rule of a witness, so all readers of the root see
-the same shards. `verify_entry` checks the whole path and needs no log. The root says nothing about freshness: a shard that
+the same shards. Checking the whole path needs no log. The root says nothing about freshness: a shard that
 stopped reporting stays at its last checkpoint.
 
 A leaf is the text of a shard's checkpoint without signatures, which are checked before it is accepted.
@@ -28,7 +28,6 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import msgspec
@@ -65,9 +64,9 @@ class ShardProof:
 class RootLog:
     """The tree over the shards' checkpoints. Pure: the caller stores the accepted ones and passes them to `replay`."""
 
-    def __init__(self, origin: str, tree: Tree | None = None) -> None:
+    def __init__(self, origin: str) -> None:
         self.origin = origin
-        self._tree = tree if tree is not None else Tree()
+        self._tree = Tree()
         self._latest: dict[str, tuple[int, Checkpoint]] = {}
 
     def accept(self, note: str, shard: Verifier, proof: Sequence[bytes] = ()) -> int:
@@ -119,12 +118,6 @@ def verify_shard(proof: ShardProof, root: Checkpoint) -> Checkpoint:
     return proof.checkpoint
 
 
-def verify_entry(line: bytes, index: int, path: Sequence[bytes], shard: ShardProof, root: Checkpoint) -> None:
-    """Check an entry's line (without its newline) up to a verified checkpoint of the root log. Raises `Unverified`."""
-    checkpoint = verify_shard(shard, root)
-    verify_inclusion(leaf_hash(line), index, checkpoint.size, path, checkpoint.root)
-
-
 class RootFolder:
     """A root log in a folder. A context manager, which signs when the block ends without an error.
 
@@ -149,9 +142,7 @@ class RootFolder:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None:
                 self._sign()

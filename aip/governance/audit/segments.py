@@ -284,12 +284,9 @@ def _index_behind(file: BinaryIO, offset: int) -> int:
         raise Corrupt(f"{file.name}: not an entry: {error}", hint="see `aip audit verify`") from None
 
 
-def entries(folder: Path, first: int = 0, last: int | None = None) -> Iterator[dict[str, Any]]:
-    """Entries `first` to `last`, both included, as far as their bodies are kept."""
-    for entry in _decoded(lines(log_path(folder), first)):
-        if last is not None and entry["index"] > last:
-            return
-        yield entry
+def entries(folder: Path, first: int = 0) -> Iterator[dict[str, Any]]:
+    """Entries from `first` on, as far as their bodies are kept."""
+    return _decoded(lines(log_path(folder), first))
 
 
 def read(path: Path) -> Iterator[dict[str, Any]]:

@@ -6,8 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from ...settings import Home
-from ...settings.file import Section, section
+from ...settings.file import Section
 
 NAME = "audit"
 MIB = 2**20
@@ -20,8 +19,3 @@ class AuditSettings(Section):
     keep_messages_mib: Annotated[
         int, Field(ge=0, le=2**20, description="MiB of admitted messages, the latest; 0 keeps none.")
     ] = 1024
-
-
-def load(home: Home) -> AuditSettings:
-    """Raises `SettingsInvalid` that names the line and the setting."""
-    return section(home, NAME, AuditSettings)

@@ -41,7 +41,6 @@ __all__ = [
     "Unverified",
     "VerifiedNote",
     "Verifier",
-    "cosign",
     "open_note",
     "parse",
     "sign",
@@ -200,12 +199,6 @@ def sign(checkpoint: Checkpoint, signer: Signer) -> str:
     if signer.name != checkpoint.origin:
         raise UsageError(f"{signer.name} signs for itself, not for {checkpoint.origin}")
     return f"{checkpoint.text}\n{signer.line(checkpoint.text)}"
-
-
-def cosign(note: str, signer: Signer, at_s: int) -> str:
-    """Add a witness's signature to a note."""
-    text, _ = _parts(note)
-    return note + signer.line(text, at_s)
 
 
 def parse(note: str) -> Checkpoint:

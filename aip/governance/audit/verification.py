@@ -63,7 +63,6 @@ from .entry import (
     line_hashes,
 )
 from .merkle_tree import (
-    HASH_BYTES,
     TILE_HASHES,
     FileLevels,
     Frontier,
@@ -71,6 +70,7 @@ from .merkle_tree import (
     leaf_hash,
     leaf_hashes,
     root_of,
+    split_hashes,
 )
 from .segments import open_segments, tree_path
 from .signed_log import own_checkpoint, witnessed_checkpoint
@@ -226,7 +226,7 @@ class _LogCheck:
             self._count(decode_head(content), content)
         for part in parts:
             append = self._frontier.append_tiles if part.tiles else self._frontier.append
-            append(_hashes(part.hashes))
+            append(split_hashes(part.hashes))
             self._check_roots()
         return True
 
@@ -315,7 +315,7 @@ class _LogCheck:
     def _kept_leaves(self, first: int, end: int) -> Iterator[list[bytes]]:
         while first < end:
             count = min(LEAVES_AT_ONCE, end - first)
-            yield _hashes(self._kept.read(0, first, count))
+            yield split_hashes(self._kept.read(0, first, count))
             first += count
 
     def _add(self, leaves: list[bytes]) -> None:
@@ -333,10 +333,6 @@ class _LogCheck:
                 self._report.checkpoints_held += 1
             else:
                 self.contradicted.append(self._known[size])
-
-
-def _hashes(joined: bytes) -> list[bytes]:
-    return [joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES)]
 
 
 # Ranges of entries that are checked at once ------------------------------------------------------------------------------

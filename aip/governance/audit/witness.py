@@ -31,7 +31,7 @@ from typing import Protocol
 from ...errors import AIPError, UsageError
 from ...system.private_file import append_private, write_private
 from .merkle_tree import EMPTY_ROOT, PROOF_HASHES_MAX, verify_consistency
-from .signed_note import Checkpoint, Signer, Unverified, Verifier, open_note, parse, verify
+from .signed_note import Checkpoint, Signer, Unverified, Verifier, open_note, parse
 
 
 class WitnessRefused(AIPError):
@@ -176,16 +176,3 @@ class WitnessFolder:
     def _path(self, origin: str, suffix: str) -> Path:
         """Files are named by a hash of the origin, which can be any line of text."""
         return self._folder / f"{hashlib.sha256(origin.encode()).hexdigest()}{suffix}"
-
-
-def seen_by_witnesses(state: Path, log: Verifier) -> list[Checkpoint]:
-    """The last checkpoints of a log that the witnesses in a platform's state folder saw, for `verify(…, trusted)`."""
-    found = []
-    for folder in sorted(state.glob("witness-*")):
-        note = WitnessFolder(folder).kept(log.name)
-        if note is not None:
-            try:
-                found.append(verify(note, [log]))
-            except Unverified as error:
-                raise Unverified(f"{folder.name} keeps a checkpoint that does not hold: {error}") from None
-    return found

@@ -169,9 +169,8 @@ class LeaseWord:
 class LeaseIssuer:
     """Answers renewals, for the kill switch's fence."""
 
-    def __init__(self, fence: SwitchFence, life_s: float = LIFE_S) -> None:
+    def __init__(self, fence: SwitchFence) -> None:
         self._fence = fence
-        self._life_s = life_s
         self._revision = -1
         self._history: list[KillOrder] = []
 
@@ -191,7 +190,7 @@ class LeaseIssuer:
         history = self._history
         orders = tuple(history[renewal.after : renewal.after + ORDERS_MAX])
         whole = renewal.after + len(orders) == len(history)
-        return Grant(identity, len(history), orders, self._life_s if whole else 0.0)
+        return Grant(identity, len(history), orders, LIFE_S if whole else 0.0)
 
     @property
     def epoch(self) -> int:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import secrets
-from pathlib import Path
 
 from ...errors import NotFound, UsageError
 from ...ids import RUN, run_named
@@ -109,16 +108,7 @@ def needed_by(home: Home, reset: Reset) -> int | None:
     return _needed(home)
 
 
-def lift_alone(
-    home: Home,
-    target: str,
-    reason: str,
-    operator: str,
-    now: float,
-    key_path: Path | None = None,
-    *,
-    by: str = "",
-) -> KillOrder:
+def lift_alone(home: Home, target: str, reason: str, operator: str, now: float, *, by: str = "") -> KillOrder:
     """Make, sign and submit a reset. `by` names the person who asked, if it is not the operator.
 
     Raises `ResetRefused` if one signature is not enough.
@@ -137,8 +127,8 @@ def lift_alone(
         )
     reset = reset_of(home, target, reason, now)
     if operator not in operators.operator_keys(home):
-        operators.create_operator(home, operator, key_path)
-    signed = SignedReset(reset).signed(operator, operators.operator_private_key(home, operator, key_path))
+        operators.create_operator(home, operator)
+    signed = SignedReset(reset).signed(operator, operators.operator_private_key(home, operator))
     return submit(home, signed, by or f"user:{operator}", now)
 
 

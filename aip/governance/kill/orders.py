@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from enum import Enum, IntEnum
 from functools import lru_cache, total_ordering
 
@@ -140,16 +140,6 @@ LEVEL_RULES: dict[Level, LevelRules] = {
 NO_ORDER = LevelRules(_GO, _GO, _GO, _GO, _GO, _GO, _GO)
 
 ENDING = Level.TERMINATE  # From this level on running turns are stopped, and runs end as killed.
-
-
-def level_table() -> list[str]:
-    """The table of levels in docs/reference/semantics.md."""
-    columns = [field.name.replace("_", " ") for field in fields(LevelRules)]
-    lines = [f"| level | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
-    for level, rules in LEVEL_RULES.items():
-        cells = [getattr(rules, field.name).words for field in fields(LevelRules)]
-        lines.append(f"| {level} | {' | '.join(cells)} |")
-    return lines
 
 
 def check_target(target: str) -> str:

@@ -24,20 +24,13 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, Field, model_validator
 
 from ...ids import KEY
-from ...secret import is_reference
-from ...settings import Home
-from ...settings.file import Section, section
+from ...settings.file import Section
 from ..effects.smtp import check_mailbox
+from ..effects.vault import check_reference
 from ..kill.orders import Level
 
 NAME = "notify"
 RECEIVERS_MAX = 32
-
-
-def _reference(text: str) -> str:
-    if not is_reference(text):
-        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
-    return text
 
 
 def _url(text: str) -> str:
@@ -49,7 +42,7 @@ def _url(text: str) -> str:
     return text
 
 
-Reference = Annotated[str, AfterValidator(_reference)]
+Reference = Annotated[str, AfterValidator(check_reference)]
 Mailbox = Annotated[str, AfterValidator(check_mailbox)]
 
 
@@ -140,8 +133,3 @@ class NotifySettings(Section):
             if not KEY.match(name):
                 raise ValueError(f"not a receiver's name: {name!r}")
         return self
-
-
-def load(home: Home) -> NotifySettings:
-    """Raises `SettingsInvalid` that names the line and the setting."""
-    return section(home, NAME, NotifySettings)

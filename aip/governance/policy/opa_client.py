@@ -38,9 +38,9 @@ import msgspec
 from pydantic import AfterValidator, Field, model_validator
 
 from ...errors import Refused, Unavailable
-from ...secret import is_reference
 from ...settings import Home
 from ...settings.file import Section, section
+from ..effects.vault import check_reference
 from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, read_decision
 
 NAME = "opa"
@@ -68,12 +68,6 @@ def _path(text: str) -> str:
     return text
 
 
-def _token(text: str) -> str:
-    if not is_reference(text):
-        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
-    return text
-
-
 class OpaSettings(Section):
     """Your organisation's OPA server, which must also allow each effect."""
 
@@ -88,7 +82,7 @@ class OpaSettings(Section):
         Field(description="The rule that is asked: a decision, or true and false."),
     ] = DECISION_PATH
     token: Annotated[
-        Annotated[str, AfterValidator(_token)] | None,
+        Annotated[str, AfterValidator(check_reference)] | None,
         Field(description="The bearer token.", examples=["secret:OPA_TOKEN"]),
     ] = None
     ca_file: Annotated[str, Field(description="Trusted instead of the system's authorities.")] = ""

@@ -141,7 +141,6 @@ class _Builder:
         self._keys_max = max(KEYS_MAX, limits.plan_tasks_max + 1)
         self._stack: list[_Open] = []
         self._anchors: dict[str, Node | None] = {}  # None while the anchored value is being read.
-        self._nodes = 0
 
     def add(self, event: yaml.Event) -> None:
         mark = event.start_mark

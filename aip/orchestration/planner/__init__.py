@@ -1,16 +1,15 @@
 """Plans before they run: made from goals, compared and simulated."""
 
-from .capabilities import Capabilities, Capability, capabilities_of, capabilities_of_registry
+from .capabilities import Capabilities, capabilities_of, capabilities_of_registry
 from .difference import Difference, difference, runs_again
 from .history import Measured, measure
 from .make import MadePlan, NoMethod, make
-from .methods import Method, MethodsInvalid, parse_methods, templates
+from .methods import Method, MethodsInvalid, parse_methods
 from .proposal import ProposalInvalid, answer_schema, propose
 from .simulate import weights
 
 __all__ = [
     "Capabilities",
-    "Capability",
     "Difference",
     "MadePlan",
     "Measured",
@@ -27,6 +26,5 @@ __all__ = [
     "parse_methods",
     "propose",
     "runs_again",
-    "templates",
     "weights",
 ]

@@ -39,10 +39,6 @@ class Capability:
     def required(self) -> tuple[str, ...]:
         return tuple(self.takes.get("required") or ())
 
-    @property
-    def summary(self) -> str:
-        return self.doc.strip().partition("\n")[0]
-
 
 class Capabilities:
     """All capabilities in the order of the agents, with a search by words."""

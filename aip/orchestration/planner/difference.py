@@ -189,6 +189,3 @@ def _settings(old: Plan, new: Plan) -> tuple[str, ...]:
         if plain(getattr(old, name)) != plain(getattr(new, name))
     ]
     return tuple(found)
-
-
-__all__ = ["Difference", "Sides", "as_json", "changed_keys", "difference", "runs_again"]

@@ -1,9 +1,8 @@
 """The words of a goal: which of them say what is to be done, and how near they are to the words of capabilities.
 
-Search. `WordIndex` answers two questions. *What is nearest?* is BM25 (Robertson and Zaragoza, "The Probabilistic Relevance
-Framework: BM25 and Beyond", 2009) over the words of name, description and parameters, in which a name counts several times. *Is
-it near at all?* is coverage: the part of the phrase's words that the nearest one has. BM25 alone has no zero point: among three
-capabilities one is always nearest, and a planner that always takes the nearest makes plans without sense.
+Search. `WordIndex` ranks by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond", 2009) over
+the words of name, description and parameters, in which a name counts several times. A match also has the words that matched:
+BM25 has no zero point, so one capability is always nearest, and always taking the nearest makes plans without sense.
 
 Stemming is simple: English endings are cut, so that `summarise`, `summary` and `summaries` are one word. It sometimes takes
 different words for one (`plan`, `plane`), but needs no dictionary and no model, so the same words always give the same plan, and
@@ -80,19 +79,17 @@ def words(text: str, words_max: int = TEXT_WORDS_MAX) -> list[str]:
     return found[:words_max]
 
 
-def stems(text: str, words_max: int = TEXT_WORDS_MAX) -> list[str]:
-    return [stem(word) for word in words(text, words_max)]
+def stems(text: str) -> list[str]:
+    return [stem(word) for word in words(text)]
 
 
 @dataclass(frozen=True, slots=True)
 class WordMatch:
-    """How well an entry matches a phrase. `matched` and `unknown` are words of the phrase."""
+    """How well an entry matches a phrase. `matched` are words of the phrase."""
 
     name: str
     score: float
-    coverage: float
     matched: tuple[str, ...]
-    unknown: tuple[str, ...]
 
 
 class WordIndex:
@@ -131,9 +128,7 @@ class WordIndex:
         for word in dict.fromkeys(map(stem, matched)):
             often = counts[word]
             score += self._rarity(word) * often * (SATURATION + 1) / (often + norm)
-        unknown = [word for word in asked if stem(word) not in counts]
-        coverage = len({stem(word) for word in matched}) / len({stem(word) for word in asked})
-        return WordMatch(name, round(score, 6), coverage, tuple(matched), tuple(unknown))
+        return WordMatch(name, round(score, 6), tuple(matched))
 
     def _rarity(self, word: str) -> float:
         having = self._with_word[word]

@@ -13,7 +13,6 @@ estimates", CACM 22(9), 1979).
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -44,10 +43,6 @@ class Estimate:
         distance = value - self.mean
         self.mean += share * distance
         self.variance = (1 - share) * (self.variance + share * distance * distance)
-
-    @property
-    def spread(self) -> float:
-        return math.sqrt(self.variance)
 
 
 @dataclass(slots=True)

@@ -41,7 +41,6 @@ from typing import Any
 from ...errors import AIPError, PlanInvalid, UsageError
 from ...formats.json_schema import Compatibility, compatibility, items_of, list_of
 from ...formats.text_file import nearest
-from ...settings import DEFAULT_LIMITS, Limits
 from ..expression import Template
 from ..parse import check, parse
 from ..parse.check import VOTE_OUTPUT
@@ -83,7 +82,6 @@ def make(
     given: Mapping[str, Any] | None = None,
     *,
     template: str | None = None,
-    limits: Limits = DEFAULT_LIMITS,
 ) -> MadePlan:
     """The plan for a goal. Raises `NoMethod`, or `UsageError` if the goal is empty or too long."""
     goal, as_given = one_sentence(goal), " ".join(goal.split())
@@ -106,7 +104,7 @@ def make(
             continue
         text = _text(as_given, draft, result)
         try:
-            plan = parse(text.encode(), FILE, limits)
+            plan = parse(text.encode(), FILE)
         except PlanInvalid as error:
             problems = problems or [Problem(**one) for one in error.details.get("problems", [])]
             continue

@@ -33,7 +33,7 @@ from typing import Any
 
 from ...errors import PlanInvalid
 from ...formats.text_file import nearest
-from ...settings import DEFAULT_LIMITS, Limits
+from ...settings import DEFAULT_LIMITS
 from ..parse.document import Node
 from ..parse.document import read as read_yaml
 from ..parse.problem import invalid, quoted
@@ -109,11 +109,6 @@ def read(method: Method, goal: str) -> Reading | None:
     if method.words and asked.issuperset(stems(" ".join(method.words))):
         found.append(Reading(method, {}, len(method.words)))
     return max(found, key=lambda one: one.weight, default=None)
-
-
-def slots_of(method: Method) -> frozenset[str]:
-    """The slots of all patterns."""
-    return frozenset(name for pattern in method.patterns for name in _IN_TEXT.findall(pattern))
 
 
 def filled(value: Any, slots: Mapping[str, str]) -> Any:
@@ -245,13 +240,11 @@ class MethodsInvalid(PlanInvalid):
     default_hint = "docs/guides/planning.md has every key of methods.yaml"
 
 
-def parse_methods(
-    text: bytes, file: str, limits: Limits = DEFAULT_LIMITS, *, shipped: bool = False
-) -> list[Method]:
+def parse_methods(text: bytes, file: str, *, shipped: bool = False) -> list[Method]:
     """The methods of a file, in its order. Raises `MethodsInvalid`; `details["problems"]` has the problems."""
     try:
-        root = read_yaml(text, file, limits)
-        found = _File(file, text.decode("utf-8"), limits, shipped)
+        root = read_yaml(text, file, DEFAULT_LIMITS)
+        found = _File(file, text.decode("utf-8"), shipped)
         methods = found.read(root)
         if found.reader.problems:
             raise invalid(found.reader.problems)
@@ -263,8 +256,8 @@ def parse_methods(
 class _File:
     """Reads one file and collects its problems."""
 
-    def __init__(self, file: str, text: str, limits: Limits, shipped: bool) -> None:
-        self.reader = Reader(file, text, limits)
+    def __init__(self, file: str, text: str, shipped: bool) -> None:
+        self.reader = Reader(file, text, DEFAULT_LIMITS)
         self._shipped = shipped
 
     def read(self, root: Node) -> list[Method]:

@@ -21,7 +21,6 @@ from typing import Any, Protocol
 
 from ...errors import PlanInvalid, UsageError
 from ...formats.json_schema import violations
-from ...settings import DEFAULT_LIMITS, Limits
 from ..parse import check, parse
 from ..parse.problem import Problem
 from ..parse.vocabulary import INPUT_TYPES, NAME_FORM
@@ -101,13 +100,7 @@ def answer_schema(capabilities: Capabilities) -> dict[str, Any]:
 
 
 async def propose(
-    goal: str,
-    capabilities: Capabilities,
-    complete: Complete,
-    given: Mapping[str, Any] | None = None,
-    *,
-    repairs_max: int = REPAIRS_MAX,
-    limits: Limits = DEFAULT_LIMITS,
+    goal: str, capabilities: Capabilities, complete: Complete, given: Mapping[str, Any] | None = None
 ) -> MadePlan:
     """A plan that a model has proposed and that has passed the checks.
 
@@ -126,16 +119,16 @@ async def propose(
     schema = answer_schema(capabilities)
     messages = _opening(goal, capabilities, given)
     checked = _Checked("", None, ())
-    for number in range(repairs_max + 1):
+    for number in range(REPAIRS_MAX + 1):
         answer = await complete(messages, schema)
-        checked = _check(goal, answer, schema, capabilities, given, limits)
+        checked = _check(goal, answer, schema, capabilities, given)
         if checked.plan is not None:
             rounds = f"proposed by a model, {number} repair(s)"
             unused = tuple(name for name in given if name not in checked.plan.inputs)
             return MadePlan(checked.text, checked.plan, (rounds,), unused)
         messages = [*messages[:2], *_again(answer, checked)]
     raise ProposalInvalid(
-        f"the model's plan does not pass the checks after {repairs_max} repair(s)",
+        f"the model's plan does not pass the checks after {REPAIRS_MAX} repair(s)",
         goal=goal,
         problems=list(checked.problems),
         text=checked.text,
@@ -143,12 +136,7 @@ async def propose(
 
 
 def _check(
-    goal: str,
-    answer: Any,
-    schema: dict[str, Any],
-    capabilities: Capabilities,
-    given: Mapping[str, Any],
-    limits: Limits,
+    goal: str, answer: Any, schema: dict[str, Any], capabilities: Capabilities, given: Mapping[str, Any]
 ) -> _Checked:
     """The proposal as a plan, or its problems. Raises `NoMethod` if the model says that the goal cannot be reached."""
     wrong = [
@@ -169,7 +157,7 @@ def _check(
         return _Checked("", None, (f"two tasks are named {', '.join(twice)}",))
     text = _text(goal, answer, capabilities, given)
     try:
-        plan = parse(text.encode(), FILE, limits)
+        plan = parse(text.encode(), FILE)
     except PlanInvalid as error:
         found = [Problem(**one) for one in error.details.get("problems", [])]
     else:

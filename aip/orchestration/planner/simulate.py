@@ -54,8 +54,6 @@ class Forecast:
     makespan_s: float
     bound_s: float
     path: tuple[str, ...]
-    path_s: float
-    work_s: float
     busy_s: Mapping[str, float]
     cost: Mapping[str, int]
     outcome: str
@@ -367,18 +365,14 @@ class _World:
         plan, run = self._plan, self._machine.run
         spans = {name: self._span_s(self._tasks[name], took) for name, took in self._took.items()}
         spans |= {name: self._waited_s(name) for name, task in plan.tasks.items() if task.gate}
-        path, path_s = critical_path(plan, spans)
+        path, _ = critical_path(plan, spans)
         # The tasks of `finally` wait for all others.
-        path_s += max((spans[name] for name in plan.closing), default=0.0)
-        work_s = sum(self._busy.values())
         bound_s = self._bound_s(plan.tasks, spans) + self._bound_s(plan.closing, spans)
         end_s = run.finished_at_s if run.finished_at_s is not None else self._now_s
         return Forecast(
             makespan_s=end_s,
             bound_s=bound_s,
             path=tuple(path),
-            path_s=path_s,
-            work_s=work_s,
             busy_s=dict(self._busy),
             cost=dict(self._cost),
             outcome=str(run.state),

@@ -108,11 +108,6 @@ class Connection:
     def protocol(self) -> str:
         return self._client.protocol_version if self._client is not None and self.alive else ""
 
-    @property
-    def pid(self) -> int | None:
-        """The server's process, where it is one of ours."""
-        return self._transport.pid if isinstance(self._transport, ChildTransport) else None
-
     # Opening and ending ---------------------------------------------------------------------------------------------
 
     async def open(self) -> None:

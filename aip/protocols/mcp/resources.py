@@ -76,10 +76,8 @@ class AgentResources:
     ) -> tuple[list[Resource], str | None]:
         return page(self.resources, lambda one: one.uri, cursor, size_bytes_max)
 
-    def templates_page(
-        self, cursor: str | None, size_bytes_max: int = PAGE_BYTES_MAX
-    ) -> tuple[list[ResourceTemplate], str | None]:
-        return page(self.templates, lambda one: one.uri_template, cursor, size_bytes_max)
+    def templates_page(self, cursor: str | None) -> tuple[list[ResourceTemplate], str | None]:
+        return page(self.templates, lambda one: one.uri_template, cursor, PAGE_BYTES_MAX)
 
     def understand(self, uri: str) -> Call:
         """The call that reads a URI. Raises `NotFound`."""

@@ -139,7 +139,6 @@ class AgentServer:
         look: Look,
         version: str,
         state: RequestStateSecurity,
-        instructions: str | None = None,
         wait_s: float = WAIT_S,
     ) -> None:
         self._wait_s = wait_s
@@ -152,7 +151,6 @@ class AgentServer:
             "aip",
             version=version,
             title="Agent Infrastructure Platform",
-            instructions=instructions,
             cache_hints={
                 "tools/list": FRESH,
                 "resources/list": FRESH,

@@ -196,11 +196,6 @@ class ChildTransport(Transport):
             self._last_stray = shown
             self.strays += 1
 
-    @property
-    def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
-
     async def __aenter__(self) -> tuple[ChildReader, ChildWriter]:
         process = self._process = await self._spawn()
         assert process.stdin is not None

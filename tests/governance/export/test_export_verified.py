@@ -228,7 +228,7 @@ def test_witnesses_can_be_asked_for(log: WrittenLog) -> None:
     proof = proof_path(path)
     header, *rest = proof.read_bytes().splitlines(keepends=True)
     stated = json.loads(header)
-    stated["checkpoint"] = signed_note.cosign(stated["checkpoint"], witness, int(T0))
+    stated["checkpoint"] += witness.line(signed_note.parse(stated["checkpoint"]).text, int(T0))
     proof.write_bytes(json.dumps(stated).encode() + b"\n" + b"".join(rest))
     found = verify_export(path, [*TRUSTED, witness.verifier], witnesses_min=1)
     assert found.witnesses == {"witness.test": int(T0)}
