@@ -32,9 +32,8 @@ PREFIX = "secret:"
 elsewhere: Callable[[str], str] | None = None
 SERVICE = "aip"
 SECRET_BYTES_MAX = 64 * 2**10  # Enough for a key, a token, or a certificate with its chain.
-NAME = re.compile(
-    r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z"
-)  # The name of an environment variable, and so also of a file.
+# The name of an environment variable, and so also of a file.
+NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}\Z")
 
 
 def is_reference(text: str) -> bool:

@@ -235,9 +235,8 @@ def adapted_class(base: type[Kind], framework_agent: Any, name: str, doc: str, *
         **options,
     }
     kind: type[Kind] = type("".join(word[:1].upper() + word[1:] for word in words), (base,), body)
-    if (
-        options["model"] is None
-    ):  # Its answers cannot be recorded, so those of its tools would match no later attempt.
+    # Its answers cannot be recorded, so those of its tools would match no later attempt.
+    if options["model"] is None:
         kind.capabilities = {
             name: replace(spec, terms=replace(spec.terms, durable=False))
             for name, spec in kind.capabilities.items()

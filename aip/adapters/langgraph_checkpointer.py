@@ -31,9 +31,8 @@ THREADS_MAX = 64  # Each checkpoint of the agent carries all of them.
 BYTES_MAX = 4 * 2**20
 STATE_VERSION = 1
 
-Record = dict[
-    str, Any
-]  # id, parent, attempt; checkpoint and metadata as (type, bytes); writes by "task/index".
+# id, parent, attempt; checkpoint and metadata as (type, bytes); writes by "task/index".
+Record = dict[str, Any]
 Namespaces = dict[str, Record]
 
 

@@ -90,9 +90,8 @@ class PydanticAIAgent(AdaptedAgent):
             from pydantic_ai.capabilities import ReinjectSystemPrompt
 
             given["message_history"] = _history(turn)
-            given["capabilities"].append(
-                ReinjectSystemPrompt()
-            )  # With a history, `system_prompt` is left out.
+            # With a history, `system_prompt` is left out.
+            given["capabilities"].append(ReinjectSystemPrompt())
         return {**given, "model": _model(turn)} if turn.model else given
 
 

@@ -42,9 +42,8 @@ def serving() -> Iterator[None]:
     def inspect(arguments: Sequence[str]) -> None:
         assert server.stdin is not None
         assert server.stdout is not None
-        with contextlib.suppress(
-            BrokenPipeError
-        ):  # Without an answer an interpreter of its own does the work.
+        # Without an answer an interpreter of its own does the work.
+        with contextlib.suppress(BrokenPipeError):
             server.stdin.write(json.dumps(arguments).encode() + b"\n")
             if server.stdout.readline().strip() == b"%d" % -signal.SIGALRM:
                 raise subprocess.TimeoutExpired(server.args, inspection.TIMEOUT_S)

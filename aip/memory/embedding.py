@@ -80,9 +80,8 @@ class StaticModel:
         self.tokenizer = _tokenizer(place / "tokenizers" / "l2_supercat_tokenizer_config.json")
         self._known = lru_cache(WORDS_MAX)(self._encode)
         (vectors,) = load_file(place / "weights" / "l2_supercat_256.safetensors").values()
-        self._vectors = vectors.astype(
-            np.float32
-        )  # 32 MB, and four times as fast as the file's half precision.
+        # 32 MB, and four times as fast as the file's half precision.
+        self._vectors = vectors.astype(np.float32)
         self.dimensions = self._vectors.shape[1]
 
     def embed(self, texts: Sequence[str]) -> Embeddings:

@@ -81,9 +81,8 @@ class Person:
 
 
 def _folded(text: str) -> str:
-    return (
-        unicodedata.normalize("NFKC", text).lower().replace("\u03c2", "\u03c3")
-    )  # Greek has two small sigmas.
+    # Greek has two small sigmas.
+    return unicodedata.normalize("NFKC", text).lower().replace("\u03c2", "\u03c3")
 
 
 def _is_distinctive(id: str) -> bool:

@@ -15,9 +15,8 @@ import numpy.typing as npt
 from .embedding import Embeddings
 from .words import Rows, Scores, grown
 
-faiss.omp_set_num_threads(
-    1
-)  # Searches are too short for several, which would wait for each other in a busy loop.
+# Searches are too short for several, which would wait for each other in a busy loop.
+faiss.omp_set_num_threads(1)
 
 CODED_FROM = 10_000  # Vectors; to compare fewer one by one takes less than a millisecond.
 
@@ -26,9 +25,8 @@ class Vectors:
     """Vectors of length 1 by their rows."""
 
     def __init__(self, dimensions: int) -> None:
-        self._vectors = np.zeros(
-            (0, dimensions), np.float16
-        )  # Half of the precision changes no order that matters.
+        # Half of the precision changes no order that matters.
+        self._vectors = np.zeros((0, dimensions), np.float16)
         self._has = np.zeros(0, np.bool_)
         self._index = faiss.IndexIDMap2(faiss.IndexFlatIP(dimensions))
         self._is_coded = False

@@ -56,9 +56,8 @@ class Member(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    about: str = Field(
-        default="", max_length=DOC_CHARS_MAX
-    )  # For the model; else the capability's docstring.
+    # For the model; else the capability's docstring.
+    about: str = Field(default="", max_length=DOC_CHARS_MAX)
     budget: AskBudget = AskBudget()  # Of each child; else half of the parent's.
     may: list[Annotated[str, StringConstraints(pattern=CAPABILITIES_FORM)]] | None = Field(
         default=None, max_length=PATTERNS_MAX - 1
@@ -184,9 +183,8 @@ class Children:
                 return {"spent": error.message}
 
         # As a step, so that a child that has ended is not started again, also if a later attempt finds room in the budget.
-        step = (
-            f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"  # The same when a transcript is played.
-        )
+        # The same when a transcript is played.
+        step = f"child-{_mark(key.removeprefix(ctx.idempotency_key))}"
         ended = await (ctx.step(step, outcome) if turn_of(ctx).is_durable else outcome())
         if "spent" in ended:
             raise PartSpent(

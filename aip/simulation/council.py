@@ -335,9 +335,8 @@ class World:
             return True
         if self._fault == "isolation":
             return self._victim in (source, target)
-        if (
-            self._fault == "lone commit"
-        ):  # One replica executes what the others must carry into the next view.
+        # One replica executes what the others must carry into the next view.
+        if self._fault == "lone commit":
             return message.kind in (Kind.COMMIT, Kind.COMMITTED) and target is not self._victim
         return self._fault == "loss" and self.rng.random() < 0.3
 

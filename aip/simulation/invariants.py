@@ -98,9 +98,8 @@ class Life:
     """The history of one agent over all its activations."""
 
     granted: int = 0
-    unused: dict[int, tuple[str, int]] = field(
-        default_factory=dict
-    )  # incarnation -> cell, state acknowledged then
+    # incarnation -> cell, state acknowledged then
+    unused: dict[int, tuple[str, int]] = field(default_factory=dict)
     acknowledged: int = 0
     attempted: int = 0
     running: dict[int, list[tuple[str, Place]]] = field(default_factory=dict)  # incarnation -> turns
@@ -123,9 +122,8 @@ class Checker:
         self.standing: dict[str, None] = {}  # Kill orders.
         self._started: dict[str, None] = {}  # Envelopes handed to agents.
         self._sequence: dict[tuple[str, str, tuple[int, int]], int] = {}  # The last sequence of a pair.
-        self.handed_out: dict[
-            str, int
-        ] = {}  # With replicas: by agent, the last incarnation that a cell was told.
+        # With replicas: by agent, the last incarnation that a cell was told.
+        self.handed_out: dict[str, int] = {}
         self._lives: dict[str, Life] = {}
         self._effects: dict[tuple[str, str], Effect] = {}
         self._answered: Counter[tuple[str, int, str]] = Counter()

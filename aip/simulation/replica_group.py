@@ -106,9 +106,8 @@ class SimulatedGroup:
             raise NotSent(to)
         self._event("request", to, len(payload))
         handling = self._processes[to].task(self.members[to].handle(payload))
-        handling.add_done_callback(
-            lambda done: done.cancelled() or done.exception()
-        )  # Its caller may have left.
+        # Its caller may have left.
+        handling.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait([handling])
         if handling.cancelled():
             raise CellLost(to)

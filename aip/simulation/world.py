@@ -55,9 +55,8 @@ PERSON_EVERY_S = 0.5
 # Of `LivenessChecks`.
 AT_ONCE_S = 0.5
 PATIENCE_S = 6.0
-CIRCLE_S = (
-    5.0  # "Within seconds where several chains do": a probe goes out after one, twice if it met a hand-over.
-)
+# "Within seconds where several chains do": a probe goes out after one, twice if it met a hand-over.
+CIRCLE_S = 5.0
 BOTH_BUSY_S = 0.5  # By then each chain has reached its first agent, also where that one had to be activated.
 PARTS = 21  # Several windows of `LIMITS.stream_window`.
 FLOOD = 30
@@ -92,9 +91,8 @@ class World:
         self._many_clocks = many_clocks  # Each cell of agents is on a node of its own.
         self.loop = loop
         self.profile = profile_of(seed)
-        if (
-            replicas > 1
-        ):  # The control node is lost in each seed, so no profile may count on a quiet platform.
+        # The control node is lost in each seed, so no profile may count on a quiet platform.
+        if replicas > 1:
             faults, most = (*self.profile.faults, "root", "member"), max(2, self.profile.faults_max)
             self.profile = replace(self.profile, strict=False, faults=faults, faults_max=most)
         self.clock = loop.clock

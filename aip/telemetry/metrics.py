@@ -51,9 +51,8 @@ class Metric:
     kind: Kind
     help: str
     label: str = ""
-    values: tuple[
-        str, ...
-    ] = ()  # The label's values, where known in advance: reported as 0 from the beginning.
+    # The label's values, where known in advance: reported as 0 from the beginning.
+    values: tuple[str, ...] = ()
     greatest: bool = False
 
 
@@ -261,9 +260,8 @@ class NodeMetrics:
             for label in metric.values or ("",)
         }
         self._latest: dict[str, tuple[float, MetricsReport]] = {}
-        self._gauges: dict[
-            Series, None
-        ] = {}  # All that were ever reported: one that no process reports any more is 0.
+        # All that were ever reported: one that no process reports any more is 0.
+        self._gauges: dict[Series, None] = {}
         self._labels: Counter[str] = Counter()  # name -> values of its label that are kept apart
 
     def add(self, report: MetricsReport, now_s: float) -> None:
@@ -315,9 +313,8 @@ def prometheus_text(nodes: Mapping[str, Iterable[Measure]]) -> Iterator[str]:
     found: dict[str, list[tuple[str, Measure]]] = {name: [] for name in METRICS}
     for node, measures in nodes.items():
         for measure in measures:
-            if (
-                metric := metric_of(measure.name)
-            ) is not None:  # A node of a newer version may have more metrics.
+            # A node of a newer version may have more metrics.
+            if (metric := metric_of(measure.name)) is not None:
                 found[metric.name].append((node, measure))
     for name, metric in METRICS.items():
         if found[name]:

@@ -152,9 +152,8 @@ class Tracer:
         self._nodes = 1
         self._generations: dict[str, list[Node]] = {}
         self._attempts: dict[int, Node] = {}  # By lease.
-        self._of_agent: dict[
-            tuple[str | None, int], list[Node]
-        ] = {}  # Attempts by who was asked, and which replica.
+        # Attempts by who was asked, and which replica.
+        self._of_agent: dict[tuple[str | None, int], list[Node]] = {}
         self._of_unit: dict[tuple[str, int], list[Node]] = {}  # Attempts by task and unit.
         self._gates: dict[str, Node] = {}
         self._effects: dict[tuple[str, str], Node] = {}  # Begun and not ended, by agent and key.
@@ -182,9 +181,8 @@ class Tracer:
         root = self._trace.root
         root.ended_at_s, root.outcome, root.error = None, OPEN, None
         self._note(root, "run_retried", event)
-        if event.get(
-            "only_failed"
-        ):  # The task is ready with this: no event of its own begins its generation.
+        # The task is ready with this: no event of its own begins its generation.
+        if event.get("only_failed"):
             units = self._generations[event["task"]][-1].facts.get("units")
             self._begin_task(event).facts["units"] = units
 

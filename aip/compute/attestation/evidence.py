@@ -33,9 +33,8 @@ from .claims import NotAttested
 REPORTS = Path("/sys/kernel/config/tsm/report")
 REPORT, CERTIFICATES = "outblob", "auxblob"
 DATA_BYTES = 64  # Both processors sign exactly this many.
-EVIDENCE_BYTES_MAX = (
-    256 * 2**10
-)  # A quote has 5 KiB, certificates of the host at most 16 KiB; and text is longer.
+# A quote has 5 KiB, certificates of the host at most 16 KiB; and text is longer.
+EVIDENCE_BYTES_MAX = 256 * 2**10
 
 
 class Evidence(msgspec.Struct, frozen=True):

@@ -42,9 +42,8 @@ VERSIONS = range(2, 6)
 ECDSA_P384_SHA384 = 1
 DEBUG, MIGRATION = 1 << 19, 1 << 18  # Bits of the guest's policy.
 ZEN_5 = 0x1A  # The processor family since which the versions have another order.
-VENICE_MODEL = (
-    0x50  # The first model of Venice, which is of the same family (`Generation` in the crate sev of VirTEE).
-)
+# The first model of Venice, which is of the same family (`Generation` in the crate sev of VirTEE).
+VENICE_MODEL = 0x50
 VLEK = 1  # SIGNING_KEY of a report that the key of a cloud provider has signed.
 CERTIFICATES_MAX = 16  # A host sends three.
 TABLE_ENTRY = struct.Struct("<16sII")
@@ -214,9 +213,8 @@ def _check_binding(certificate: x509.Certificate, report: bytes) -> None:
         return found.value if isinstance(found, x509.UnrecognizedExtension) else b""
 
     for name, version in _versions(report, 0x180).items():
-        if (
-            int.from_bytes(value(COMPONENTS[name])[2:], "big") != version
-        ):  # After tag and length of the INTEGER.
+        # After tag and length of the INTEGER.
+        if int.from_bytes(value(COMPONENTS[name])[2:], "big") != version:
             raise NotAttested(
                 f"the report claims {name} {version}, but the key that signed it is of another version",
                 hint="do not trust this machine: its firmware lies",

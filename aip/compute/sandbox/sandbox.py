@@ -189,9 +189,8 @@ class Sandbox:
         turn = self._turns[begin.turn] = _Turn(begin.turn, ctx, HostCalls(ctx, self._send, self._saved))
         self._contexts[begin.turn] = contextvars.copy_context()
         if len(self._contexts) > CONTEXTS_MAX:
-            del self._contexts[
-                next(itertools.islice(self._contexts, 1, None))
-            ]  # The first, that of `on_start`, stays.
+            # The first, that of `on_start`, stays.
+            del self._contexts[next(itertools.islice(self._contexts, 1, None))]
         try:
             await self._send(begin)
             yield turn

@@ -26,9 +26,8 @@ from ...formats.canonical_json import NotCanonical, canonical, make_canonical, n
 
 GENESIS = "0" * 64
 LINE_BYTES_MAX = 1 << 20
-PRODUCERS_MAX = (
-    4_096  # Producers whose last number is remembered. The one that was silent longest is forgotten first.
-)
+# Producers whose last number is remembered. The one that was silent longest is forgotten first.
+PRODUCERS_MAX = 4_096
 PRODUCERS_BYTES_MAX = LINE_BYTES_MAX // 4  # Of them in the first line of a segment.
 GAP = "audit.gap"
 SEGMENT = "audit.segment"
@@ -58,9 +57,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     producer: str
     notes: list[Note]
     durable: bool = False
-    flushes: dict[
-        bytes, bytes
-    ] = {}  # Records of admitted messages by their Merkle root, which a note states (`message_records.py`).
+    # Records of admitted messages by their Merkle root, which a note states (`message_records.py`).
+    flushes: dict[bytes, bytes] = {}
 
 
 def batch_by(person: str, changes: Iterable[tuple[str, str, dict[str, Any]]], now: float) -> Batch:

@@ -26,9 +26,8 @@ from .merkle_tree import merkle_root
 FLUSH_EVERY_S = 0.2  # An admitted message is accounted for within this time.
 NOTES_MAX = 50_000  # Unsent notes of one process, about 15 MB. More are dropped: the log is down.
 ADMISSIONS_MAX = 20_000  # Of one `flush` entry.
-RECORDS_BYTES_MAX = (
-    12 * 2**20
-)  # Unsent records of admitted messages, of about two full flushes. More are dropped.
+# Unsent records of admitted messages, of about two full flushes. More are dropped.
+RECORDS_BYTES_MAX = 12 * 2**20
 BATCH_MAX = 2_000
 ROWS_MAX = 1_000  # Calls of one `messages` entry: a line of the log holds 1 MiB, a row some 300 bytes.
 ILLEGIBLE_CHARS_MAX = 2_000
@@ -191,9 +190,8 @@ class AuditFeed:
                     encodable = [_encodable(noted) for noted in notes]
                     if encodable == notes:
                         raise
-                    self._notes[: len(notes)] = (
-                        encodable  # One note that cannot be encoded must not block the others.
-                    )
+                    # One note that cannot be encoded must not block the others.
+                    self._notes[: len(notes)] = encodable
                     continue
                 del self._notes[: len(notes)]
                 for number in flushes:

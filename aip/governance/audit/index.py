@@ -40,9 +40,8 @@ FORMAT = 3  # An index of another format is built again.
 ROWS_AT_ONCE = 5_000  # Of one transaction, which blocks another writer for some 50 ms.
 LIMIT_MAX = 10_000
 EXAMINED_MAX = 100_000  # Entries that one query may search, in some 50 ms.
-KINDS_MAX = (
-    1_000  # Kinds that match a query; each is looked up by itself. Kinds come from code, not from data.
-)
+# Kinds that match a query; each is looked up by itself. Kinds come from code, not from data.
+KINDS_MAX = 1_000
 BUSY_TIMEOUT_S = 30.0
 OPEN_FILES_MAX = 8  # Of one query, which may read a thousand segments.
 

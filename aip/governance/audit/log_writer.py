@@ -65,9 +65,8 @@ from .segments import (
 from .signed_log import own_checkpoint, verifiers
 from .signed_note import Checkpoint, Signer, Unverified, sign
 
-SEGMENT_BYTES_MAX = (
-    64 * 2**20
-)  # A quarter of a million entries. Opening reads one segment; retention drops whole ones.
+# A quarter of a million entries. Opening reads one segment; retention drops whole ones.
+SEGMENT_BYTES_MAX = 64 * 2**20
 LEAVES_AT_ONCE = 4_096
 SEGMENTS_AT_ONCE_MAX = 32  # Dropped in one call: some ten seconds of hashing.
 REASON_CHARS_MAX = 1_000  # Of an erasure.
@@ -242,9 +241,8 @@ class LogWriter:
         cut_file(self._file, self._bytes)
         self._first = self._chain.index if not self._bytes else self._first_of(self._path)
         self._tree = Tree(self._levels)
-        self._tree.cut(
-            min(self._tree.size, self._first)
-        )  # Leaves of the active segment are always computed again.
+        # Leaves of the active segment are always computed again.
+        self._tree.cut(min(self._tree.size, self._first))
         self._grow_tree()
         self._check_checkpoint()
         self._sync_locked()

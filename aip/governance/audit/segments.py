@@ -40,9 +40,8 @@ from .entry import LINE_BYTES_MAX, AuditChain, Head, decode_head
 INDEX_DIGITS = 12
 ARCHIVE = "archive"
 DAY_S = 86_400.0
-KEEP_DAYS_MIN = (
-    183  # EU AI Act, Articles 19(1) and 26(6): automatically generated logs are kept for at least six months.
-)
+# EU AI Act, Articles 19(1) and 26(6): automatically generated logs are kept for at least six months.
+KEEP_DAYS_MIN = 183
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,9 +257,8 @@ def seek(file: BinaryIO, index: int) -> None:
     if index <= 0 or _index_behind(file, 0) >= index:
         file.seek(0)
         return
-    while (
-        low < high
-    ):  # The line that begins behind byte `low` is before `index`; the one behind `high` is not.
+    # The line that begins behind byte `low` is before `index`; the one behind `high` is not.
+    while low < high:
         middle = (low + high) // 2
         if _index_behind(file, middle) < index:
             low = middle + 1

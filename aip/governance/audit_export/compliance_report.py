@@ -143,9 +143,8 @@ class LogFacts:
             if len(self.stop_orders) < LISTED_MAX:
                 ordered = entry_fields.detail_of(entry).get("ordered_at")
                 after = at - ordered if isinstance(ordered, int | float) else None
-                level = (
-                    entry_fields.text_of(entry, "level") or "terminate"
-                )  # What orders meant before there were levels.
+                # What orders meant before there were levels.
+                level = entry_fields.text_of(entry, "level") or "terminate"
                 why = entry_fields.reason_of(entry)
                 self.stop_orders.append(StopOrder(at, str(entry["subject"]), by, why, level, lifted, after))
 

@@ -39,9 +39,8 @@ from ..audit.signed_log import NotVerified, SignedLog
 
 MAGIC = "c2sp.org/tlog-proof@v1"
 SUFFIX = ".tlog-proof"
-PROOF_CHARS_MAX = (
-    3 * LINE_BYTES_MAX + 4 * signed_note.NOTE_BYTES_MAX
-)  # An entry and a record in base64, some 160 hashes, three checkpoints.
+# An entry and a record in base64, some 160 hashes, three checkpoints.
+PROOF_CHARS_MAX = 3 * LINE_BYTES_MAX + 4 * signed_note.NOTE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)

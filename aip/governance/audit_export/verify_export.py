@@ -40,9 +40,8 @@ from .export import (
 )
 from .formats import Format
 
-RECORD_LINE_BYTES_MAX = (
-    4 * LINE_BYTES_MAX
-)  # An entry's line inside JSON or CSV with every byte escaped, and the rest of the record.
+# An entry's line inside JSON or CSV with every byte escaped, and the rest of the record.
+RECORD_LINE_BYTES_MAX = 4 * LINE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)

@@ -247,9 +247,8 @@ class Gateway:
         self._ledger_of_kept = ledger_of_kept or ledger
         self._connectors: Mapping[str, Connector] = {}
         self._limits: dict[str, ConnectorLimits] = {}
-        self._keeping: dict[
-            str, tuple[Keeping, float]
-        ] = {}  # Connectors that keep effects, and for how long.
+        # Connectors that keep effects, and for how long.
+        self._keeping: dict[str, tuple[Keeping, float]] = {}
         self.under_way = 0
         self.replace(connectors)
 

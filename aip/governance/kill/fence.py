@@ -41,9 +41,8 @@ from ...system.private_file import append_whole, cut_file, write_private
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
 
-LINEAGE_BYTES_MAX = (
-    4 * 2**20
-)  # Some 40,000 lines. Reading them takes about 30 ms, and only happens after an order.
+# Some 40,000 lines. Reading them takes about 30 ms, and only happens after an order.
+LINEAGE_BYTES_MAX = 4 * 2**20
 AHEAD_BYTES = 64 * 2**10  # Some 300 orders.
 _OLD = ".old"
 _encoder = msgspec.json.Encoder()

@@ -256,9 +256,8 @@ class KillOrders:
         self.standing: dict[str, KillOrder] = {}
         self.epoch = 0
         self.spent: set[str] = set()  # Nonces of resets.
-        self.revoked: dict[
-            str, int
-        ] = {}  # By target: the epoch of the newest order that made its credentials void.
+        # By target: the epoch of the newest order that made its credentials void.
+        self.revoked: dict[str, int] = {}
         self._inherited: dict[str, KillOrder] = {}
         self._inherited_revoked: dict[str, int] = {}
 

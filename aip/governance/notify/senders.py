@@ -21,9 +21,8 @@ from ..effects.webhook import signatures
 from .events import CONTENT_TYPE, sentence
 from .settings import NotifySettings, Receiver, Smtp, Webhook
 
-FINAL_STATUSES = frozenset(
-    {410}
-)  # HTTP status codes that end delivery: "Gone" means that the receiver wants no more.
+# HTTP status codes that end delivery: "Gone" means that the receiver wants no more.
+FINAL_STATUSES = frozenset({410})
 SAID_CHARS_MAX = 100  # Of the server's answer about one address.
 
 

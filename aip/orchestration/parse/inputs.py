@@ -40,9 +40,8 @@ def input_spec(reader: Reader, name: str, node: Node, place: tuple[int, int]) ->
     found.require("type", f"write type: and one of {', '.join(INPUT_TYPES)}")
     required = "default" not in found
     schema = {key: value.plain() for key, value in found.entries.items() if key != "default"}
-    if isinstance(
-        schema.get("required"), bool
-    ):  # For objects, `required` is a list of names and part of the schema.
+    # For objects, `required` is a list of names and part of the schema.
+    if isinstance(schema.get("required"), bool):
         required = schema.pop("required")
         if required and "default" in found:
             reader.problem(

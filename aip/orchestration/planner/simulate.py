@@ -282,9 +282,8 @@ class _World:
         self._numbers = count()
         self._agenda: list[tuple[float, int, inp.Input]] = []
         self._free_at: dict[tuple[str, int], float] = {}
-        self._began: dict[
-            int, tuple[str, str | None, float, float]
-        ] = {}  # By lease: task, agent, start, end.
+        # By lease: task, agent, start, end.
+        self._began: dict[int, tuple[str, str | None, float, float]] = {}
         self._took: dict[str, list[float]] = {name: [] for name in self._tasks}
         self._busy: dict[str, float] = {}
         self._cost: dict[str, int] = {}

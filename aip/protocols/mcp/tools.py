@@ -276,9 +276,8 @@ SEARCH_TOOLS = (
 def answer(result: Any, wraps: bool | None = None, output: Output | None = None) -> CallToolResult:
     """An agent's answer as the result of a tool."""
     if text := long_runs.still_running(result):
-        return CallToolResult(
-            content=[TextContent(text=text)], is_error=True
-        )  # Any other result has to fit the schema.
+        # Any other result has to fit the schema.
+        return CallToolResult(content=[TextContent(text=text)], is_error=True)
     if output is not None:
         result = output.aliased(result)
     if wraps is None:
