@@ -41,9 +41,8 @@ from aip.settings import Home
 
 ANSWER_S = 10.0  # A receiver that needs longer works before it answers.
 GONE = 410  # The receiver wants no more.
-PAUSED_MAX = (
-    10_000  # URLs whose `Retry-After` is remembered. Each message keeps its own pause in the journal.
-)
+# URLs whose `Retry-After` is remembered. Each message keeps its own pause in the journal.
+PAUSED_MAX = 10_000
 
 # The functions that make the requests of each protocol, imported by their first use.
 FORMS = {
@@ -80,9 +79,8 @@ class WebhookSender:
         self._projects = ProjectStore(home)
         self._resolve = resolve
         self._proxy = Proxy(home, resolve)
-        self._paused: dict[
-            tuple[str, str], tuple[float, int]
-        ] = {}  # By project and URL: until when, and the status.
+        # By project and URL: until when, and the status.
+        self._paused: dict[tuple[str, str], tuple[float, int]] = {}
         vault = Vault(str, time.time)  # There are no secrets in these requests that an answer could repeat.
         self._client = lru_cache(64)(
             lambda private: WebClient(

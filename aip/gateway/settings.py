@@ -100,9 +100,8 @@ class CredentialIssuer(_Section):
     url: Annotated[str, Field(pattern=r"^(https://|http://(127\.0\.0\.1|localhost|\[::1\])(:|$))[^/?#\s]*$")]
     project: Annotated[str, Field(min_length=1)]
     role: Literal["user", "viewer", "operator"] = "operator"
-    may: tuple[
-        str, ...
-    ] = ()  # Capabilities of agents, as for `aip project key --may`; none: all that the policy allows.
+    # Capabilities of agents, as for `aip project key --may`; none: all that the policy allows.
+    may: tuple[str, ...] = ()
     attributes: Annotated[dict[str, str], Field(max_length=ATTRIBUTES_MAX)] = {}  # As for issuers of tokens.
 
 
@@ -164,9 +163,8 @@ class Payments(_Section):
 class Limits(_Section):
     """Of one replica. `requests_per_s` counts by key or person; `strangers_per_s` by address, without a valid key or token."""
 
-    requests_per_s: Annotated[float, Field(gt=0)] = (
-        500.0  # Enough for a busy program; it stops a runaway loop.
-    )
+    # Enough for a busy program; it stops a runaway loop.
+    requests_per_s: Annotated[float, Field(gt=0)] = 500.0
     burst: Annotated[int, Field(ge=1)] = 1_000
     # Requests without a valid key: enough for a person who mistypes, too few for a program that guesses.
     strangers_per_s: Annotated[float, Field(gt=0)] = 1.0

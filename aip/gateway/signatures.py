@@ -68,9 +68,8 @@ ERRORS = {
 ACCEPTED = 'sig1=("@method" "@target-uri" "@authority" "content-digest");created;expires;nonce;keyid'
 
 Fetch = Callable[[str, Sequence[str]], Awaitable[Json]]  # A document, also from these private ranges.
-Once = Callable[
-    [str, float], Awaitable[None]
-]  # Raises `ProofRefused` for a signature that is known, by its name and time.
+# Raises `ProofRefused` for a signature that is known, by its name and time.
+Once = Callable[[str, float], Awaitable[None]]
 Give = Callable[[AccessKey], Awaitable[None]]  # Enters a key.
 
 

@@ -21,9 +21,8 @@ ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
 DUE_AT_ONCE = 100  # Then other work has its turn.
 
 T = TypeVar("T")
-Send = Callable[
-    [Message, bytes], Awaitable[bytes]
-]  # A message with the answers to its agent's questions; the agent's answer.
+# A message with the answers to its agent's questions; the agent's answer.
+Send = Callable[[Message, bytes], Awaitable[bytes]]
 
 
 class Delivery:

@@ -154,9 +154,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     error: ErrorRecord | None = None  # The last one, or the question.
     lease: str = ""  # Of the consumer that has taken the message from a queue, until `due_at`.
     approved: tuple[Grant, ...] = ()
-    since: float | None = (
-        None  # The end of its last wait for a time or an approval: its age counts from then.
-    )
+    # The end of its last wait for a time or an approval: its age counts from then.
+    since: float | None = None
     last: str = ""  # The last message of a timer that repeats.
 
 
@@ -224,9 +223,8 @@ class Messages:
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
         self.scheduled: dict[str, None] = {}
-        self._due: list[
-            tuple[float, str]
-        ] = []  # A heap of the held and scheduled ones, with outdated entries.
+        # A heap of the held and scheduled ones, with outdated entries.
+        self._due: list[tuple[float, str]] = []
         self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by sender without its version.
         self._timers: dict[tuple[str, str], str] = {}  # The last one by such a sender and its key.
         self.size_bytes = 0

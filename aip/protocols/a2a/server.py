@@ -375,9 +375,8 @@ async def _events(recipient: Recipient, id: str, *, ends_with_question: bool = F
                 told["changed_at"],
             ):
                 told = update["message"]
-                if (
-                    has_parts and told["state"] == "done"
-                ):  # The parts are the answer: only its end is missing.
+                # The parts are the answer: only its end is missing.
+                if has_parts and told["state"] == "done":
                     yield _artifact_event(told, artifact(""), append=True, last_chunk=True)
                 elif (made := artifact_of(told)) is not None:
                     yield _artifact_event(told, made, last_chunk=True)

@@ -147,9 +147,8 @@ def read_part(part: Json) -> dict[str, Any]:
     if part.get("content_url"):
         return {"type": "link", "uri": str(part["content_url"]), "name": name, "mime": mime}
     content = part.get("content") or ""
-    file = {"uri": name, "mime": mime} | (
-        {"name": name} if "/" in name else {}
-    )  # A URI gives only its end back.
+    # A URI gives only its end back.
+    file = {"uri": name, "mime": mime} | ({"name": name} if "/" in name else {})
     if part.get("content_encoding") == "base64":
         try:
             base64.b64decode(content, validate=True)
