@@ -164,13 +164,13 @@ class BrokerGuard:
         for given in alike:
             try:
                 capability, payload = given.capability, given.payload
-                content = codec.decode(payload)
-                is_whole = not given.work and is_message(content)
+                decoded = codec.decode(payload)
+                is_whole = not given.work and is_message(decoded)
                 cancels = given.timer is not None and given.timer.cancels
                 if given.work:
                     self._types.manifest(kind)
                 elif kind and not cancels:
-                    capability, arguments = addressed(self._types.manifest(kind), capability, content)
+                    capability, arguments = addressed(self._types.manifest(kind), capability, decoded)
                     payload = codec.encode(arguments, self._broker.site.limits)
                 made = Message(
                     given.id or new_id("m", now, rng),
@@ -185,7 +185,7 @@ class BrokerGuard:
                     credential,
                     budget,
                     run,
-                    content.get("conversation", "") if is_whole else given.conversation,
+                    decoded.get("conversation", "") if is_whole else given.conversation,
                     (given.payload,) if is_whole else (),
                     timer=given.timer,
                 )

@@ -15,7 +15,6 @@ from ..errors import AIPError, ErrorRecord, from_record
 if TYPE_CHECKING:
     from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 
-Json = dict[str, Any]
 Maps = Sequence[Mapping[str, Any]]
 
 LISTED = 100

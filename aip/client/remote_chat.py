@@ -11,7 +11,7 @@ import msgspec
 
 from ..errors import InvalidPayload
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
-from .chat import LISTED, TURNS, ChatAPI, Json, Maps
+from .chat import LISTED, TURNS, ChatAPI, Maps
 
 CONVERSATIONS = "/chat/conversations"
 
@@ -23,7 +23,7 @@ class RemoteChat(ChatAPI):
         self._request = request
         self._stream = stream
 
-    def _post(self, path: str, body: Json, method: str = "POST", **more: Any) -> Any:
+    def _post(self, path: str, body: dict[str, Any], method: str = "POST", **more: Any) -> Any:
         try:
             content = msgspec.json.encode(body)
         except (TypeError, UnicodeEncodeError) as error:

@@ -9,6 +9,7 @@ mount             the declaration of another protocol, and its checks; protocols
 mcp               MCP over HTTP; a2a, acp and anp those protocols
 replicas          requests that only one replica can answer
 service           the platform, restricted to one project
+messages          the broker, for one caller; chat their conversations
 untrusted_plan    what a plan that came over HTTP may use
 problem           errors as problem+json
 listen            the sockets of a replica

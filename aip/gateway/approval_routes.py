@@ -53,7 +53,7 @@ async def decide(request: Request) -> Response:
         caller.may("agents" if is_of_message(id) else "runs", Role.OPERATOR)
     elif not any(row["id"] == id for row in await _of_end_user(request)):
         raise not_waiting(id)
-    body = await read_body(request, Decision, service.limits.request_bytes)
+    body = await read_body(request, Decision)
     return json_response(await service.decide(caller, id, body.approve, body.comment, body.answer))
 
 
@@ -79,7 +79,6 @@ APPROVAL_ROUTES = [
         "/approvals/{work}/{approval}",
         decide,
         "Approve or deny what waits under this id, or answer its question",
-        methods=["POST"],
         body=Decision,
         problems=["refused", "refused.turn"],
     ),

@@ -1,4 +1,4 @@
-"""Chat for the gateway's routes and mounts: the methods of `aip.client.chat.ChatAPI` as coroutines, each for a caller.
+"""Chat for the gateway's routes and mounts: the methods of `aip.client.chat.ChatAPI` as coroutines, for one caller.
 
 A stream holds no thread. It asks the broker for the next events when its reader has taken the last ones, so a slow reader
 buffers nothing and delays no turn.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Unpack
 
@@ -22,6 +22,7 @@ from ..projects import Role
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .auth import Caller
 from .end_users import is_offered, shown
+from .settings import Limits
 
 if TYPE_CHECKING:
     from .service import Service
@@ -29,35 +30,66 @@ if TYPE_CHECKING:
 RETRY_AFTER_S = 1.0
 
 
-class Chat:
-    def __init__(self, service: Service, client_of: Callable[[Caller], ChatClient]) -> None:
-        self._service = service
-        self._client_of = client_of
+class ChatLoad:
+    """The open streams of all callers, and their turns to delete."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
         self._streams: Counter[tuple[str, str]] = Counter()  # By project and person.
-        self._streams_count = 0
-        self._deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
+        self._count = 0
+        self.deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
 
-    def _check(self, caller: Caller) -> ChatClient:
+    @contextmanager
+    def counted(self, caller: Caller) -> Iterator[None]:
+        """Count a stream while it lasts. Raises `BulkheadFull`."""
+        limits, whose = self._limits, (caller.project.name, caller.person)
+        for count, most, what in (
+            (self._streams[whose], limits.chat_streams_per_person, "you have"),
+            (self._count, limits.chat_streams, "the gateway has"),
+        ):
+            if count >= most:
+                raise BulkheadFull(
+                    f"{what} {most} open streams of conversations, the limit",
+                    hint="the turn goes on: ask for its events again later",
+                    retry_after_s=RETRY_AFTER_S,
+                )
+        self._streams[whose] += 1
+        self._count += 1
+        try:
+            yield
+        finally:
+            self._count -= 1
+            self._streams[whose] -= 1
+            if not self._streams[whose]:
+                del self._streams[whose]
+
+
+class CallersChat:
+    def __init__(self, service: Service, caller: Caller) -> None:
+        self._service = service
+        self._caller = caller
+
+    def _client(self) -> ChatClient:
         """The client of a caller who may chat. Routes and mounts check the scopes of keys. Raises `NotAllowed`."""
+        caller = self._caller
         caller.may(caller.scopes[0] if caller.scopes else "", Role.USER)
-        return self._client_of(caller)
+        return self._service.chat_client(caller)
 
-    async def _offered(self, caller: Caller) -> Mapping[str, TypeRecord]:
+    async def _offered(self) -> Mapping[str, TypeRecord]:
         """The types that the caller may ask, by name."""
-        found = await self._service.offered_for(caller, "ask_stream")
+        found = await self._service.offered_for(self._caller, "ask_stream")
         return {
             name: one
             for name, one in found.items()
-            if is_for_chat(one.manifest) and is_offered(caller, one.name)
+            if is_for_chat(one.manifest) and is_offered(self._caller, one.name)
         }
 
-    async def agents(self, caller: Caller) -> list[ChatAgent]:
-        self._check(caller)
-        return chat_agents(await self._offered(caller))
+    async def agents(self) -> list[ChatAgent]:
+        self._client()
+        return chat_agents(await self._offered())
 
     async def send(
         self,
-        caller: Caller,
         text: str,
         *,
         agent: str = "",
@@ -67,70 +99,48 @@ class Chat:
         temporary: bool = False,
         **how: Unpack[How],
     ) -> TurnView:
-        client = self._check(caller)
+        client = self._client()
         if conversation and not agent:
             agent = (await client.conversation(conversation, 0))["agent"]
-        if agent and agent not in await self._offered(caller):
+        if agent and agent not in await self._offered():
             self._service.forget_revision()  # It may have been deployed within the last second.
-            if agent not in await self._offered(caller):
+            if agent not in await self._offered():
                 raise NotFound(
                     f"there is no agent {agent[:80]!r} to chat with", hint="GET /v1/chat/agents lists them"
                 )
-        await self._service.check_stored(caller)
-        return shown(caller, await client.send(text, agent, conversation, history, key, temporary, **how))
+        await self._service.check_stored(self._caller)
+        return shown(
+            self._caller, await client.send(text, agent, conversation, history, key, temporary, **how)
+        )
 
     async def events(
-        self, caller: Caller, conversation: str, turn: str, *, after: str = "", wait: bool = False
+        self, conversation: str, turn: str, *, after: str = "", wait: bool = False
     ) -> AsyncGenerator[TurnEvent, None]:
-        client = self._check(caller)
-        with self._stream(caller):
+        client = self._client()
+        with self._service.chat_load.counted(self._caller):
             async with aclosing(client.events(conversation, turn, after, wait)) as events:
                 async for event in events:
-                    yield shown(caller, event)
+                    yield shown(self._caller, event)
 
-    @contextmanager
-    def _stream(self, caller: Caller) -> Iterator[None]:
-        """Count a stream while it lasts. Raises `BulkheadFull`."""
-        limits, whose = self._service.limits, (caller.project.name, caller.person)
-        for count, most, what in (
-            (self._streams[whose], limits.chat_streams_per_person, "you have"),
-            (self._streams_count, limits.chat_streams, "the gateway has"),
-        ):
-            if count >= most:
-                raise BulkheadFull(
-                    f"{what} {most} open streams of conversations, the limit",
-                    hint="the turn goes on: ask for its events again later",
-                    retry_after_s=RETRY_AFTER_S,
-                )
-        self._streams[whose] += 1
-        self._streams_count += 1
-        try:
-            yield
-        finally:
-            self._streams_count -= 1
-            self._streams[whose] -= 1
-            if not self._streams[whose]:
-                del self._streams[whose]
+    async def resume(self, conversation: str, answers: Maps) -> TurnView:
+        return shown(self._caller, await self._client().resume(conversation, answers))
 
-    async def resume(self, caller: Caller, conversation: str, answers: Maps) -> TurnView:
-        return shown(caller, await self._check(caller).resume(conversation, answers))
-
-    async def stop(self, caller: Caller, conversation: str, turn: str = "") -> ConversationRow:
-        return shown(caller, await self._check(caller).stop(conversation, turn))
+    async def stop(self, conversation: str, turn: str = "") -> ConversationRow:
+        return shown(self._caller, await self._client().stop(conversation, turn))
 
     async def conversations(
-        self, caller: Caller, *, agent: str = "", limit: int = LISTED, before: str = ""
+        self, *, agent: str = "", limit: int = LISTED, before: str = ""
     ) -> list[ConversationRow]:
-        return await self._check(caller).conversations(agent, limit, before)
+        return await self._client().conversations(agent, limit, before)
 
-    async def conversation(self, caller: Caller, conversation: str, *, last: int = TURNS) -> ConversationView:
-        return shown(caller, await self._check(caller).conversation(conversation, last))
+    async def conversation(self, conversation: str, last: int = TURNS) -> ConversationView:
+        return shown(self._caller, await self._client().conversation(conversation, last))
 
-    async def rename(self, caller: Caller, conversation: str, title: str) -> ConversationRow:
-        return await self._check(caller).rename(conversation, title)
+    async def rename(self, conversation: str, title: str) -> ConversationRow:
+        return await self._client().rename(conversation, title)
 
-    async def delete(self, caller: Caller, conversation: str) -> None:
-        client = self._check(caller)
+    async def delete(self, conversation: str) -> None:
+        client = self._client()
         await client.stop(conversation, "")
-        async with self._deleting:
+        async with self._service.chat_load.deleting:
             await client.delete(conversation)

@@ -10,8 +10,7 @@ from starlette.responses import Response
 
 from ..client.chat import LISTED, TURNS
 from ..projects import Role
-from .auth import Caller
-from .chat import Chat
+from .chat import CallersChat
 from .openapi import Operation, Parameter
 from .requests import (
     EVENTS,
@@ -63,74 +62,59 @@ class TitleBody(RequestBody):
     title: str
 
 
-def _chat(request: Request) -> tuple[Chat, Caller]:
-    return service_of(request).chat, caller_of(request, "agents", Role.USER)
-
-
-def _size_bytes_max(request: Request) -> int:
-    return service_of(request).limits.request_bytes
+def _chat(request: Request) -> CallersChat:
+    return CallersChat(service_of(request), caller_of(request, "agents", Role.USER))
 
 
 async def agents(request: Request) -> Response:
-    chat, caller = _chat(request)
-    return json_response(await chat.agents(caller))
+    return json_response(await _chat(request).agents())
 
 
 async def send(request: Request) -> Response:
-    chat, caller = _chat(request)
-    body = await read_body(request, TurnBody, _size_bytes_max(request))
-    return json_response(await chat.send(caller, **body.model_dump(), key=idempotency_key(request)), 202)
+    chat, body = _chat(request), await read_body(request, TurnBody)
+    return json_response(await chat.send(**body.model_dump(), key=idempotency_key(request)), 202)
 
 
 async def events(request: Request) -> Response:
-    (chat, caller), path = _chat(request), request.path_params
+    chat, path = _chat(request), request.path_params
     if request.method == "HEAD":
-        await chat.conversation(caller, path["conversation"], last=0)
+        await chat.conversation(path["conversation"], last=0)
         return Response(None, 200, media_type=EVENTS)
     after = request.headers.get("last-event-id") or request.query_params.get("after", "")
-    found = chat.events(
-        caller, path["conversation"], path["turn"], after=after, wait=bool_parameter(request, "wait")
-    )
+    found = chat.events(path["conversation"], path["turn"], after=after, wait=bool_parameter(request, "wait"))
     return PartStream(found, id_key="cursor")
 
 
 async def resume(request: Request) -> Response:
-    chat, caller = _chat(request)
-    body = await read_body(request, ResumeBody, _size_bytes_max(request))
-    return json_response(await chat.resume(caller, request.path_params["conversation"], **body.model_dump()))
+    chat, body = _chat(request), await read_body(request, ResumeBody)
+    return json_response(await chat.resume(request.path_params["conversation"], **body.model_dump()))
 
 
 async def stop(request: Request) -> Response:
-    chat, caller = _chat(request)
-    body = await read_body(request, StopBody, _size_bytes_max(request))
-    return json_response(await chat.stop(caller, request.path_params["conversation"], body.turn))
+    chat, body = _chat(request), await read_body(request, StopBody)
+    return json_response(await chat.stop(request.path_params["conversation"], body.turn))
 
 
 async def conversations(request: Request) -> Response:
-    (chat, caller), query = _chat(request), request.query_params
+    chat, query = _chat(request), request.query_params
     limit = int_parameter(request, "limit", LISTED)
     return json_response(
-        await chat.conversations(
-            caller, agent=query.get("agent", ""), limit=limit, before=query.get("before", "")
-        )
+        await chat.conversations(agent=query.get("agent", ""), limit=limit, before=query.get("before", ""))
     )
 
 
 async def conversation(request: Request) -> Response:
-    chat, caller = _chat(request)
-    last = int_parameter(request, "last", TURNS)
-    return json_response(await chat.conversation(caller, request.path_params["conversation"], last=last))
+    chat, last = _chat(request), int_parameter(request, "last", TURNS)
+    return json_response(await chat.conversation(request.path_params["conversation"], last=last))
 
 
 async def rename(request: Request) -> Response:
-    chat, caller = _chat(request)
-    body = await read_body(request, TitleBody, _size_bytes_max(request))
-    return json_response(await chat.rename(caller, request.path_params["conversation"], body.title))
+    chat, body = _chat(request), await read_body(request, TitleBody)
+    return json_response(await chat.rename(request.path_params["conversation"], body.title))
 
 
 async def delete(request: Request) -> Response:
-    chat, caller = _chat(request)
-    await chat.delete(caller, request.path_params["conversation"])
+    await _chat(request).delete(request.path_params["conversation"])
     return Response(status_code=204)
 
 
@@ -140,7 +124,6 @@ CHAT_ROUTES = [
         "/chat/turns",
         send,
         "Add a turn to a conversation of yours, or begin one",
-        methods=["POST"],
         body=TurnBody,
         parameters=[IDEMPOTENCY_KEY],
         problems=[
@@ -187,9 +170,8 @@ CHAT_ROUTES = [
         f"{ONE}/resume",
         resume,
         "Decide the approval, or answer the questions, for which a turn waits",
-        methods=["POST"],
         body=ResumeBody,
         problems=["refused"],
     ),
-    Operation(f"{ONE}/stop", stop, "Cancel one turn, or all that are open", methods=["POST"], body=StopBody),
+    Operation(f"{ONE}/stop", stop, "Cancel one turn, or all that are open", body=StopBody),
 ]

@@ -128,7 +128,6 @@ CONSOLE_ROUTES = [
         "/console/keys",
         guarded(key),
         "Get a key for a one-time code",
-        methods=["POST"],
         body=CodeBody,
         problems=["refused.key", "refused.host"],
         status=201,

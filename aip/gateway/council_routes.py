@@ -42,7 +42,7 @@ async def council(request: Request) -> Response:
 
 async def vote(request: Request) -> Response:
     service, caller = service_of(request), caller_of(request, "runs", Role.OPERATOR)
-    body, member = await read_body(request, VoteBody, service.limits.request_bytes), caller.project.name
+    body, member = await read_body(request, VoteBody), caller.project.name
     if body.member not in ("", member):
         raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
     given, clerk = (
@@ -72,7 +72,6 @@ COUNCIL_ROUTES = [
         "/councils/{council}/questions/{number}/vote",
         vote,
         "Give the project's vote on a question",
-        methods=["POST"],
         body=VoteBody,
     ),
     Operation("/councils/{council}/questions/{number}/decision", decision, "A decision with its signatures"),

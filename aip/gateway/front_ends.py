@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.requests import Request
@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from ..errors import AIPError, NotFound, from_record, to_record
 from ..protocols.front_ends import ag_ui, completion_turns, completions
 from ..protocols.front_ends.host import Json
-from .auth import Caller
+from .chat import CallersChat
 from .disconnect import while_connected
 from .mount import Mount
 from .problem import WrongMethod, problem_response
@@ -32,33 +32,7 @@ OPENAI_PATH, AG_UI_PATH = "/openai", "/ag-ui"
 BASE = f"{OPENAI_PATH}/v1"
 FAILED_TURN = 424  # Clients repeat a request after a 5xx by themselves, and with it the effects of its turn.
 
-Handler = Callable[["CallersChat", Request], Awaitable[ASGIApp]]
-
-
-class CallersChat:
-    """The conversations of the caller of a request."""
-
-    def __init__(self, service: Service, caller: Caller) -> None:
-        self._chat = service.chat
-        self._caller = caller
-
-    async def agents(self) -> Sequence[Json]:
-        return await self._chat.agents(self._caller)
-
-    async def send(self, text: str, **options: Any) -> Json:
-        return await self._chat.send(self._caller, text, **options)
-
-    def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]:
-        return self._chat.events(self._caller, conversation, turn)
-
-    async def conversation(self, conversation: str, last: int) -> Json:
-        return await self._chat.conversation(self._caller, conversation, last=last)
-
-    async def resume(self, conversation: str, answers: Sequence[Json]) -> Json:
-        return await self._chat.resume(self._caller, conversation, answers)
-
-    async def stop(self, conversation: str, turn: str) -> Json:
-        return await self._chat.stop(self._caller, conversation, turn)
+Handler = Callable[[CallersChat, Request], Awaitable[ASGIApp]]
 
 
 @asynccontextmanager

@@ -109,8 +109,8 @@ async def submit_reset(request: Request) -> Response:
 KILL_ROUTES = [
     Operation("/kill", kill_status, "Kill orders in force"),
     Operation("/kill/orders", standing_orders, "Kill orders in force, for the platform's sites"),
-    Operation("/kill", kill, "Raise a kill order", methods=["POST"], body=KillBody, status=201),
-    Operation("/kill/lift", lift, "Lift an order that takes one signature", methods=["POST"], body=LiftBody),
-    Operation("/kill/reset", reset, "Make a reset to sign", methods=["POST"], body=ResetBody),
-    Operation("/kill/reset/submit", submit_reset, "Submit a signed reset", methods=["POST"], body=ANY_OBJECT),
+    Operation("/kill", kill, "Raise a kill order", body=KillBody, status=201),
+    Operation("/kill/lift", lift, "Lift an order that takes one signature", body=LiftBody),
+    Operation("/kill/reset", reset, "Make a reset to sign", body=ResetBody),
+    Operation("/kill/reset/submit", submit_reset, "Submit a signed reset", body=ANY_OBJECT),
 ]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
-from pydantic import BaseModel, Field
+from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -31,8 +31,6 @@ from .requests import (
     service_of,
 )
 
-B = TypeVar("B", bound=BaseModel)
-
 
 class MessageBody(RequestBody):
     target: Annotated[str, Field(max_length=300)]
@@ -58,12 +56,8 @@ def _channels(request: Request) -> CallersMessages:
     return CallersMessages(service_of(request), caller_of(request, acp.SCOPE, Role.OPERATOR))
 
 
-async def _body(request: Request, kind: type[B]) -> B:
-    return await read_body(request, kind, service_of(request).limits.request_bytes)
-
-
 async def send(request: Request) -> Response:
-    found, body = _messages(request), await _body(request, MessageBody)
+    found, body = _messages(request), await read_body(request, MessageBody)
     (id,) = await found.send_all(
         [Draft(body.target, body.message, body.capability, idempotency_key(request))]
     )
@@ -82,17 +76,17 @@ async def message(request: Request) -> Response:
 
 
 async def cancel(request: Request) -> Response:
-    found, _ = _messages(request), await _body(request, NoDetails)
+    found, _ = _messages(request), await read_body(request, NoDetails)
     return json_response(await found.cancel(request.path_params["message"]))
 
 
 async def retry(request: Request) -> Response:
-    found, _ = _messages(request), await _body(request, NoDetails)
+    found, _ = _messages(request), await read_body(request, NoDetails)
     return json_response(await found.retry(request.path_params["message"]))
 
 
 async def answer(request: Request) -> Response:
-    found, body = _messages(request), await _body(request, MessageAnswers)
+    found, body = _messages(request), await read_body(request, MessageAnswers)
     return json_response(await found.answer(request.path_params["message"], body.answers))
 
 
@@ -102,7 +96,7 @@ async def webhooks(request: Request) -> Response:
 
 
 async def add_webhook(request: Request) -> Response:
-    found, body = _messages(request), await _body(request, WebhookBody)
+    found, body = _messages(request), await read_body(request, WebhookBody)
     if body.secret:
         signing_key(body.secret)  # Raises for one that could sign nothing.
     config = {"secret": body.secret} if body.secret else {}
@@ -118,11 +112,11 @@ async def remove_webhook(request: Request) -> Response:
 
 
 async def take(request: Request) -> Response:
-    return json_response(await _channels(request).take(await _body(request, TakeBody)))
+    return json_response(await _channels(request).take(await read_body(request, TakeBody)))
 
 
 async def settle(request: Request) -> Response:
-    found, body = _channels(request), await _body(request, SettleBody)
+    found, body = _channels(request), await read_body(request, SettleBody)
     return json_response(await found.settle(request.path_params["message"], body))
 
 
@@ -131,7 +125,7 @@ async def subscriptions(request: Request) -> Response:
 
 
 async def subscribe(request: Request) -> Response:
-    return json_response(await _channels(request).subscribe(await _body(request, SubscribeBody)), 201)
+    return json_response(await _channels(request).subscribe(await read_body(request, SubscribeBody)), 201)
 
 
 async def unsubscribe(request: Request) -> Response:
@@ -147,7 +141,6 @@ MESSAGE_ROUTES = [
         "/messages",
         send,
         "Have a message delivered to an agent, however long that takes",
-        methods=["POST"],
         body=MessageBody,
         parameters=[IDEMPOTENCY_KEY],
         problems=["payload.invalid", "capability.unknown", "refused", "refused.queue_full", "refused.quota"],
@@ -161,7 +154,7 @@ MESSAGE_ROUTES = [
     ),
     Operation("/messages/{message}", message, "One message, with its answer, question or error"),
     *(
-        Operation(f"/messages/{{message}}/{path}", handler, summary, methods=["POST"], body=kind)
+        Operation(f"/messages/{{message}}/{path}", handler, summary, body=kind)
         for path, handler, kind, summary in (
             ("cancel", cancel, NoDetails, "Cancel a message"),
             ("retry", retry, NoDetails, "Send a message that ended without an answer again, as a new one"),
@@ -173,7 +166,6 @@ MESSAGE_ROUTES = [
         "/messages/{message}/webhooks",
         add_webhook,
         "Have the present state of a message, and each change of it, posted to a URL",
-        methods=["POST"],
         body=WebhookBody,
         problems=["refused"],
         status=201,
@@ -185,12 +177,11 @@ MESSAGE_ROUTES = [
         methods=["DELETE"],
         status=204,
     ),
-    Operation("/messages/take", take, "Lease messages from a queue", methods=["POST"], body=TakeBody),
+    Operation("/messages/take", take, "Lease messages from a queue", body=TakeBody),
     Operation(
         "/messages/{message}/settle",
         settle,
         "End the lease of a message: it is done, or with an error given back to its queue",
-        methods=["POST"],
         body=SettleBody,
         problems=["refused.taken"],
     ),
@@ -204,7 +195,6 @@ MESSAGE_ROUTES = [
         "/subscriptions",
         subscribe,
         "Subscribe an agent, a queue or a URL to a topic",
-        methods=["POST"],
         body=SubscribeBody,
         problems=["user.not_found", "refused", "refused.quota"],
         status=201,

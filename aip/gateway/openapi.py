@@ -75,7 +75,8 @@ class Operation(Route):
         media_type: str = "application/json",
         needs_key: bool = True,
     ) -> None:
-        super().__init__(path, endpoint, methods=methods)
+        """Without `methods` it is a POST if it has a `body`, else a GET."""
+        super().__init__(path, endpoint, methods=methods or (None if body is None else ["POST"]))
         self.summary = summary
         self.body = body
         self.parameters = parameters

@@ -14,13 +14,14 @@ from contextlib import aclosing
 from typing import Any, TypeVar
 
 import msgspec
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ValidationError
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from ..errors import AIPError, InvalidPayload, UsageError, plain
 from ..projects import Role
+from ..protocols.message_bodies import RequestBody as RequestBody
 from .auth import Caller
 from .body import read_bytes
 from .disconnect import while_connected
@@ -43,10 +44,6 @@ _WEIGHT = re.compile(r";\s*q=([01](?:\.[0-9]{0,3})?)")
 _encode = msgspec.json.Encoder(enc_hook=plain).encode
 
 
-class RequestBody(BaseModel):
-    model_config = ConfigDict(extra="forbid")
-
-
 class NoDetails(RequestBody):
     """An empty object, or no body."""
 
@@ -63,8 +60,9 @@ def caller_of(request: Request, scope: str, role: Role) -> Caller:
     return caller
 
 
-async def read_body(request: Request, kind: type[M], most: int) -> M:
-    data = await read_bytes(request, most) or b"{}"
+async def read_body(request: Request, kind: type[M], most: int = 0) -> M:
+    """`most`: the limit in bytes, if it is not `limits.request_bytes`."""
+    data = await read_bytes(request, most or service_of(request).limits.request_bytes) or b"{}"
     try:
         return kind.model_validate_json(data)
     except ValidationError as error:

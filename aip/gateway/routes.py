@@ -104,14 +104,10 @@ async def reputation(request: Request) -> Response:
 async def buy(request: Request) -> Response:
     if hasattr(request.state, "stranger"):
         return await paid_calls.sell(request, request.state.stranger)
-    service, caller, path = (
-        service_of(request),
-        caller_of(request, "agents", Role.OPERATOR),
-        request.path_params,
-    )
+    service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
     arguments = await read_arguments(request)
     timeout_s = min(int_parameter(request, "timeout_s", 60), service.limits.call_s)
-    offer = f"{path['project']}/{path['offer']}"
+    offer = "{project}/{offer}".format(**request.path_params)
     found = service.buy(caller, offer, arguments, timeout_s, idempotency_key(request))
     return json_response(await while_connected(request, found))
 
@@ -139,16 +135,17 @@ async def agents(request: Request) -> Response:
     return json_response(await service_of(request).agents(caller, request.query_params.get("run")))
 
 
+async def _of_agent(request: Request, read: Callable[[str], object]) -> Response:
+    caller, target = caller_of(request, "agents", Role.VIEWER), "{type}/{key}".format(**request.path_params)
+    return json_response(await service_of(request).with_agent(caller, target, read))
+
+
 async def agent(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    return json_response(
-        await service_of(request).agent(caller, "{type}/{key}".format(**request.path_params))
-    )
+    return await _of_agent(request, service_of(request).platform.agent)
 
 
 async def card(request: Request) -> Response:
-    caller = caller_of(request, "agents", Role.VIEWER)
-    return json_response(await service_of(request).card(caller, "{type}/{key}".format(**request.path_params)))
+    return await _of_agent(request, service_of(request).platform.card)
 
 
 async def erase_conversations(request: Request) -> Response:
@@ -188,7 +185,7 @@ def registry_handler(method: str) -> Callable[[Request], Awaitable[Response]]:
 
     async def handler(request: Request) -> Response:
         service, caller = service_of(request), caller_of(request, "agents", Role.OPERATOR)
-        await read_body(request, NoDetails, service.limits.request_bytes)
+        await read_body(request, NoDetails)
         agent = request.path_params["agent"]
         return json_response(await service.change_registry(caller, method, agent))
 
@@ -215,7 +212,7 @@ async def call(request: Request) -> Response:
 
 async def answer(request: Request) -> Response:
     caller_of(request, "agents", Role.OPERATOR)
-    body = await read_body(request, AnswersBody, service_of(request).limits.request_bytes)
+    body = await read_body(request, AnswersBody)
     if not idempotency_key(request):
         raise UsageError(
             "a repeated call needs its Idempotency-Key",
@@ -278,7 +275,6 @@ ROUTES = [
         "/agents/{type}/{key}/{capability}",
         call,
         "Call an agent with the arguments in the body. Parts come as a list, or with `Accept: text/event-stream` as events",
-        methods=["POST"],
         body=ANY_OBJECT,
         parameters=[CALL_TIMEOUT, IDEMPOTENCY_KEY],
         problems=CALL_PROBLEMS,
@@ -287,7 +283,6 @@ ROUTES = [
         "/agents/{type}/{key}/{capability}/answers",
         answer,
         "Repeat a call with the answers to the agent's questions",
-        methods=["POST"],
         body=AnswersBody,
         parameters=[CALL_TIMEOUT, IDEMPOTENCY_KEY],
         problems=CALL_PROBLEMS,
@@ -316,7 +311,6 @@ ROUTES = [
         "/offers/{project}/{offer}",
         buy,
         "Call what another project sells, at the expense of yours, or paid over HTTP 402 without a key",
-        methods=["POST"],
         body=ANY_OBJECT,
         parameters=[CALL_TIMEOUT, IDEMPOTENCY_KEY, paid_calls.PAYMENT],
         problems=[*CALL_PROBLEMS, "refused.funds", *paid_calls.PROBLEMS],
@@ -357,20 +351,13 @@ ROUTES = [
         "/registry",
         announce,
         "Announce an agent of another platform by its signed card",
-        methods=["POST"],
         body=ANY_OBJECT,
         problems=["refused.proof", "refused.registry_full"],
         status=201,
     ),
     Operation("/registry/{agent}", outside_card, "The card of an announced agent"),
     *(
-        Operation(
-            f"/registry/{{agent}}/{method}",
-            registry_handler(method),
-            summary,
-            methods=["POST"],
-            body=NoDetails,
-        )
+        Operation(f"/registry/{{agent}}/{method}", registry_handler(method), summary, body=NoDetails)
         for method, summary in (
             ("heartbeat", "Keep an announced agent alive"),
             ("withdraw", "Remove an announced agent"),
@@ -389,7 +376,6 @@ ROUTES = [
         "/keys",
         new_key,
         "Get a short-lived key for a credential of another platform",
-        methods=["POST"],
         body=ANY_OBJECT,
         problems=["refused.proof"],
         status=201,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Annotated, Any, Literal
+from functools import partial
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from pydantic import Base64Bytes, Field
@@ -11,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from ..client import Platform
+from ..client.stored_task import stored_drawing, stored_values
 from ..client.view_patches import ViewPatches
 from ..errors import AIPError
 from ..projects import Role
@@ -36,6 +38,8 @@ from .requests import (
 )
 
 SUBMISSION_BYTES_MAX = DEFAULT_LIMITS.plan_bytes_max + DEFAULT_LIMITS.bundle_bytes_max * 4 // 3 + 2**20
+
+T = TypeVar("T")
 
 
 class PlanBody(RequestBody):
@@ -106,6 +110,12 @@ class Approve(RunAction):
         )
 
 
+async def _read(request: Request, read: Callable[[str], T]) -> T:
+    """Read of the run in the path, for a viewer."""
+    caller = caller_of(request, "runs", Role.VIEWER)
+    return await service_of(request).with_run(caller, request.path_params["run"], read)
+
+
 async def check_plan(request: Request) -> Response:
     # A check imports the plan's code, if only in a sandbox.
     caller = caller_of(request, "runs", Role.OPERATOR)
@@ -117,11 +127,11 @@ async def check_plan(request: Request) -> Response:
 async def submit(request: Request) -> Response:
     caller = caller_of(request, "runs", Role.OPERATOR)
     body = await read_body(request, RunBody, SUBMISSION_BYTES_MAX)
-    key = idempotency_key(request)
-    run = await service_of(request).submit(
-        caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by, update=body.update
+    service, key = service_of(request), idempotency_key(request)
+    spec = await service.prepared(
+        caller, body.plan.encode(), body.file, body.inputs, body.bundle, key, body.rank_by
     )
-    return json_response({"run": run}, 201)
+    return json_response({"run": await service.submit(caller, spec, update=body.update)}, 201)
 
 
 async def runs(request: Request) -> Response:
@@ -144,8 +154,7 @@ async def runs(request: Request) -> Response:
 
 
 async def run(request: Request) -> Response:
-    caller = caller_of(request, "runs", Role.VIEWER)
-    return json_response(await service_of(request).run(caller, request.path_params["run"]))
+    return json_response(await _read(request, service_of(request).platform.run))
 
 
 async def watch(request: Request) -> Response:
@@ -165,7 +174,10 @@ def patched(views: Iterator[dict[str, Any] | None]) -> Iterator[dict[str, Any] |
 async def task(request: Request) -> Response:
     caller, path = caller_of(request, "runs", Role.VIEWER), request.path_params
     unit = int_parameter(request, "unit", 0) if "unit" in request.query_params else None
-    return json_response(await service_of(request).task(caller, path["run"], path["task"], unit))
+    service = service_of(request)
+    return json_response(
+        await service.with_run(caller, path["run"], service.platform.task, path["task"], unit)
+    )
 
 
 def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Awaitable[Response]]:
@@ -173,8 +185,10 @@ def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Await
 
     async def handler(request: Request) -> Response:
         caller, path = caller_of(request, "runs", Role.VIEWER), request.path_params
-        unit = int_parameter(request, "unit", 0)
-        values = await service_of(request).task_values(caller, path["run"], path["task"], unit)
+        service, unit = service_of(request), int_parameter(request, "unit", 0)
+        values = await service.with_run(
+            caller, path["run"], partial(stored_values, service.home), path["task"], unit
+        )
         value = getattr(values, name)
         if isinstance(value, AIPError):
             raise value
@@ -186,8 +200,7 @@ def value_handler(name: Literal["input", "output"]) -> Callable[[Request], Await
 
 
 async def graph(request: Request) -> Response:
-    caller = caller_of(request, "runs", Role.VIEWER)
-    return json_response(await service_of(request).drawing(caller, request.path_params["run"]))
+    return json_response(await _read(request, partial(stored_drawing, service_of(request).home)))
 
 
 async def events(request: Request) -> Response:
@@ -197,11 +210,8 @@ async def events(request: Request) -> Response:
     after = int(last) if last.isdecimal() else int_parameter(request, "after", 0)
     if bool_parameter(request, "follow"):
         return event_stream(request, service.platform.events(name, after, True), key="index")
-    return json_response(
-        await service.all(
-            service.platform.events(name, after, False), int_parameter(request, "limit", LISTED_MAX)
-        )
-    )
+    found = service.platform.events(name, after, False)
+    return json_response(await service.all(found, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def logs(request: Request) -> Response:
@@ -212,16 +222,12 @@ async def logs(request: Request) -> Response:
         return event_stream(request, service.lines(caller, name, task, True))
     if last := int_parameter(request, "last", 0):
         return json_response(await service.last_lines(caller, name, task, min(last, LISTED_MAX)))
-    return json_response(
-        await service.all(
-            service.lines(caller, name, task, False), int_parameter(request, "limit", LISTED_MAX)
-        )
-    )
+    found = service.lines(caller, name, task, False)
+    return json_response(await service.all(found, int_parameter(request, "limit", LISTED_MAX)))
 
 
 async def files(request: Request) -> Response:
-    caller = caller_of(request, "runs", Role.VIEWER)
-    return json_response(await service_of(request).files(caller, request.path_params["run"]))
+    return json_response(await _read(request, service_of(request).platform.files))
 
 
 def action_handler(kind: type[RunAction]) -> Callable[[Request], Awaitable[Response]]:
@@ -231,7 +237,7 @@ def action_handler(kind: type[RunAction]) -> Callable[[Request], Awaitable[Respo
         service = service_of(request)
         caller = caller_of(request, "runs", Role.OPERATOR)
         run = await service.owned(caller, request.path_params["run"])
-        action = await read_body(request, kind, service.limits.request_bytes)
+        action = await read_body(request, kind)
         if isinstance(action, Retry):
             await service.check_stored(caller)
         return json_response(await service.act(run, lambda platform: action.perform(platform, run, caller)))
@@ -251,7 +257,6 @@ RUN_ROUTES = [
         "/plans/check",
         check_plan,
         "Check a plan: all its problems, or its requirements",
-        methods=["POST"],
         body=PlanBody,
         problems=["plan.invalid"],
     ),
@@ -259,7 +264,6 @@ RUN_ROUTES = [
         "/runs",
         submit,
         "Submit a plan",
-        methods=["POST"],
         body=RunBody,
         parameters=[IDEMPOTENCY_KEY],
         problems=["plan.invalid", "user.key_reused", "refused.quota"],
@@ -338,7 +342,6 @@ RUN_ROUTES = [
             f"/runs/{{run}}/{kind.__name__.lower()}",
             action_handler(kind),
             summary,
-            methods=["POST"],
             body=kind,
             problems=problems,
         )

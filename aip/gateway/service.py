@@ -21,7 +21,7 @@ from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -40,7 +40,6 @@ from aip.actors.serving.issuer import Issuer
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
-from ..client.stored_task import stored_drawing, stored_values
 from ..compute.bundle import unpack
 from ..deployment.build import prepare
 from ..deployment.idempotency import first_run
@@ -49,7 +48,6 @@ from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
 from ..ids import ANY, CALLS, check_address, project_account, project_of, type_of
-from ..orchestration.task_detail import TaskValues
 from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
 from ..projects.quota import check_stored
@@ -66,13 +64,14 @@ from ..stored_runs.index import RunFilter
 from ..stored_runs.listing import run_list
 from . import privacy
 from .auth import TELL_EVERY_S, Caller, NotAllowed, Refusals
-from .chat import Chat
+from .chat import ChatLoad
 from .credentials import CredentialExchange, give_once
 from .replicas import Replicas
 from .settings import GatewaySettings
 from .untrusted_plan import violations
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 Json = dict[str, Any]
 
 THREADS = 16  # For requests that are answered at once; most of them wait for another process.
@@ -109,7 +108,7 @@ class Service:
         self._offered_at = -1
         self.refusals = Refusals()
         self.replicas = Replicas()
-        self.chat = Chat(self, lambda one: ChatClient(self.cell, one.person, str(one.role), **rights_of(one)))
+        self.chat_load = ChatLoad(limits)
 
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)
@@ -153,7 +152,7 @@ class Service:
             self._ready = (time.monotonic(), code)
         return code
 
-    async def _in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def _in_thread(self, work: Callable[[*Ts], T], *arguments: *Ts) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
 
     # Agents ---------------------------------------------------------------------------------------------------------
@@ -183,6 +182,9 @@ class Service:
             log=log,
             **rights_of(caller),
         )
+
+    def chat_client(self, caller: Caller) -> ChatClient:
+        return ChatClient(self.cell, caller.person, str(caller.role), **rights_of(caller))
 
     async def streams(self, caller: Caller, target: str, capability: str) -> bool:
         """Whether a capability of an agent answers in parts."""
@@ -354,11 +356,9 @@ class Service:
         of_project = [one for one in found if project_of(one["address"]) == caller.project.tenant]
         return [one for one in of_project if privacy.sees_agent(caller, one["address"])]
 
-    async def agent(self, caller: Caller, address: str) -> Json:
-        return await self._in_thread(self.platform.agent, await self.address(caller, address))
-
-    async def card(self, caller: Caller, address: str) -> Json:
-        return await self._in_thread(self.platform.card, await self.address(caller, address))
+    async def with_agent(self, caller: Caller, target: str, work: Callable[[str], T]) -> T:
+        """Do blocking work on an agent that the caller may see. Raises `NotFound`."""
+        return await self._in_thread(work, await self.address(caller, target))
 
     async def erase_conversations(self, caller: Caller, person: str) -> Json:
         return await self._in_thread(
@@ -414,10 +414,6 @@ class Service:
             owner = self._owners[run] = ownership(self.home, run).project
         return owner
 
-    async def runs(self, caller: Caller) -> list[Json]:
-        found = await self._in_thread(self.platform.runs)
-        return [row for row in found if row["project"] == caller.project.tenant]
-
     async def page_of_runs(
         self, caller: Caller, wanted: RunFilter, limit: int, before: str
     ) -> tuple[list[Json], int]:
@@ -428,22 +424,11 @@ class Service:
     async def unfinished_runs(self, caller: Caller) -> list[Json]:
         return await self._in_thread(run_list(self.platform).unfinished, caller.project.tenant)
 
-    async def run(self, caller: Caller, run: str) -> Json:
-        return await self._in_thread(self.platform.run, await self.owned(caller, run))
+    async def with_run(self, caller: Caller, run: str, work: Callable[[str, *Ts], T], *arguments: *Ts) -> T:
+        """Do blocking work on a run of the caller's project. Raises `NotFound`."""
+        return await self._in_thread(work, await self.owned(caller, run), *arguments)
 
-    async def drawing(self, caller: Caller, run: str) -> Json:
-        return await self._in_thread(stored_drawing, self.home, await self.owned(caller, run))
-
-    async def task(self, caller: Caller, run: str, task: str, unit: int | None) -> Json:
-        return await self._in_thread(self.platform.task, await self.owned(caller, run), task, unit)
-
-    async def task_values(self, caller: Caller, run: str, task: str, unit: int) -> TaskValues:
-        return await self._in_thread(stored_values, self.home, await self.owned(caller, run), task, unit)
-
-    async def files(self, caller: Caller, run: str) -> dict[str, str]:
-        return await self._in_thread(self.platform.files, await self.owned(caller, run))
-
-    async def act(self, run: str, action: Callable[[Platform], None]) -> Json:
+    async def act(self, run: str, action: Callable[[Platform], None]) -> Mapping[str, Any]:
         """Perform an action on a run. Returns the run as it is afterwards."""
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
@@ -469,78 +454,58 @@ class Service:
         )
 
     async def prepared(
-        self, caller: Caller, plan: bytes, file: str, inputs: Json | None, bundle: bytes
-    ) -> RunSpec:
-        return await self._in_thread(self._prepared, caller, plan, file, inputs, bundle, "", "measured")
-
-    def _prepared(
         self,
         caller: Caller,
         plan: bytes,
         file: str,
         inputs: Json | None,
         bundle: bytes,
-        key: str,
-        rank_by: str,
+        key: str = "",
+        rank_by: str = "measured",
     ) -> RunSpec:
+        """Idempotency keys are separate for each project."""
         project = caller.project
-        with tempfile.TemporaryDirectory(prefix="aip-plan-") as place:
-            folder = Path(place)
-            has_code = unpack(bundle, folder) if bundle else False
-            (folder / file).write_bytes(plan)
-            return prepare(
-                self.home,
-                plan,
-                file,
-                folder,
-                inputs,
-                idempotency_key=key,
-                by=caller.person,
-                rank_by=rank_by,
-                project=project.tenant,
-                submitter=caller.submitter,
-                rule=lambda found: violations(found, project, has_code=has_code),
-                density=self.platform.record.in_force.density,
-            )
 
-    async def submit(
-        self,
-        caller: Caller,
-        plan: bytes,
-        file: str,
-        inputs: Json,
-        bundle: bytes,
-        key: str,
-        rank_by: str,
-        *,
-        update: bool = False,
-    ) -> str:
-        """The run's id. Idempotency keys are separate for each project. Raises `KeyReused`."""
-        if key:
-            key = f"{caller.project.name}/{key}"
-        submit = self._update if update else self._submit
-        return await self._in_thread(submit, caller, plan, file, inputs, bundle, key, rank_by)
+        def work() -> RunSpec:
+            with tempfile.TemporaryDirectory(prefix="aip-plan-") as place:
+                folder = Path(place)
+                has_code = unpack(bundle, folder) if bundle else False
+                (folder / file).write_bytes(plan)
+                return prepare(
+                    self.home,
+                    plan,
+                    file,
+                    folder,
+                    inputs,
+                    idempotency_key=key and f"{project.name}/{key}",
+                    by=caller.person,
+                    rank_by=rank_by,
+                    project=project.tenant,
+                    submitter=caller.submitter,
+                    rule=lambda found: violations(found, project, has_code=has_code),
+                    density=self.platform.record.in_force.density,
+                )
 
-    def _update(self, caller: Caller, *given: Any) -> str:
+        return await self._in_thread(work)
+
+    async def submit(self, caller: Caller, spec: RunSpec, *, update: bool) -> str:
+        """The run's id. Raises `KeyReused`."""
+        return await self._in_thread(self._update if update else self._submit, caller, spec)
+
+    def _update(self, caller: Caller, spec: RunSpec) -> str:
         """New code reads the state of the old, so only an admin updates the service of another person."""
-        spec = self._prepared(caller, *given)
         self._check_stored(caller)
         return self.platform.submit_spec(spec, update=True, of_others=caller.role >= Role.ADMIN)
 
-    def _submit(self, caller: Caller, *given: Any) -> str:
-        spec = self._prepared(caller, *given)
+    def _submit(self, caller: Caller, spec: RunSpec) -> str:
         try:
             self._check_stored(caller)
         except QuotaExceeded:
-            if earlier := self._earlier(spec):
+            key, platform = spec.idempotency_key, self.platform
+            if key and (earlier := platform.get(platform.orchestrator.run_with_key(key))):
                 return first_run(self.home, spec, earlier)
             raise
         return first_run(self.home, spec, self.platform.submit_spec(spec))
-
-    def _earlier(self, spec: RunSpec) -> str:
-        """The run that was submitted before under the same idempotency key; "" where there is none."""
-        key = spec.idempotency_key
-        return self.platform.get(self.platform.orchestrator.run_with_key(key)) if key else ""
 
     async def check_stored(self, caller: Caller) -> None:
         """Raises `QuotaExceeded` where the project stores more than it may."""

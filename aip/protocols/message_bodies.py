@@ -22,23 +22,23 @@ class Draft(NamedTuple):
     conversation: str = ""
 
 
-class StrictBody(BaseModel):
+class RequestBody(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class TakeBody(StrictBody):
+class TakeBody(RequestBody):
     queue: Address
     count: Annotated[int, Field(ge=1)] = 1
     lease_s: Annotated[float, Field(gt=0)] = LEASE_S
     wait_s: Annotated[float, Field(ge=0)] = 0.0
 
 
-class SettleBody(StrictBody):
+class SettleBody(RequestBody):
     lease: Address
     error: Annotated[str, Field(max_length=2_000)] = ""
 
 
-class SubscribeBody(StrictBody):
+class SubscribeBody(RequestBody):
     topic: Address
     to: Address
     capability: Address = ""

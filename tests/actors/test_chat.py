@@ -21,6 +21,7 @@ import aip
 from aip.client.chat import error_of
 from aip.errors import BudgetExceeded, BulkheadFull, Denied, InvalidPayload, NotFound, UsageError
 from aip.gateway.auth import Caller
+from aip.gateway.chat import CallersChat
 from aip.messaging import QueueFull, chats
 from aip.projects import DEFAULT, Project, ProjectStore, Role
 from aip.projects.project import mint
@@ -95,14 +96,14 @@ class Parrot(aip.Agent):
 class Scene:
     def __init__(self, sender: Sender, app: Any, http: httpx2.AsyncClient) -> None:
         self.sender, self.http, self.service = sender, http, app.state.service
-        self.chat = self.service.chat
+        self.chat = CallersChat(self.service, ADA)
 
     async def send(self, text: str, after: Json | None = None, **more: Any) -> Json:
         where = {"conversation": after["conversation"]} if after else {"agent": "desk"}
-        return await self.chat.send(ADA, text, **{**where, **more})
+        return await self.chat.send(text, **{**where, **more})
 
     def stream(self, turn: Json, **more: Any) -> Any:
-        return aclosing(self.chat.events(ADA, turn["conversation"], turn["turn"], **more))
+        return aclosing(self.chat.events(turn["conversation"], turn["turn"], **more))
 
     async def read(self, turn: Json, **more: Any) -> list[Json]:
         async with asyncio.timeout(120), self.stream(turn, **more) as events:
@@ -159,7 +160,7 @@ def told(events: list[Json]) -> str:
 
 
 async def test_an_agent_remembers_a_conversation_and_tells_of_its_calls_and_cost(scene: Scene) -> None:
-    assert [one["agent"] for one in await scene.chat.agents(ADA)] == ["brief", "desk", "parrot"]
+    assert [one["agent"] for one in await scene.chat.agents()] == ["brief", "desk", "parrot"]
     Model.script += [["I look. ", ("order", {"id": "A17"})], [("order", {"id": "B4"})], ["Two ", "lamps."]]
     first = await scene.send("Where are\nmy orders?")
     events = await scene.read(first)
@@ -183,7 +184,7 @@ async def test_an_agent_remembers_a_conversation_and_tells_of_its_calls_and_cost
     ]
     await scene.talk("Hello", "Hi.")
     assert Model.requests[-1] == [("user", "Hello")]
-    _, listed = await scene.chat.conversations(ADA)
+    _, listed = await scene.chat.conversations()
     assert (listed["title"], listed["turn_count"], listed["usage"]["usd_micro"]) == (
         "Where are my orders?",
         2,
@@ -208,16 +209,16 @@ async def test_a_second_message_waits_for_the_approval_of_the_first(scene: Scene
     assert (told(behind), behind[0]["turn"]) == ("[interrupt][end accepted]", first["turn"])
     await scene.restart()
     yes = [{"id": asked["id"], "approve": True}]
-    await asyncio.gather(*(scene.chat.resume(ADA, first["conversation"], yes) for _ in range(2)))
+    await asyncio.gather(*(scene.chat.resume(first["conversation"], yes) for _ in range(2)))
     assert (
         told(await scene.read(first, after=before[-1]["cursor"]))
         == "[tool_result call_0]It is paid.[end done]"
     )
     assert told(await scene.read(second)) == "Bye.[end done]"
     assert Model.requests[-1] == [("user", "Refund it"), ("assistant", "It is paid."), ("user", "Hello?")]
-    assert (await scene.chat.resume(ADA, first["conversation"], yes))["usage"]["requests"] == 2
+    assert (await scene.chat.resume(first["conversation"], yes))["usage"]["requests"] == 2
     with pytest.raises(UsageError, match="a different answer"):
-        await scene.chat.resume(ADA, first["conversation"], [{**yes[0], "approve": False}])
+        await scene.chat.resume(first["conversation"], [{**yes[0], "approve": False}])
     assert (Desk.paid, len(Model.requests)) == ([80], 3)
 
 
@@ -227,9 +228,9 @@ async def test_only_an_approver_decides_and_a_stop_lets_the_next_turn_begin(scen
     (asked,) = (await scene.read(first))[-1]["interrupts"]
     assert not asked["mine"]
     with pytest.raises(Denied):
-        await scene.chat.resume(ADA, first["conversation"], [{"id": asked["id"], "approve": True}])
+        await scene.chat.resume(first["conversation"], [{"id": asked["id"], "approve": True}])
     second = await scene.send("Never mind", first)
-    await scene.chat.stop(ADA, first["conversation"], first["turn"])
+    await scene.chat.stop(first["conversation"], first["turn"])
     assert told(await scene.read(second)) == "Yes?[end done]"
     assert Model.requests[-1] == [("user", "Close my account\n\nNever mind")]
 
@@ -242,10 +243,10 @@ async def test_an_answer_to_a_question_is_safe_to_repeat(scene: Scene) -> None:
         (asked,) = asking["interrupts"]
         assert (asked["question"], asked["schema"]["type"]) == ("Which colour?", "string")
         with pytest.raises(UsageError, match="asks for an answer"):
-            await scene.chat.resume(ADA, turn["conversation"], [{"id": asked["id"], "approve": True}])
+            await scene.chat.resume(turn["conversation"], [{"id": asked["id"], "approve": True}])
         for _ in range(2):
             await scene.chat.resume(
-                ADA, turn["conversation"], [{"id": asked["id"], "approve": True, "answer": "red"}]
+                turn["conversation"], [{"id": asked["id"], "approve": True, "answer": "red"}]
             )
         rest = [one async for one in events]
     assert (told(rest), rest[0]["result"]) == ("[tool_result call_0]Red it is.[end done]", "red")
@@ -261,7 +262,7 @@ async def test_a_reader_who_leaves_cancels_nothing_and_a_stop_does(scene: Scene)
     await scene.first(second)
     third = await scene.send("And another", turn)
     for _ in range(2):
-        await scene.chat.stop(ADA, turn["conversation"])
+        await scene.chat.stop(turn["conversation"])
     assert [told(await scene.read(one)) for one in (second, third)] == [
         "Twice [end cancelled]",
         "[end cancelled]",
@@ -305,7 +306,7 @@ async def test_a_whole_history_goes_on_with_its_conversation_and_an_edited_one_b
         branch = await scene.talk("c", "C", history=history(*texts))
         assert branch["conversation"] != first["conversation"]
         assert [text for _, text in Model.requests[-1]] == [*texts, "c"]
-    shown = await scene.chat.conversation(ADA, branch["conversation"])
+    shown = await scene.chat.conversation(branch["conversation"])
     assert [(one["prompt"], one["answer"]) for one in shown["turns"]] == [
         ("a", "edited"),
         ("b", "B"),
@@ -405,9 +406,9 @@ async def test_people_list_rename_and_delete_their_own_over_http(scene: Scene, t
     stored = b"".join(file.read_bytes() for file in (home.state).rglob("*") if file.is_file())
     assert (b"secret" in stored, b"Hush" in stored, b"Keep this" in stored) == (False, False, True)
     await scene.restart()
-    assert [one["title"] for one in await scene.chat.conversations(ADA)] == ["Keep this"]
+    assert [one["title"] for one in await scene.chat.conversations()] == ["Keep this"]
     await scene.sender.ask("erase_conversations", person="user:ada", tenant="")
-    assert await scene.chat.conversations(ADA) == []
+    assert await scene.chat.conversations() == []
 
 
 async def test_any_agent_with_ask_stream_can_be_chatted_with(scene: Scene) -> None:

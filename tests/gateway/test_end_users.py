@@ -174,9 +174,7 @@ async def test_an_end_user_gets_the_code_of_a_turns_error_and_nothing_of_the_ope
     async def events(*_: Any) -> AsyncIterator[dict[str, Any]]:
         yield {"type": "end", "cursor": "1", "error": error}
 
-    app.state.service.chat._client_of = lambda caller: SimpleNamespace(
-        conversation=conversation, events=events
-    )
+    app.state.service.chat_client = lambda caller: SimpleNamespace(conversation=conversation, events=events)
     for path in ("/v1/chat/conversations/c-1", "/v1/chat/conversations/c-1/turns/m-1/events"):
         for role in (Role.USER, Role.OPERATOR):
             text = (await http.get(path, headers=key(home, role))).text

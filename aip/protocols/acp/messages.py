@@ -24,7 +24,7 @@ from starlette.responses import Response
 from ...errors import AIPError, UsageError
 from ...runtime.batcher import REQUESTS_MAX
 from ...runtime.codec import as_json
-from ..message_bodies import Address, Draft, SettleBody, StrictBody, SubscribeBody, TakeBody
+from ..message_bodies import Address, Draft, RequestBody, SettleBody, SubscribeBody, TakeBody
 
 # The receipt for each state of a message. The last five are final, and each message gets one of them.
 RECEIPTS = {
@@ -59,7 +59,7 @@ class Host(Protocol):
     async def unsubscribe(self, topic: str, to: str) -> None: ...
 
 
-class Send(StrictBody):
+class Send(RequestBody):
     to: Address
     message: str | dict[str, Any]
     capability: Address = ""

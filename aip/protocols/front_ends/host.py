@@ -26,7 +26,7 @@ OPEN = ("accepted", "working", "asking", "held", "scheduled")
 
 
 class Host(Protocol):
-    """`aip.gateway.chat.Chat`, for one caller."""
+    """The conversations of one client, as `aip.gateway.chat.CallersChat`."""
 
     async def agents(self) -> Sequence[Json]: ...
     async def send(self, text: str, **options: Any) -> Json: ...
