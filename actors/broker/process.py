@@ -461,7 +461,8 @@ def _as_sent_by(client: str, message: Message, payload: bytes, approved: Sequenc
 
 def has_ended(home: Home, run: str) -> bool:
     try:
-        return bool((last_view(home, run) or {}).get("finished_at_s"))
+        view = last_view(home, run)
+        return bool(view and view.get("finished_at_s"))
     except NotFound:
         return True  # It was removed.
 

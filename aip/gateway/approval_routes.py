@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 from pydantic import Field
@@ -57,7 +58,7 @@ async def decide(request: Request) -> Response:
     return json_response(await service.decide(caller, id, body.approve, body.comment, body.answer))
 
 
-async def _of_end_user(request: Request) -> list[dict[str, Any]]:
+async def _of_end_user(request: Request) -> Sequence[Mapping[str, Any]]:
     """The approvals and questions that wait in the caller's own conversations."""
     service, caller = service_of(request), caller_of(request, "agents", Role.USER)
     who = caller.person, str(caller.role)

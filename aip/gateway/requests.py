@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, TypeVar
 
@@ -115,7 +115,7 @@ def bool_parameter(request: Request, name: str) -> bool:
     return request.query_params.get(name, "") in ("true", "1")
 
 
-def event_stream(request: Request, found: Iterator[dict[str, Any] | None], key: str = "") -> Response:
+def event_stream(request: Request, found: Iterator[Mapping[str, Any] | None], key: str = "") -> Response:
     service, headers = service_of(request), {"Cache-Control": "no-store"}
     if request.method == "HEAD":
         return Response(None, 200, headers, EVENTS)

@@ -17,6 +17,7 @@ from ..client.view_patches import ViewPatches
 from ..errors import AIPError
 from ..projects import Role
 from ..projects.quota import USD
+from ..results.runs import RunView
 from ..settings import DEFAULT_LIMITS
 from ..stored_runs.index import RunFilter
 from .auth import Caller, NotAllowed
@@ -165,7 +166,7 @@ async def watch(request: Request) -> Response:
     return event_stream(request, service.platform.watch(name))
 
 
-def patched(views: Iterator[dict[str, Any] | None]) -> Iterator[dict[str, Any] | None]:
+def patched(views: Iterator[RunView | None]) -> Iterator[dict[str, Any] | None]:
     """The first view, and then the changes."""
     patches = ViewPatches()
     return (None if view is None else patches.patch(view) for view in views)

@@ -52,8 +52,11 @@ from ..projects import DEFAULT, Project, ProjectStore, QuotaExceeded, Role
 from ..projects.project import AccessKey
 from ..projects.quota import check_stored
 from ..protocols.x402.payment import Payment
+from ..results.agents import AgentView
 from ..results.bank import Sold, Statement
-from ..results.registry import Announced, TypeRow
+from ..results.messages import WaitingMessage
+from ..results.registry import Announced, ReputationRow, ReputationView, TypeRow
+from ..results.runs import LogLine, RunRow, RunView
 from ..runtime.caller_log import LogReader
 from ..runtime.calls import Listener
 from ..runtime.conversations import conversation_key
@@ -99,7 +102,7 @@ class Service:
         self._following = 0
         self._owners: dict[str, str] = {}
         self._stored = StoredBytes(home)
-        self._types: tuple[float, list[Json]] = (0.0, [])
+        self._types: tuple[float, list[TypeRow]] = (0.0, [])
         self._resolved: dict[tuple[str, str], str] = {}  # By project and name, as long as `_types` is fresh.
         self._ready = (float("-inf"), PlatformUnavailable.code)
         self._revision = (float("-inf"), 0)
@@ -340,16 +343,16 @@ class Service:
         found = await self.cell.registry.types(schemas)
         return [one for one in found if project_of(one["type"]) == caller.project.tenant]
 
-    async def reputations(self, caller: Caller) -> list[Json]:
+    async def reputations(self, caller: Caller) -> list[ReputationRow]:
         found = await self._in_thread(self.platform.reputations, caller.project.tenant, caller.person)
         return [one for one in found if privacy.sees_agent(caller, one["agent"])]
 
-    async def reputation(self, caller: Caller, agent: str) -> Json:
+    async def reputation(self, caller: Caller, agent: str) -> ReputationView:
         tenant = caller.project.tenant
         known = await (self.address(caller, agent) if "/" in agent else self._resolve(tenant, agent))
         return await self._in_thread(self.platform.reputation, known, caller.person)
 
-    async def agents(self, caller: Caller, run: str | None) -> list[Json]:
+    async def agents(self, caller: Caller, run: str | None) -> list[AgentView]:
         if run:
             await self.owned(caller, run)
         found = await self._in_thread(self.platform.agents, run)
@@ -360,7 +363,7 @@ class Service:
         """Do blocking work on an agent that the caller may see. Raises `NotFound`."""
         return await self._in_thread(work, await self.address(caller, target))
 
-    async def erase_conversations(self, caller: Caller, person: str) -> Json:
+    async def erase_conversations(self, caller: Caller, person: str) -> Mapping[str, Any]:
         return await self._in_thread(
             erase_conversations, self.platform, person, caller.project.tenant, caller.person
         )
@@ -416,41 +419,45 @@ class Service:
 
     async def page_of_runs(
         self, caller: Caller, wanted: RunFilter, limit: int, before: str
-    ) -> tuple[list[Json], int]:
+    ) -> tuple[list[RunRow], int]:
         return await self._in_thread(
             run_list(self.platform).page, wanted, limit, before, caller.project.tenant
         )
 
-    async def unfinished_runs(self, caller: Caller) -> list[Json]:
+    async def unfinished_runs(self, caller: Caller) -> list[RunRow]:
         return await self._in_thread(run_list(self.platform).unfinished, caller.project.tenant)
 
     async def with_run(self, caller: Caller, run: str, work: Callable[[str, *Ts], T], *arguments: *Ts) -> T:
         """Do blocking work on a run of the caller's project. Raises `NotFound`."""
         return await self._in_thread(work, await self.owned(caller, run), *arguments)
 
-    async def act(self, run: str, action: Callable[[Platform], None]) -> Mapping[str, Any]:
+    async def act(self, run: str, action: Callable[[Platform], None]) -> RunView:
         """Perform an action on a run. Returns the run as it is afterwards."""
         await self._in_thread(action, self.platform)
         return await self._in_thread(self.platform.run, run)
 
-    async def approvals(self, caller: Caller) -> list[Json]:
+    async def approvals(self, caller: Caller) -> Sequence[Mapping[str, Any]]:
         """The open approvals and questions in the caller's project that the caller may decide or read."""
         tenant, role, may_decide = caller.project.tenant, str(caller.role), caller.role >= Role.OPERATOR
         scopes = caller.scopes or ("runs", "agents")
         runs = await self.unfinished_runs(caller) if "runs" in scopes else []
-        held: list[Json] = []
+        held: list[WaitingMessage] = []
         if "agents" in scopes:
             held = await self._in_thread(self.platform.waiting_messages, caller.person, role, tenant)
         seen = [one for one in held if (may_decide and one["mine"]) or privacy.reads_message(caller, one)]
         found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role)
         return found if may_decide else [{**row, "mine": False} for row in found]
 
-    async def decide(self, caller: Caller, id: str, approve: bool, comment: str, answer: Any) -> Json:
+    async def decide(
+        self, caller: Caller, id: str, approve: bool, comment: str, answer: Any
+    ) -> Mapping[str, Any]:
         if not approvals.is_of_message(id):
             await self.owned(caller, id.partition("/")[0])
-        who = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
+        decide = partial(
+            approvals.decide, by=caller.person, role=str(caller.role), project=caller.project.tenant
+        )
         return await self._in_thread(
-            partial(approvals.decide, self.platform, id, approve, comment=comment, answer=answer, **who)
+            partial(decide, self.platform, id, approve, comment=comment, answer=answer)
         )
 
     async def prepared(
@@ -517,21 +524,21 @@ class Service:
             stored = self._stored.of(caller.project.tenant)
             check_stored(caller.project.name, caller.project.quota, stored)
 
-    def lines(self, caller: Caller, run: str, task: str | None, follow: bool) -> Iterator[Json]:
+    def lines(self, caller: Caller, run: str, task: str | None, follow: bool) -> Iterator[LogLine]:
         """The lines of a run's log that the caller may read."""
         return (one for one in self.platform.logs(run, task, follow) if privacy.reads_line(caller, one))
 
-    async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[Json]:
+    async def last_lines(self, caller: Caller, run: str, task: str | None, most: int) -> list[LogLine]:
         """Of the last lines of a run's log, those that the caller may read."""
         found = await self._in_thread(last_logs, self.home, run, task, most)
         return [one for one in found if privacy.reads_line(caller, one)]
 
     # Streams ------------------------------------------------------------------------------------------------------
 
-    async def all(self, found: Iterator[Json], most: int) -> list[Json]:
+    async def all(self, found: Iterator[T], most: int) -> list[T]:
         return await self._in_thread(lambda: list(itertools.islice(found, most)))
 
-    async def follow(self, found: Iterator[Json | None], beat_s: float) -> AsyncIterator[Json | None]:
+    async def follow(self, found: Iterator[T | None], beat_s: float) -> AsyncIterator[T | None]:
         """Each item as it comes, and None after `beat_s` without one. `found` may yield None to let a reader leave."""
         loop = asyncio.get_running_loop()
         sent_at = loop.time()

@@ -14,6 +14,7 @@ from aip.actors.records.run_spec import RunSpec, read_spec
 from ..errors import NotFound
 from ..orchestration.run_lifecycle import ENDED
 from ..projects import Role
+from ..results.runs import RunRow
 from ..settings import Home
 from .openapi import Operation
 from .requests import caller_of, json_response, service_of
@@ -27,7 +28,7 @@ async def services(request: Request) -> Response:
     return json_response(await asyncio.to_thread(lambda: list(_services(service.home, runs))))
 
 
-def _services(home: Home, runs: list[Json]) -> Iterator[Json]:
+def _services(home: Home, runs: list[RunRow]) -> Iterator[Json]:
     for row in sorted(runs, key=lambda row: row["plan"]):
         if row["tasks"] or row["state"] in (*ENDED, "unreadable"):
             continue

@@ -14,7 +14,7 @@ import pytest
 from messages_kit import Sender, sending
 from processes_kit import POOL, Log, Root
 
-from aip.actors.base.process import rpc
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.records import membership
 from aip.actors.root.readiness import Readiness
 from aip.actors.runs.room import across_full_disk
@@ -34,12 +34,13 @@ class World:
             for kind in (Root, Log, CheckpointShard)
         )
         patch.setattr(Reserve, "keep", lambda _: self.has_room)
-        patch.setattr(membership, "ASK_AGAIN_S", 0.01)
+        patch.setattr("aip.actors.clients.ready_gate.ASK_AGAIN_S", 0.01)
         patch.setattr("aip.actors.root.readiness.ANSWER_S", 60.0)
         self.control: Any = SimpleNamespace(living={"audit": None}, start_errors={})
         self.readiness = Readiness(self.root, self.control, lambda: None, self._publish)
         log.methods["writable"] = log.methods["ping"]
-        self.root.methods.update(admit=rpc(self._admit), ready=rpc(self.readiness.ready))
+        self.root.methods |= OrchestratorClient.admit.by(self._admit)
+        self.root.methods |= OrchestratorClient.ready.by(self.readiness.ready)
 
     async def _admit(self) -> None:
         self.requests += 1

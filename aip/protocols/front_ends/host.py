@@ -29,7 +29,19 @@ class Host(Protocol):
     """The conversations of one client, as `aip.gateway.chat.CallersChat`."""
 
     async def agents(self) -> Sequence[Json]: ...
-    async def send(self, text: str, **options: Any) -> Json: ...
+    async def send(
+        self,
+        text: str,
+        *,
+        agent: str,
+        conversation: str = ...,
+        history: Sequence[Json] | None = ...,
+        key: str = ...,
+        temporary: bool = ...,
+        context: str = ...,
+        branch: bool = ...,
+        fresh: bool = ...,
+    ) -> Json: ...
     def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]: ...
     async def conversation(self, conversation: str, last: int) -> Json: ...
     async def resume(self, conversation: str, answers: Sequence[Json]) -> Json: ...
