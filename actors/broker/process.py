@@ -74,7 +74,6 @@ from .kept_effects import EFFECTS, KeptEffects
 from .requests import BrokerRequests
 from .webhooks import WebhookSender, form_named, request
 
-NAME = "broker"
 AT_ONCE = 100  # Messages of different senders that one recipient has at the same time. Its mailbox has room for more.
 UPKEEP_EVERY_S = 5.0
 EXPIRE_EVERY_S = 600.0

@@ -7,13 +7,12 @@ recorded like those of agents. A call that has to wait for an approval or a time
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 import random
 import secrets
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -64,14 +63,11 @@ from .registry import RegistryClient
 if TYPE_CHECKING:
     from .broker import BrokerClient
 
-BANK, ROOT = "bank", "orchestrator"
 RENEW_EVERY_S = 5.0
 WAKE_AGAIN_S = 1.0  # A message that still waits then may be for a cell that has ended meanwhile.
 ACCEPTED_WITHIN_S = 60.0  # The broker issues credentials of its own for later.
 PERSONS_MAX = 10_000  # In the cache of their addresses.
 ASK_TIMEOUT_S = 10.0  # An actor that was killed is back within some seconds.
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Rights(TypedDict, total=False):
@@ -87,31 +83,6 @@ class Rights(TypedDict, total=False):
 def sender_of(person: str) -> str:
     """The address as whose messages those of a person are sent."""
     return f"client/{key_of(person)}"
-
-
-async def buy(peers: Peers, offer: str, buyer: str, key: str, timeout_s: float, **more: Any) -> Any:
-    """Have the bank buy an offer (`Sales.buy`). Cancelling this ends the sale."""
-    await _want_bank(peers)
-    sale = {"offer": offer, "buyer": buyer, "key": key}
-    try:
-        asked = codec.encode({**sale, "timeout_s": timeout_s, **more})
-        return codec.decode(await peers.request_with_retry(BANK, "buy", asked, timeout_s))
-    except asyncio.CancelledError:
-        with contextlib.suppress(AIPError):  # The bank has ended, and the sale with it.
-            await asyncio.shield(peers.request_with_retry(BANK, "give_up", _encode(sale), ASK_TIMEOUT_S))
-        raise
-
-
-async def price_of(peers: Peers, offer: str, buyer: str) -> int:
-    """The price of an offer in micro-dollars (`Sales.quote`)."""
-    await _want_bank(peers)
-    asked = _encode({"offer": offer, "buyer": buyer})
-    return msgspec.msgpack.decode(await peers.request_with_retry(BANK, "quote", asked), type=int)
-
-
-async def _want_bank(peers: Peers) -> None:
-    if not peers.is_connected(BANK):
-        await peers.request_with_retry(ROOT, "want_bank")
 
 
 class OnDemandCell:
@@ -168,7 +139,7 @@ class ClientCell:
         self.address = f"client/{name}"
         self.peers = Peers(sockets, prover)
         self._fence = fence
-        self.gate = ReadyGate(self.peers, lambda: self._placement.membership)
+        self.gate = ReadyGate(self.peers, lambda: self.placement.membership)
         self._sequence = 0
         # For messages without one: their request is repeated when the broker ends meanwhile.
         self._idempotency_keys = map(f"{secrets.token_hex(8)}-{{}}".format, itertools.count())
@@ -185,8 +156,8 @@ class ClientCell:
 
     async def join(self) -> None:
         payload = await self._join()
-        self._placement = Placement(decode(payload))
-        self.peers.where = self._placement.node
+        self.placement = Placement(decode(payload))
+        self.peers.where = self.placement.node
         self._feed = AuditFeed(
             self.name, AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append, time.time
         )
@@ -195,7 +166,7 @@ class ClientCell:
             self.name,
             1,
             types={},
-            locator=self._placement,
+            locator=self.placement,
             transport=PeerTransport(self.peers),
             checkpoints=MemoryCheckpoints(),
             audit=self._feed,
@@ -210,10 +181,6 @@ class ClientCell:
         self._endpoint = Endpoint({"deliver": self._cell.receive, "membership": self._membership})
         await self._endpoint.open(self.peers.socket(self.name))
         self._tasks = [asyncio.ensure_future(self._feed.run()), asyncio.ensure_future(self._renew())]
-
-    @property
-    def placement(self) -> Placement:
-        return self._placement
 
     async def call(
         self,
@@ -309,17 +276,6 @@ class ClientCell:
                     raise
                 target = moved.details["address"]
 
-    async def send_all(self, messages: Iterable[Mapping[str, Any] | AIPError]) -> list[str | AIPError]:
-        def made(target: str, message: Any, **fields: Any) -> NewMessage | AIPError:
-            try:
-                return self.new_message(target, message, **fields)
-            except AIPError as refusal:
-                return refusal
-
-        return await self.broker.submit_all(
-            one if isinstance(one, AIPError) else made(**one) for one in messages
-        )
-
     def send(self, recipient: str, payload: str | Mapping[str, Any], **fields: Any) -> asyncio.Future[str]:
         """Submit a `new_message`: done with its id."""
         return self.broker.submit(self.new_message(recipient, payload, **fields))
@@ -354,18 +310,11 @@ class ClientCell:
             conversation=conversation,
         )
 
-    async def buy(self, offer: str, buyer: str, key: str, timeout_s: float, **more: Any) -> Any:
-        return await buy(self.peers, offer, buyer, key, timeout_s, **more)
-
     def _credential(self, person: Claims, may: Sequence[str], timeout_s: float) -> str:
         claims = msgspec.structs.replace(
             person, epoch=self._kill_check.epoch(), expires_at=end_after(time.time() + timeout_s)
         )
         return self._credentials.issue(claims, [condition(CALL, may)] if may else [])
-
-    async def ask(self, name: str, method: str, /, **arguments: Any) -> bytes:
-        """The encoded answer of one of the platform's own actors to an idempotent request. Raises `PlatformUnavailable`."""
-        return await self.peers.request_with_retry(name, method, _encode(arguments), ASK_TIMEOUT_S)
 
     def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None:
         """Write an entry into the audit log."""
@@ -399,18 +348,18 @@ class ClientCell:
         while True:
             await asyncio.sleep(RENEW_EVERY_S)
             try:
-                adopt(self._placement, self._cell, await self._join())
+                adopt(self.placement, self._cell, await self._join())
             except PlatformUnavailable:
                 continue  # The orchestrator restarts for longer than usual. Calls meanwhile end in an error.
 
     async def _catch_up(self, target: str) -> None:
         """Ask for the membership if it lacks the target's type: the push that has a new type may be late, or lost."""
         kind = target.partition("/")[0]
-        if kind not in self._placement.membership.types and not is_well_known(kind):
-            adopt(self._placement, self._cell, await self._join())
+        if kind not in self.placement.membership.types and not is_well_known(kind):
+            adopt(self.placement, self._cell, await self._join())
 
     async def _membership(self, payload: bytes) -> bytes:
-        adopt(self._placement, self._cell, payload)
+        adopt(self.placement, self._cell, payload)
         return b""
 
     def _wake(self, address: str) -> None:

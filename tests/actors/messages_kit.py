@@ -12,7 +12,8 @@ import msgspec
 import pytest
 from processes_kit import Processes, processes
 
-from aip.actors.broker.process import NAME, Broker
+from aip.actors.broker.process import Broker
+from aip.actors.clients.broker import BrokerClient
 from aip.actors.clients.client_cell import ClientCell
 from aip.actors.ipc.platform_keys import credentials_of
 from aip.governance.kill import Fence
@@ -25,7 +26,7 @@ class Sender:
         self.brokers: list[Broker] = []
 
     async def start(self) -> None:
-        broker = Broker(self.made.site, NAME, len(self.brokers) + 1)
+        broker = Broker(self.made.site, BrokerClient.process, len(self.brokers) + 1)
         self.brokers.append(broker)
         await broker.open()
 
@@ -38,13 +39,14 @@ class Sender:
         for project in broker.projects.values():
             project.journal.journal.close()
         await broker._cell.leave(0.0)
-        self.cell.peers.forget(NAME)  # Its connections end with a process.
+        self.cell.peers.forget(BrokerClient.process)  # Its connections end with a process.
 
     async def send(self, target: str, message: Any, capability: str = "", **more: Any) -> str:
         return await self.cell.send(target, message, capability=capability, by="user:ada", **more)
 
     async def ask(self, method: str, **arguments: Any) -> Any:
-        return msgspec.msgpack.decode(await self.cell.ask(NAME, method, **arguments))
+        asked = msgspec.msgpack.encode(arguments)
+        return msgspec.msgpack.decode(await self.cell.peers.request_with_retry("broker", method, asked))
 
     async def until(self, id: str, state: str) -> Any:
         for _ in range(3_000):

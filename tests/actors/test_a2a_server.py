@@ -26,7 +26,8 @@ from fastapi import FastAPI
 from processes_kit import Processes, Waiter, processes
 from test_webhooks import grant, receiver
 
-from aip.actors.broker.process import NAME, Broker
+from aip.actors.broker.process import Broker
+from aip.actors.clients.broker import BrokerClient
 from aip.governance.kill import Fence
 from aip.governance.kill.orders import KillOrder
 from aip.identity.did import keys_of
@@ -79,7 +80,7 @@ def message(*texts: str, **more: Any) -> dict[str, Any]:
 async def opened(folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Gateway]:
     async with processes(folder, 1, patch) as made:
         (made.site.home.root / "gateway.yaml").write_text("public: [talker, echo]\n")
-        broker = Broker(made.site, NAME, 1)
+        broker = Broker(made.site, BrokerClient.process, 1)
         await broker.open()
         async with made.gateway_app(patch) as (app, headers):
             transport = httpx.ASGITransport(app=app, client=("192.0.2.1", 1))

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from processes_kit import POOL, Processes, processes
 
 from aip.actors.base.run_log import RunLogs
-from aip.actors.broker.process import NAME, Broker
+from aip.actors.broker.process import Broker
+from aip.actors.clients.broker import BrokerClient
 from aip.actors.guard.principal import OtherPerson, PrincipalCheck
 from aip.actors.records.deployed_types import TypeRecord
 from aip.gateway.auth import Caller
@@ -144,7 +145,7 @@ async def gateway(
 ) -> AsyncIterator[tuple[Processes, httpx2.AsyncClient]]:
     """A client with Ada's key."""
     async with processes(folder, 1, patch) as made:
-        broker = Broker(made.site, NAME, 1)
+        broker = Broker(made.site, BrokerClient.process, 1)
         await broker.open()
         async with made.gateway_app(patch) as (app, headers):
             agents = made.cell_processes()[0].cell.host.agents

@@ -145,9 +145,11 @@ async def test_a_series_of_messages_is_guarded_one_by_one_and_shares_the_rest(
         broker = sender.brokers[-1]
         monkeypatch.setattr(broker.guard, "_check_sender", senders := Mock(wraps=broker.guard._check_sender))
         monkeypatch.setattr(broker.guard, "_check", guarded := Mock(wraps=broker.guard._check))
-        order = {"target": "queue/orders", "message": "tea", "by": "user:ada"}
-        foreign = {**order, "budget": "project:acme/calls"}
-        *ids, refused, last = await sender.cell.send_all([*[order] * MESSAGES, foreign, order])
+        orders = [
+            sender.cell.new_message("queue/orders", "tea", by="user:ada", budget=budget)
+            for budget in (*[""] * MESSAGES, "project:acme/calls", "")
+        ]
+        *ids, refused, last = await sender.cell.broker.submit_all(orders)
         assert isinstance(refused, SenderNotAllowed)
         assert isinstance(last, str)
         assert (senders.call_count, guarded.call_count) == (3, MESSAGES + 1)
