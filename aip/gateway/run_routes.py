@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from ..client import Platform
 from ..client.stored_task import stored_drawing, stored_values
-from ..client.view_patches import ViewPatches
+from ..client.view_patches import Patch, ViewPatches
 from ..errors import AIPError
 from ..projects import Role
 from ..projects.quota import USD
@@ -166,7 +166,7 @@ async def watch(request: Request) -> Response:
     return event_stream(request, service.platform.watch(name))
 
 
-def patched(views: Iterator[RunView | None]) -> Iterator[dict[str, Any] | None]:
+def patched(views: Iterator[RunView | None]) -> Iterator[Patch | None]:
     """The first view, and then the changes."""
     patches = ViewPatches()
     return (None if view is None else patches.patch(view) for view in views)
