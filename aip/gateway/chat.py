@@ -33,16 +33,15 @@ RETRY_AFTER_S = 1.0
 class ChatLoad:
     """The open streams of all callers, and their turns to delete."""
 
-    def __init__(self, limits: Limits) -> None:
-        self._limits = limits
+    def __init__(self) -> None:
         self._streams: Counter[tuple[str, str]] = Counter()  # By project and person.
         self._count = 0
         self.deleting = asyncio.Lock()  # Each deletion rewrites journals that all people share.
 
     @contextmanager
-    def counted(self, caller: Caller) -> Iterator[None]:
+    def counted(self, caller: Caller, limits: Limits) -> Iterator[None]:
         """Count a stream while it lasts. Raises `BulkheadFull`."""
-        limits, whose = self._limits, (caller.project.name, caller.person)
+        whose = caller.project.name, caller.person
         for count, most, what in (
             (self._streams[whose], limits.chat_streams_per_person, "you have"),
             (self._count, limits.chat_streams, "the gateway has"),
@@ -117,7 +116,7 @@ class CallersChat:
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
     ) -> AsyncGenerator[TurnEvent, None]:
         client = self._client()
-        with self._service.chat_load.counted(self._caller):
+        with self._service.chat_load.counted(self._caller, self._service.limits):
             async with aclosing(client.events(conversation, turn, after, wait)) as events:
                 async for event in events:
                     yield shown(self._caller, event)

@@ -111,7 +111,7 @@ class Service:
         self._offered_at = -1
         self.refusals = Refusals()
         self.replicas = Replicas()
-        self.chat_load = ChatLoad(limits)
+        self.chat_load = ChatLoad()
 
     async def open(self) -> None:
         self.platform: Platform = await asyncio.to_thread(connect, self.home)

@@ -7,7 +7,6 @@ import re
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import httpx2
 import pytest
@@ -30,7 +29,7 @@ def home(tmp_path: Path) -> Home:
 @pytest.fixture
 async def http(home: Home) -> AsyncIterator[httpx2.AsyncClient]:
     app = application(home)
-    app.state.service.platform = SimpleNamespace(ask=lambda *_, **__: None)  # The audit log.
+    app.state.service.record = lambda changes: None  # The audit log.
     transport = httpx2.ASGITransport(app=app)
     async with httpx2.AsyncClient(transport=transport, base_url="http://127.0.0.1:8700") as client:
         yield client
