@@ -84,7 +84,7 @@ class PydanticAIAgent(AdaptedAgent):
             "usage": RunUsage(),
             "usage_limits": UsageLimits(request_limit=self._steps_max),
             "toolsets": [FunctionToolset([_tool(turn, name) for name in turn.tools])],
-            "capabilities": [_guard(turn)],
+            "capabilities": [_guard_class()(turn)],
         }
         if turn.earlier:
             from pydantic_ai.capabilities import ReinjectSystemPrompt
@@ -147,13 +147,9 @@ def _model(turn: TurnLimits) -> Any:
     return OpenAIChatModel(turn.model, provider=OpenAIProvider(openai_client=openai_client(turn)))
 
 
-def _guard(turn: TurnLimits) -> Any:
-    """A capability of pydantic-ai that takes the author's own tools and toolsets through the guard."""
-    return _guard_class()(turn)
-
-
 @functools.cache
 def _guard_class() -> Any:
+    """A capability of pydantic-ai that takes the author's own tools and toolsets through the guard."""
     from pydantic_ai.capabilities import AbstractCapability
 
     @dataclass

@@ -32,7 +32,6 @@ class SimulatedPlatform(Protocol):
 
     def is_intent_durable(self, agent: str, key: str) -> bool:
         """Whether the intent of an effect would survive a power cut now."""
-        ...
 
 
 WORLD: ContextVar[SimulatedPlatform] = ContextVar("world")
@@ -117,7 +116,7 @@ class Subject(Agent):
 
     async def _tell(self, ctx: Context, uid: str, to: str, script: list[Any]) -> None:
         checker = WORLD.get().checker
-        checker.tell_sent(uid, _place(_turn(ctx)), to)
+        checker.tell_sent(uid, _place(_turn(ctx)))
         try:
             await ctx.tell(to, "work", {"uid": uid, "script": script})
         except AIPError as error:

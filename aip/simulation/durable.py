@@ -39,9 +39,9 @@ from ..runtime.transcript import State, Work
 from .agents import WORLD
 from .clock import NoThreads, VirtualLoop
 from .invariants import Checker
-from .network import Process
+from .network import CALM, Process
 from .processes import RECORD_KIND, SYNC_EVERY_S, CellProcess, CheckpointShard, ShardCheckpoints
-from .scenario import CALM, Fault, Profile
+from .scenario import Fault, Profile
 from .world import REVIVE_S, SETTLE_S, UP_S, World
 
 CRASHES = Profile("steps", CALM, ("cell", "cell", "cell", "shard", "shard", "caller", "caller", "power"), 6)

@@ -81,7 +81,6 @@ class Tell:
 
     uid: str
     sender: Place
-    recipient: str
 
 
 @dataclass(slots=True)
@@ -89,7 +88,6 @@ class Effect:
     """An effect, as the outside world saw it."""
 
     open: int = 0
-    raised: int = 0
     done: int = 0
 
 
@@ -173,10 +171,10 @@ class Checker:
         if self.strict:
             self.check("A4", code != AgentLost.code, f"{uid} ended in {code} although nothing failed")
 
-    def tell_sent(self, uid: str, sender: Place, recipient: str) -> None:
+    def tell_sent(self, uid: str, sender: Place) -> None:
         """Call it before the tell is sent: it may start before it returns."""
         self.event("tell", uid, sender.name)
-        self.tells[uid] = Tell(uid, sender, recipient)
+        self.tells[uid] = Tell(uid, sender)
 
     def tell_refused(self, uid: str, code: str) -> None:
         """The tell raised an error, so its sender knows."""
@@ -333,7 +331,6 @@ class Checker:
         def ended(how: str) -> None:
             if how == "raised":
                 effect.open -= 1
-                effect.raised += 1
                 self.checked["E4"] += 1
             elif how == "done":
                 effect.open -= 1

@@ -35,9 +35,9 @@ from ..runtime.simulated_disk import SimulatedDisk
 from ..runtime.state_journal import StateJournal
 from ..runtime.succession import ALL
 from .clock import NoThreads, VirtualLoop
-from .network import Process
+from .network import CALM, Process
 from .processes import CellProcess, RunProcess
-from .scenario import BUSY_S, CALM, Fault, Profile
+from .scenario import BUSY_S, Fault, Profile
 from .world import HEARTBEAT_S, LOOK_EVERY_S, REVIVE_S, UP_S, World
 
 USERS = Profile("users", CALM, ("down", "upgrade", "upgrade", "leave", "leave", "join"), 6, strict=True)

@@ -118,8 +118,8 @@ class Process:
         return []
 
 
-def _fail(future: asyncio.Future[Any], error: Exception) -> None:
-    if not future.done():
+def _fail(future: asyncio.Future[Any] | None, error: Exception) -> None:
+    if future is not None and not future.done():
         future.set_exception(error)
 
 
@@ -183,12 +183,10 @@ class Network:
         try:
             answer = await work(target)
         except (AIPError, NotSent) as error:
-            if future is not None and not future.done():
-                future.set_exception(error)
+            _fail(future, error)
         except Exception as error:  # noqa: BLE001 - a request must not break its receiver
             self._failed(f"{target.name} broke over a request", error)
-            if future is not None and not future.done():
-                future.set_exception(CellLost(target.name))
+            _fail(future, CellLost(target.name))
         else:
             if future is not None and not future.done():
                 future.set_result(answer)

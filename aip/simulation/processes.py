@@ -583,10 +583,6 @@ def _nothing(ref: Any) -> Any:
     raise AssertionError("every value of a simulated run is inline")
 
 
-def living_run(process: Process | None) -> RunProcess | None:
-    return process if isinstance(process, RunProcess) and process.alive else None
-
-
 # The orchestrator
 
 
@@ -603,9 +599,10 @@ class Platform(Protocol):
     runs_wanted: list[str]
     types: dict[str, type[Agent]]
 
+    @property
+    def cells(self) -> list[CellProcess]: ...
     def living(self, name: str) -> Process | None: ...
     def start(self, name: str, generation: int) -> Process: ...
-    def listeners(self) -> list[CellProcess]: ...
     def adopt(self, process: CellProcess, membership: Membership) -> None: ...
 
 
@@ -753,7 +750,7 @@ class Orchestrator(Process):
         self.epoch += 1
         membership = self.membership()
         self._world.checker.event("publish", self.epoch, *(r.cell_id for r in membership.cells()))
-        return [self.task(self._push(each, membership)) for each in self._world.listeners()]
+        return [self.task(self._push(each, membership)) for each in self._world.cells]
 
     async def _push(self, listener: CellProcess, membership: Membership) -> None:
         async def take(target: Process) -> None:

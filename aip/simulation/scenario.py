@@ -30,7 +30,7 @@ from ..orchestration.plan import (
     When,
 )
 from ..runtime.backoff import Backoff
-from .network import Conditions
+from .network import CALM, Conditions
 
 DEPTH_MAX = 3  # Of scripts within scripts.
 BUSY_S = 4.0  # How long clients keep sending.
@@ -166,7 +166,6 @@ MOVES = ("join", "drain", "leave", "slots", "pin")
 CRASHES = ("cell", "cell", "cell", "shard", "supervisor", "root", "run")
 KILLS = ("kill", "kill", "lift")
 
-CALM = Conditions()
 ROUGH = Conditions(0.05, 0.02, 0.03, 0.02, 0.06, push_lost=0.15, delay_s=0.005, slow=0.05, slow_s=0.4)
 
 
@@ -193,10 +192,6 @@ PROFILES = (
 class Fault:
     at_s: float
     kind: str
-
-
-def profile_of(seed: int) -> Profile:
-    return PROFILES[seed % len(PROFILES)]
 
 
 def faults_of(profile: Profile, rng: random.Random) -> list[Fault]:

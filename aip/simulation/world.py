@@ -33,10 +33,10 @@ from ..settings import DEFAULT_LIMITS
 from .agents import KINDS, WORLD, read_stream, watched
 from .clock import OtherClock, VirtualLoop
 from .invariants import Checker
-from .network import Network, Process
-from .processes import POOL, CellProcess, CheckpointShard, Orchestrator, RunProcess, living_run, states_of
+from .network import CALM, Network, Process
+from .processes import POOL, CellProcess, CheckpointShard, Orchestrator, RunProcess, states_of
 from .replica_group import MemoryTokens, ReplicatorProcess, SimulatedGroup
-from .scenario import BUSY_S, CALM, ClientAction, Fault, Scripts, faults_of, profile_of
+from .scenario import BUSY_S, PROFILES, ClientAction, Fault, Scripts, faults_of
 
 # Small enough that a few messages reach every bound.
 LIMITS = DEFAULT_LIMITS.but(
@@ -90,7 +90,7 @@ class World:
         self.seed = seed
         self._many_clocks = many_clocks  # Each cell of agents is on a node of its own.
         self.loop = loop
-        self.profile = profile_of(seed)
+        self.profile = PROFILES[seed % len(PROFILES)]
         # The control node is lost in each seed, so no profile may count on a quiet platform.
         if replicas > 1:
             faults, most = (*self.profile.faults, "root", "member"), max(2, self.profile.faults_max)
@@ -145,7 +145,7 @@ class World:
 
     @property
     def run(self) -> RunProcess | None:
-        return living_run(self.processes.get("run-r1"))
+        return cast(RunProcess | None, self.living("run-r1"))
 
     @property
     def cells(self) -> list[CellProcess]:
@@ -161,9 +161,6 @@ class World:
 
     def is_intent_durable(self, agent: str, key: str) -> bool:
         return self.last_shard.begun_durably(agent, key)
-
-    def listeners(self) -> list[CellProcess]:
-        return self.cells
 
     def start(self, name: str, generation: int) -> Process:
         """Start a process for its supervisor."""
@@ -403,7 +400,7 @@ class World:
     async def tell(self, client: CellProcess, to: str, script: list[Any]) -> None:
         uid = self.uid("t")
         envelope = self.request(client, to, "work", {"uid": uid, "script": script}, Kind.TELL, 0.0)
-        self.checker.tell_sent(uid, client, to)
+        self.checker.tell_sent(uid, client)
         try:
             await client.cell.dispatch_tell(envelope)
         except AIPError as error:

@@ -36,11 +36,8 @@ from typing import Any, NamedTuple
 
 Json = Mapping[str, Any]
 
-WAITS = (
-    "refused.approval",
-    "input.needed",
-    "work.sleeping",
-)  # An attempt that ends so is made again, and has not failed.
+# An attempt that ends so is made again, and has not failed.
+WAITS = ("refused.approval", "input.needed", "work.sleeping")
 
 OPEN = "open"
 NODES_MAX = 200_000  # No screen or tracing backend takes more; nodes beyond it are only counted.

@@ -233,15 +233,12 @@ class Guest:
                 self._actions[number] = action, contextvars.copy_context()
             self.send(turn.host_call(number, verb, arguments, turn.keys.scope()))
             try:
-                return await self._answer(number)
+                answer = await self._frame(number)
+                return codec.decode(answer.value or b"\xc0")
             finally:
                 self._actions.pop(number, None)
                 if (acting := self._acting.pop(number, None)) is not None and verb in NESTING:
                     acting.cancel()
-
-    async def _answer(self, number: int) -> Any:
-        answer = await self._frame(number)
-        return codec.decode(answer.value or b"\xc0")
 
     async def _frame(self, number: int) -> wire.Answer:
         future = self._answers[number] = self._loop.create_future()

@@ -36,10 +36,8 @@ from .limits import (
 from .wire import line
 
 _INNER_UID = 1_000
-_SUBORDINATE_UIDS = (
-    1_000,
-    60_000,
-)  # From the 65,536 uids of a user's containers; each is another user of the host.
+# From the 65,536 uids of a user's containers; each is another user of the host.
+_SUBORDINATE_UIDS = (1_000, 60_000)
 _CHUNK_BYTES = 64 * 2**10
 # The agent's whole environment. One arena of malloc, since each maps 64 MiB of address space, which is limited.
 _ENVIRONMENT = {

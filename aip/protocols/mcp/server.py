@@ -65,20 +65,16 @@ class Agents(Protocol):
     @property
     def scope(self) -> str:
         """The same for all callers who may use the same agents."""
-        ...
 
     @property
     def project(self) -> str:
         """The tenant of the caller's project."""
-        ...
 
     async def revision(self) -> int:
         """A number that grows whenever the agents may have changed. Asked at each request, so it has to be at hand."""
-        ...
 
     async def manifests(self) -> Mapping[str, Manifest]:
         """What each agent can do, by the name under which it is called."""
-        ...
 
     async def call(
         self,
@@ -90,7 +86,6 @@ class Agents(Protocol):
         log: LogReader | None,
     ) -> Any:
         """Call the agent at NAME/KEY for the caller. Raises `AIPError`. Cancelling this cancels the call."""
-        ...
 
 
 class StdioAgents(Agents, Protocol):

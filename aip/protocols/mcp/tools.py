@@ -42,14 +42,8 @@ from .untrusted import RESULT_PARTS_MAX, clean
 
 FOUND_MAX = 20  # Agents in one answer of `find_agents`: a model reads them all.
 _OPEN: dict[str, Any] = {"type": "object", "additionalProperties": True}
-_TELLING = (
-    "$ref",
-    "enum",
-    "const",
-    "properties",
-    "oneOf",
-    "allOf",
-)  # Keywords that make a schema worth its words.
+# Keywords that make a schema worth its words.
+_TELLING = ("$ref", "enum", "const", "properties", "oneOf", "allOf")
 _SCALARS = ("integer", "number", "boolean")
 
 
