@@ -130,7 +130,6 @@ class Storage(Protocol):
 
     def write(self, name: str, *parts: bytes) -> None:
         """A file with this content, synced (its name is not)."""
-        ...
 
     def rename(self, old: str, new: str) -> None: ...
 
@@ -138,17 +137,14 @@ class Storage(Protocol):
 
     def truncate(self, name: str, size_bytes: int) -> None:
         """Cuts the file and syncs it."""
-        ...
 
     def sync_folder(self) -> None: ...
 
     def open(self, name: str) -> int:
         """Makes this existing file the one that `append` and `sync` speak of; returns its size in bytes."""
-        ...
 
     def append(self, data: bytes) -> None:
         """All of `data` in one write, or an `OSError` and none of it."""
-        ...
 
     def sync(self) -> None: ...
 
@@ -161,17 +157,6 @@ class Position:
 
     term: int
     index: int
-
-
-@dataclass(frozen=True, slots=True)
-class Recovery:
-    """Findings at opening, for the log and for `aip doctor`."""
-
-    snapshot_index: int
-    last_index: int
-    torn_file: str = ""
-    torn_bytes: int = 0
-    snapshots_damaged: tuple[str, ...] = ()
 
 
 class Journal:
@@ -193,20 +178,16 @@ class Journal:
         self._switching = threading.Lock()  # Held to sync a segment, and to go on to the next one.
         self._turn_page = False  # A snapshot asks the appending thread to begin a new segment.
         self._is_earlier = False  # The last segment is of an earlier version: nothing more goes there.
-        self._term = 0
+        self.term = 0  # That new records carry.
         self._end = Chain(term=0, index=0, crc=crc32(name.encode()))
-        self._durable_index = 0
-        self._snapshot_index = 0
+        self.durable_index = 0
+        self.snapshot_index = 0  # The record that the newest snapshot stands behind; 0 without one.
         self._size_bytes = 0
         self._seed = 0
         try:
-            self.recovery = self._recover()
+            self._recover()
         except OSError as error:
             self._fail(error)
-
-    def check(self) -> None:
-        """Raise `JournalFailed` if the disk has failed under this journal."""
-        self._check_open()
 
     # What it holds
 
@@ -215,43 +196,29 @@ class Journal:
         return self._end.index
 
     @property
-    def durable_index(self) -> int:
-        return self._durable_index
-
-    @property
-    def snapshot_index(self) -> int:
-        """The record that the newest snapshot stands behind; 0 without one."""
-        return self._snapshot_index
-
-    @property
     def position(self) -> Position:
         """The end of the journal. With a copy of the state as of now, `snapshot` can run off the loop."""
         return Position(self._end.term, self._end.index)
 
-    @property
-    def term(self) -> int:
-        """The term that new records carry."""
-        return self._term
-
     def advance_term(self, term: int) -> None:
         """New records carry this term: a new owner, a new leader. Terms never fall."""
-        if not self._term <= term <= INDEX_MAX:
-            raise UsageError(f"term {term} is behind {self._term}", hint="a newer owner has written here")
-        self._term = term
+        if not self.term <= term <= INDEX_MAX:
+            raise UsageError(f"term {term} is behind {self.term}", hint="a newer owner has written here")
+        self.term = term
 
     def newest_snapshot(self) -> Snapshot | None:
         """Read from storage at every call: the journal keeps no second copy of the state in memory."""
-        if not self._snapshot_index:
+        if not self.snapshot_index:
             return None
-        name = snapshot_name(self._snapshot_index)
-        snapshot = decode_snapshot(self._storage.read(name), self._snapshot_index, self._form.version)
+        name = snapshot_name(self.snapshot_index)
+        snapshot = decode_snapshot(self._storage.read(name), self.snapshot_index, self._form.version)
         if snapshot is None:
             raise corrupt(name, 0, "the snapshot verified before and no longer does")
         return self._form.snapshot(snapshot)
 
     def replay(self, after: int | None = None) -> Iterator[Record]:
         """The records behind the newest snapshot (or `after`), in order, as they stand at this call."""
-        base = self._snapshot_index if after is None else after
+        base = self.snapshot_index if after is None else after
         oldest = next(iter(segments(self._storage.names())))
         if base < oldest - 1:
             raise UsageError(f"the records before {oldest} are gone", hint="begin with the newest snapshot")
@@ -265,7 +232,7 @@ class Journal:
 
     def append_many(self, batch: Iterable[tuple[int, bytes]]) -> int:
         """Appends (kind, payload) pairs in one write: all, or an error and none. Returns the last index."""
-        self._check_open()
+        self.check()
         batch = tuple(batch)
         sizes = [len(payload) for _, payload in batch]
         if not sizes:
@@ -276,7 +243,7 @@ class Journal:
                 hint="keep a large value as an artifact and journal its hash",
             )
         self._make_room(sum(sizes) + RECORD_HEAD_BYTES * len(sizes))
-        first, term, seed = self._end.index + 1, self._term, self._seed
+        first, term, seed = self._end.index + 1, self.term, self._seed
         parts: list[bytes] = []
         crc = 0
         for index, (kind, payload) in enumerate(batch, first):
@@ -294,19 +261,19 @@ class Journal:
     def sync(self) -> int:
         """Makes every record durable that was appended before the call; returns the durable index."""
         with self._switching:
-            self._check_open()
+            self.check()
             return self._sync_locked()
 
     def snapshot(self, state: bytes, at: Position | None = None) -> None:
         """Keeps `state` as what the records up to `at` (default: all) lead to; drops what it covers."""
         at = at or self.position
-        if not self._snapshot_index <= at.index <= self._end.index:
+        if not self.snapshot_index <= at.index <= self._end.index:
             raise UsageError(
-                f"a snapshot at {at.index}: the journal holds {self._snapshot_index} to {self._end.index}"
+                f"a snapshot at {at.index}: the journal holds {self.snapshot_index} to {self._end.index}"
             )
         self.sync()  # A snapshot ahead of its log would hide that the log lost its end.
         self._write_snapshot(Snapshot(at.term, at.index, state, self._form.version))
-        self._snapshot_index = at.index
+        self.snapshot_index = at.index
         self._turn_page = True
         self._drop_covered(SNAPSHOTS_KEPT)
 
@@ -316,10 +283,10 @@ class Journal:
         Belongs to the appending thread. `DiskFull` leaves the older files in place.
         """
         with self._switching:
-            self._check_open()
+            self.check()
             self._sync_locked()
             self._write_snapshot(Snapshot(self._end.term, self._end.index, state, self._form.version))
-            self._snapshot_index = self._end.index
+            self.snapshot_index = self._end.index
             self._begin_segment(self._end)
         self._drop_covered(1)
         try:
@@ -350,7 +317,7 @@ class Journal:
 
     def write_pages(self, by_number: Mapping[int, bytes]) -> None:
         """Write pages durably, each whole or not at all."""
-        self._check_open()
+        self.check()
         for number, page in by_number.items():
             self._place(page_name(number), page)
         if by_number:
@@ -369,12 +336,12 @@ class Journal:
 
     # Recovery
 
-    def _recover(self) -> Recovery:
+    def _recover(self) -> None:
         for name in self._storage.names():
             if name.endswith(_TEMPORARY):
                 self._storage.remove(name)
         snapshot, damaged = self._find_snapshot()
-        torn_file, torn_bytes, last_name = "", 0, ""
+        last_name = ""
         base = snapshot.index if snapshot else 0
         wanted = list(needed(segments(self._storage.names()), base).values())
         if damaged and not snapshot and not wanted:
@@ -389,20 +356,19 @@ class Journal:
                 end = found.end
             if end != len(data):
                 self._cut_torn_tail(name, data, end, is_last=name == wanted[-1])
-                torn_file, torn_bytes = name, len(data) - end
             last_name = name
         if last_name and self._end.index >= base:
             self._size_bytes = self._storage.open(last_name)
             self._sync_locked()  # Replay may return only what a power cut can no longer take back.
         elif snapshot:
-            self._begin_segment_behind(snapshot)
+            # The log continues behind a snapshot that it does not lead up to.
+            self._begin_segment(Chain(snapshot.term, snapshot.index, crc32(snapshot.state)))
         else:
             self._begin_segment(self._end)
-        self._term = max(self._term, self._end.term)
-        self._snapshot_index = base
+        self.term = self._end.term
+        self.snapshot_index = base
         for name in damaged:
             self._storage.rename(name, name + _DAMAGED)
-        return Recovery(base, self._end.index, torn_file, torn_bytes, damaged)
 
     def _find_snapshot(self) -> tuple[Snapshot | None, tuple[str, ...]]:
         """The newest that verifies. An older one is no guess: the records behind it must lead on."""
@@ -469,15 +435,9 @@ class Journal:
         if is_full or self._is_earlier:
             # The loop waits for one fdatasync a segment; group commit has left it little to do.
             with self._switching:
-                self._check_open()
+                self.check()
                 self._sync_locked()
                 self._begin_segment(self._end)
-
-    def _begin_segment_behind(self, snapshot: Snapshot) -> None:
-        """The log continues behind a snapshot that it does not lead up to."""
-        self._begin_segment(Chain(snapshot.term, snapshot.index, crc32(snapshot.state)))
-        self._term = max(self._term, snapshot.term)
-        self._snapshot_index = snapshot.index
 
     def _begin_segment(self, end: Chain) -> None:
         head = SegmentHead(end.index + 1, end.term, end.crc, self._form.version)
@@ -487,7 +447,7 @@ class Journal:
             self._size_bytes = self._storage.open(name)
         except OSError as error:
             self._fail(error)
-        self._end, self._seed, self._durable_index = end, head.seed, end.index
+        self._end, self._seed, self.durable_index = end, head.seed, end.index
         self._turn_page = self._is_earlier = False
 
     def _write_snapshot(self, snapshot: Snapshot) -> None:
@@ -535,10 +495,11 @@ class Journal:
             self._storage.sync()
         except OSError as error:
             self._fail(error)
-        self._durable_index = upto
+        self.durable_index = upto
         return upto
 
-    def _check_open(self) -> None:
+    def check(self) -> None:
+        """Raise `JournalFailed` if the disk has failed under this journal."""
         if self._state == "failed":
             raise JournalFailed("the journal failed earlier and takes nothing more")
         if self._state == "closed":

@@ -90,8 +90,8 @@ class ReplicatedJournal(Journal):
         self._touch(storage)
         super().__init__(storage, name=name, form=form)
 
-    def _check_open(self) -> None:
-        super()._check_open()
+    def check(self) -> None:
+        super().check()
         self._touch(self._storage)
 
     def _touch(self, storage: Storage) -> None:

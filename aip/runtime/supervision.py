@@ -24,13 +24,12 @@ States of a child
     FINISHED   not started again by itself                DOWN (with its group)
 States of the supervisor
     RUNNING    holds its children to the desired set      STOPPING, ESCALATING
-    STOPPING   asked to stop, or a significant child      ENDED (Stopped)
-               ended; children stop in reverse order
+    STOPPING   asked to stop; children stop in reverse    ENDED (Stopped)
     ESCALATING too many restarts; children stop likewise  STOPPING (asked to stop), ENDED (Escalate)
     ENDED      nothing is commanded any more
 
 What a child's own end means                 permanent    transient    temporary
-    normal, shutdown                         restart      finished     finished
+    normal                                   restart      finished     finished
     abnormal, failed start                   restart      restart      finished
 Whom a restart concerns                      one_for_one: itself
                                              one_for_all: all; the others are stopped first, in reverse order
@@ -46,6 +45,7 @@ Where this leaves OTP, and why
   - Where the order does not matter (`ordered=False`, one_for_one only: a pool of equal cells), children
     start and stop all at once, as OTP does for simple_one_for_one: a hundred processes of 0.4 s each must
     not queue.
+  - A supervisor never stops because a child has finished (OTP: `auto_shutdown`).
   - A start has a time limit, since an actor may be pending for ever.
 
 Source: Erlang/OTP, "Supervisor Behaviour" (Design Principles) and the reference of `supervisor`, OTP 24 and
@@ -79,17 +79,8 @@ class Restart(StrEnum):
     TEMPORARY = "temporary"
 
 
-class AutoShutdown(StrEnum):
-    """Whether the supervisor stops when significant children have ended by themselves."""
-
-    NEVER = "never"
-    ANY_SIGNIFICANT = "any_significant"
-    ALL_SIGNIFICANT = "all_significant"
-
-
 class Exit(StrEnum):
     NORMAL = "normal"
-    SHUTDOWN = "shutdown"
     ABNORMAL = "abnormal"
 
 
@@ -113,10 +104,8 @@ class ChildSpec:
     child: str
     restart: Restart = Restart.PERMANENT
     shutdown_s: float | None = 5.0  # From Stop to Stop(kill=True). 0: killed at once; None: never killed.
-    significant: bool = False
-    start_s: float | None = (
-        120.0  # From the start of a child to ChildStarted; longer is a failed start. None: no limit.
-    )
+    # From the start of a child to ChildStarted; longer is a failed start. None: no limit.
+    start_s: float | None = 120.0
 
 
 RESTART_BACKOFF = Backoff(initial_s=0.1, max_s=30.0)  # From a child's second restart within the window on.
@@ -128,7 +117,6 @@ class SupervisorSpec:
     restarts_max: int = 5
     window_s: float = 60.0
     backoff: Backoff = RESTART_BACKOFF
-    auto_shutdown: AutoShutdown = AutoShutdown.NEVER
     ordered: bool = True  # Children start one after the other and stop in reverse.
 
 
@@ -206,7 +194,7 @@ class Escalate:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """All children have ended, as was asked (or as a significant child's end meant)."""
+    """All children have ended, as was asked."""
 
     reason: str
 
@@ -252,7 +240,8 @@ class Supervisor:
         self.spec = spec
         self.phase = Phase.RUNNING
         self._rng = rng
-        self._next_generation = first_generation
+        # Greater than every generation commanded so far. The next supervisor of these children begins with it.
+        self.next_generation = first_generation
         self._reason = ""
         self._restarts_s: deque[float] = deque()
         specs = tuple(children)
@@ -260,11 +249,6 @@ class Supervisor:
         self._children: dict[str, _Child] = {child.child: _Child(child) for child in specs}
 
     # State
-
-    @property
-    def next_generation(self) -> int:
-        """Greater than every generation commanded so far. The next supervisor of these children begins with it."""
-        return self._next_generation
 
     @property
     def wake_s(self) -> float | None:
@@ -337,7 +321,6 @@ class Supervisor:
             self._restart(child, f"{name}: {reason or exit_}", now)
         else:
             child.state = ChildState.FINISHED
-            self._after_finished(child)
 
     def _restart(self, child: _Child, reason: str, now: float) -> None:
         while self._restarts_s and now - self._restarts_s[0] > self.spec.window_s:
@@ -370,18 +353,6 @@ class Supervisor:
                 return everyone
             case Strategy.REST_FOR_ONE:
                 return everyone[everyone.index(child) :]
-
-    def _after_finished(self, child: _Child) -> None:
-        """OTP's automatic shutdown: only a child's own end counts, never one that its supervisor commanded."""
-        if not child.spec.significant:
-            return
-        significant = [each for each in self._children.values() if each.spec.significant]
-        finished = [each for each in significant if each.state is ChildState.FINISHED]
-        any_ = self.spec.auto_shutdown is AutoShutdown.ANY_SIGNIFICANT
-        if any_ or (
-            self.spec.auto_shutdown is AutoShutdown.ALL_SIGNIFICANT and len(finished) == len(significant)
-        ):
-            self._finish(Phase.STOPPING, f"significant child {child.spec.child} ended")
 
     def _finish(self, phase: Phase, reason: str) -> None:
         self.phase, self._reason = phase, reason
@@ -430,8 +401,8 @@ class Supervisor:
 
     def _start(self, name: str, child: _Child, now: float) -> Start:
         delay_s = max(0.0, child.start_not_before_s - now)
-        child.generation = self._next_generation
-        self._next_generation += 1
+        child.generation = self.next_generation
+        self.next_generation += 1
         child.state, child.anew = ChildState.STARTING, False
         child.deadline_s = None if child.spec.start_s is None else now + delay_s + child.spec.start_s
         return Start(name, child.generation, delay_s)
@@ -454,13 +425,6 @@ class Supervisor:
             raise UsageError("two children have the same name")
         if len(specs) > CHILDREN_MAX:
             raise UsageError(f"{len(specs)} children; one supervisor holds at most {CHILDREN_MAX}")
-        for spec in specs:
-            if spec.significant and spec.restart is Restart.PERMANENT:
-                raise UsageError(
-                    f"{spec.child}: a permanent child never ends for good, so it cannot be significant"
-                )
-            if spec.significant and self.spec.auto_shutdown is AutoShutdown.NEVER:
-                raise UsageError(f"{spec.child} is significant, and auto_shutdown is never")
 
 
 def _restarts(restart: Restart, exit_: Exit) -> bool:

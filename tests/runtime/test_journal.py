@@ -62,7 +62,6 @@ def test_what_was_appended_is_replayed_in_order_without_gaps() -> None:
     records = list(again.replay())
     assert [record.index for record in records] == list(range(1, 41))
     assert numbers(records) == list(range(1, 41))
-    assert again.recovery.torn_bytes == 0
 
 
 def test_a_batch_is_one_write() -> None:
@@ -229,7 +228,7 @@ def test_a_tail_torn_at_any_byte_is_cut_and_what_stands_before_it_stays() -> Non
         storage.truncate(name, len(whole.read(name)) - missing)
         journal = Journal(storage, SMALL)
         assert numbers(list(journal.replay())) == [1, 2]
-        assert journal.recovery.torn_bytes == record_bytes - missing
+        assert storage.read(name) == whole.read(name)[:-record_bytes]
         journal.append(1, b"payload %07d" % 3)
         assert numbers(list(Journal(storage.kill(), SMALL).replay())) == [1, 2, 3]
 
@@ -237,10 +236,11 @@ def test_a_tail_torn_at_any_byte_is_cut_and_what_stands_before_it_stays() -> Non
 def test_zeros_behind_the_last_record_are_a_torn_tail() -> None:
     storage = disk()
     filled(storage, 3)
+    whole = storage.read(last_segment(storage))
     storage.append(bytes(100))
     journal = Journal(storage, SMALL)
     assert numbers(list(journal.replay())) == [1, 2, 3]
-    assert journal.recovery.torn_bytes == 100
+    assert storage.read(last_segment(storage)) == whole
 
 
 def test_any_flipped_bit_before_the_last_record_is_corrupt_with_file_and_offset() -> None:
@@ -370,7 +370,6 @@ def test_a_rotten_newest_snapshot_falls_back_on_the_older_one_and_its_records() 
     again = Journal(storage, SMALL)
     assert again.newest_snapshot() == Snapshot(0, 10, b"ten")
     assert numbers(list(again.replay())) == list(range(11, 21))
-    assert again.recovery.snapshots_damaged == (name,)
     assert name + ".damaged" in storage.names()
 
 

@@ -150,9 +150,11 @@ def test_a_write_that_the_file_system_cuts_short_leaves_nothing_behind(tmp_path:
     with run_python(script, tmp_path) as process:
         assert process.stdout is not None
         assert process.stdout.read() == "journal.disk_full\n[b'before', b'after']\n"
+    (segment,) = tmp_path.glob("segment-*")
+    written = segment.read_bytes()
     journal = Journal(DiskStorage(tmp_path, "again"))
     assert payloads(journal) == [b"before", b"after"]
-    assert journal.recovery.torn_bytes == 0
+    assert segment.read_bytes() == written  # It had no torn tail.
     journal.close()
 
 

@@ -321,8 +321,9 @@ async def test_the_snapshot_before_a_damaged_one_still_has_its_pages() -> None:
     await shard.fill(40)
     await shard.fill(40, b"later")
     disk.flip_bit(disk.names()[-1], 50)
-    shard = Shard(disk.kill())
-    assert shard.journal.journal.recovery.snapshots_damaged
+    disk = disk.kill()
+    shard = Shard(disk)
+    assert disk.names()[-1].endswith(".damaged")
     assert all(shard.table.state(f"{CLERK}/{key}") == state_of(key, b"later") for key in range(40))
 
 

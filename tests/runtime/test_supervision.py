@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from aip.errors import UsageError
 from aip.runtime.backoff import Backoff
 from aip.runtime.supervision import (
-    AutoShutdown,
     ChildExited,
     ChildSpec,
     ChildStarted,
@@ -78,7 +77,7 @@ class Shell:
                 if name in self.stubborn and not kill:
                     return []
                 del self.live[name]
-                return [ChildExited(name, generation, Exit.SHUTDOWN)]
+                return [ChildExited(name, generation, Exit.NORMAL)]
             case Escalate():
                 self.script.append("escalate")
             case Stopped():
@@ -211,7 +210,7 @@ def test_a_neighbour_that_crashes_while_its_group_stops_counts_no_restart_of_its
     tree.stubborn = {"c"}
     assert tree.exits("a") == "-c"
     assert tree.exits("b") == ""
-    assert tree.exits("c", Exit.SHUTDOWN) == "+a +b +c"
+    assert tree.exits("c", Exit.NORMAL) == "+a +b +c"
     assert tree.supervisor.phase is Phase.RUNNING
 
 
@@ -236,13 +235,10 @@ def test_dependent_children_wait_for_the_one_before_them() -> None:
     ("restart", "exit_", "restarted"),
     [
         (PERMANENT, Exit.NORMAL, True),
-        (PERMANENT, Exit.SHUTDOWN, True),
         (PERMANENT, Exit.ABNORMAL, True),
         (TRANSIENT, Exit.NORMAL, False),
-        (TRANSIENT, Exit.SHUTDOWN, False),
         (TRANSIENT, Exit.ABNORMAL, True),
         (TEMPORARY, Exit.NORMAL, False),
-        (TEMPORARY, Exit.SHUTDOWN, False),
         (TEMPORARY, Exit.ABNORMAL, False),
     ],
 )
@@ -365,7 +361,7 @@ def test_time_spent_on_stopping_a_group_is_taken_off_its_delay() -> None:
     tree.stubborn = {"b"}
     assert tree.exits("a") == "-b"
     tree.now = 2.0
-    tree.exits("b", Exit.SHUTDOWN)
+    tree.exits("b", Exit.NORMAL)
     assert tree.delays_s[-2:] == [1.0, 1.0]
 
 
@@ -377,36 +373,6 @@ def test_an_endless_backoff_does_not_overflow() -> None:
     for _ in range(2_000):
         tree.exits("a")
     assert max(tree.delays_s) <= 36.0
-
-
-# Automatic shutdown ("Automatic Shutdown", significant)
-
-
-@pytest.mark.parametrize(
-    ("auto", "restart", "ends", "commanded"),
-    [
-        (AutoShutdown.ANY_SIGNIFICANT, TRANSIENT, [("a", Exit.NORMAL)], "-c -b stopped"),
-        (AutoShutdown.ANY_SIGNIFICANT, TRANSIENT, [("a", Exit.ABNORMAL)], "+a"),
-        (AutoShutdown.ANY_SIGNIFICANT, TEMPORARY, [("a", Exit.ABNORMAL)], "-c -b stopped"),
-        (AutoShutdown.ANY_SIGNIFICANT, TRANSIENT, [("c", Exit.NORMAL)], ""),
-        (AutoShutdown.ALL_SIGNIFICANT, TRANSIENT, [("a", Exit.NORMAL)], ""),
-        (AutoShutdown.ALL_SIGNIFICANT, TRANSIENT, [("a", Exit.NORMAL), ("b", Exit.NORMAL)], "-c stopped"),
-    ],
-)
-def test_significant_children_can_end_their_supervisor(
-    auto: AutoShutdown, restart: Restart, ends: list[tuple[str, Exit]], commanded: str
-) -> None:
-    specs = [ChildSpec(name, restart, significant=True) for name in "ab"]
-    tree = started(SupervisorSpec(auto_shutdown=auto), *specs, ChildSpec("c", TRANSIENT))
-    for name, exit_ in ends[:-1]:
-        tree.exits(name, exit_)
-    assert tree.exits(*ends[-1]) == commanded
-
-
-def test_a_significant_child_that_its_supervisor_stopped_ends_nothing() -> None:
-    spec = SupervisorSpec(ALL, auto_shutdown=AutoShutdown.ANY_SIGNIFICANT)
-    tree = started(spec, ChildSpec("a"), ChildSpec("b", TRANSIENT, significant=True))
-    assert tree.exits("a") == "-b +a +b"
 
 
 # The desired set
@@ -430,7 +396,7 @@ def test_a_child_that_is_desired_again_while_it_stops_is_started_again(restart: 
     tree.stubborn = {"b"}
     assert tree.tell(Desired(tuple(children("a", restart)))) == "-b"
     assert tree.tell(Desired(tuple(children("ab", restart)))) == ""
-    assert tree.exits("b", Exit.SHUTDOWN) == "+b"
+    assert tree.exits("b", Exit.NORMAL) == "+b"
 
 
 def test_a_finished_child_that_was_dropped_and_is_desired_anew_starts_anew() -> None:
@@ -468,13 +434,8 @@ def test_generations_go_on_where_a_former_supervisor_left_off() -> None:
         (SupervisorSpec(restarts_max=-1), []),
         (SupervisorSpec(window_s=0.0), []),
         (SupervisorSpec(REST, ordered=False), []),
-        (SupervisorSpec(), [ChildSpec("a", TRANSIENT, significant=True)]),
-        (
-            SupervisorSpec(auto_shutdown=AutoShutdown.ANY_SIGNIFICANT),
-            [ChildSpec("a", PERMANENT, significant=True)],
-        ),
     ],
-    ids=["same name", "negative intensity", "no window", "unordered rest", "auto never", "permanent"],
+    ids=["same name", "negative intensity", "no window", "unordered rest"],
 )
 def test_a_specification_that_cannot_be_meant_is_refused(
     spec: SupervisorSpec, specs: list[ChildSpec]
@@ -536,7 +497,7 @@ class World:
         """From here on everything goes well: starts succeed, stops are heeded, time passes."""
         for _ in range(500):
             if self.stopping:
-                self.exits(min(self.stopping), Exit.SHUTDOWN)
+                self.exits(min(self.stopping), Exit.NORMAL)
             elif self.starting:
                 self.starts(min(self.starting))
             else:
@@ -551,10 +512,9 @@ def worlds(draw: st.DrawFn) -> tuple[World, list[tuple[str, int, float]]]:
         strategy,
         restarts_max=draw(st.integers(0, 6)),
         window_s=draw(st.sampled_from([1.0, 10.0])),
-        auto_shutdown=draw(st.sampled_from([AutoShutdown.NEVER, AutoShutdown.ALL_SIGNIFICANT])),
         ordered=strategy is not ONE or draw(st.booleans()),
     )
-    specs = tuple(draw_child(draw, name, spec) for name in "abcde"[: draw(st.integers(1, 5))])
+    specs = tuple(draw_child(draw, name) for name in "abcde"[: draw(st.integers(1, 5))])
     supervisor = Supervisor(spec, specs, random.Random(draw(st.integers(0, 99))))
     kinds = ["exit", "exit", "crash", "crash", "start", "start", "start", "again", "timer", "desire"]
     kinds += ["stop"] if draw(st.booleans()) else []
@@ -562,12 +522,9 @@ def worlds(draw: st.DrawFn) -> tuple[World, list[tuple[str, int, float]]]:
     return World(supervisor, spec), draw(st.lists(steps, max_size=60))
 
 
-def draw_child(draw: st.DrawFn, name: str, spec: SupervisorSpec) -> ChildSpec:
+def draw_child(draw: st.DrawFn, name: str) -> ChildSpec:
     restart = draw(st.sampled_from(Restart))
-    significant = (
-        spec.auto_shutdown is not AutoShutdown.NEVER and restart is not PERMANENT and draw(st.booleans())
-    )
-    return ChildSpec(name, restart, draw(st.sampled_from([0.0, 1.0, None])), significant)
+    return ChildSpec(name, restart, draw(st.sampled_from([0.0, 1.0, None])))
 
 
 def play(world: World, steps: list[tuple[str, int, float]]) -> None:
