@@ -635,9 +635,8 @@ class Agent:
     # Whether its state is a conversation: a client of the gateway that names no agent then gets one for its person alone.
     keeps_conversation: ClassVar[bool] = False
     capabilities: ClassVar[Mapping[str, Capability]] = {}
-    Config: ClassVar[Any] = (
-        None  # A pydantic model (or any type pydantic can validate) of what the plan configures.
-    )
+    # A pydantic model (or any type pydantic can validate) of what the plan configures.
+    Config: ClassVar[Any] = None
     config: Any = MappingProxyType({})  # Set before `on_start`.
 
     @property
@@ -803,10 +802,7 @@ class Capability:
         doc = inspect.getdoc(function) or ""
         offered_as = _offered_as(f"{owner.__name__}.{method}", function, kind, mark, context_parameter)
         if mark.effect and kind == "stream":
-            raise UsageError(
-                f"{owner.__name__}.{method}: an effect cannot stream its result",
-                hint="return it whole instead of yielding parts",
-            )
+            raise _cannot_stream(f"{owner.__name__}.{method}: an effect cannot stream its result")
         terms = Terms(bool(mark.durable), mark.effect, mark.approval)
         return cls(
             name, method, kind, doc, mark.cost, mark.timeout_s, context_parameter, owner, offered_as, terms
@@ -830,9 +826,8 @@ class Capability:
             if parameter.name != self.context_parameter:
                 hint = hints.get(parameter.name, Any)
                 fields[parameter.name] = hint if parameter.default is parameter.empty else NotRequired[hint]
-        make: Any = (
-            TypedDict  # A dict of types that only exists at run time is more than a type checker can follow.
-        )
+        # A dict of types that only exists at run time is more than a type checker can follow.
+        make: Any = TypedDict
         arguments = make("arguments", fields)
         arguments.__pydantic_config__ = ConfigDict(extra="forbid", arbitrary_types_allowed=False)
         gives = hints.get("return", Any)
@@ -891,23 +886,22 @@ class Capability:
         return typing.cast(dict[str, Any], self._gives.json_schema(mode="serialization", by_alias=by_alias))
 
 
+def _cannot_stream(message: str) -> UsageError:
+    return UsageError(message, hint="return it whole instead of yielding parts")
+
+
 def _offered_as(
     where: str, function: Callable[..., Any], kind: str, mark: _Mark, context_parameter: str | None
 ) -> dict[str, Any]:
     """The marks of a capability that is a resource or a prompt. Raises `UsageError`."""
     if mark.resource is None:
         if mark.prompt and kind == "stream":
-            raise UsageError(
-                f"{where}: a prompt cannot stream its answer",
-                hint="return it whole instead of yielding parts",
-            )
+            raise _cannot_stream(f"{where}: a prompt cannot stream its answer")
         return {"prompt": True} if mark.prompt else {}
     if mark.prompt:
         raise UsageError(f"{where} is marked as a resource and as a prompt", hint="write a method for each")
     if kind == "stream":
-        raise UsageError(
-            f"{where}: a resource cannot stream its answer", hint="return it whole instead of yielding parts"
-        )
+        raise _cannot_stream(f"{where}: a resource cannot stream its answer")
     try:
         from .formats.uri_template import UriTemplate  # Few agents have resources.
 

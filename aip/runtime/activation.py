@@ -21,16 +21,16 @@ from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from ..agent import Agent, agent_of, configuration
-from ..errors import AIPError, UserError
+from ..errors import UserError
 from ..settings import Limits
-from .envelope import Envelope
 from .mailbox import Mailbox
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
+    from .turn import CellTurn
 
 
 class State(Enum):
@@ -41,61 +41,28 @@ class State(Enum):
     GONE = "gone"
 
 
-class RunningTurn(Protocol):
-    """A turn of an agent (`turn.py`)."""
-
-    envelope: Envelope
-    task: asyncio.Task[Any] | None
-
-    def stop(self, error: AIPError) -> None: ...
-
-
+@dataclass(slots=True, eq=False, repr=False)
 class Activation:
-    __slots__ = (
-        "address",
-        "claimed_by",
-        "count",
-        "gone",
-        "incarnation",
-        "instance",
-        "kind",
-        "last_used",
-        "mailbox",
-        "noted_until",
-        "reentrant",
-        "run",
-        "saving",
-        "server",
-        "spawned",
-        "started",
-        "state",
-        "turns",
-        "works_for",
-    )
-
-    def __init__(self, address: str, kind: AgentType, mailbox: Mailbox, now: float) -> None:
-        self.address = address
-        self.kind = kind
-        self.mailbox = mailbox
-        self.state = State.NEW
-        self.incarnation = 0
-        self.count = 0  # Messages this activation has sent.
-        self.spawned = 0
-        self.noted_until = 0.0  # When its rate allows the next note for the audit log.
-        self.instance: Agent | None = None
-        self.reentrant = False  # As its class says; known with the instance.
-        self.server: asyncio.Task[None] | None = None
-        self.started: asyncio.Future[None] | None = (
-            None  # Made by the first that waits for the end of STARTING.
-        )
-        self.gone: asyncio.Future[None] | None = None  # Made by the first that waits until it is GONE.
-        self.saving: asyncio.Lock | None = None  # Made by the first checkpoint.
-        self.claimed_by = ""  # The cell that has claimed this agent while it was not ready to go.
-        self.turns: dict[RunningTurn, None] = {}  # In order of their start.
-        self.last_used = now
-        self.run = ""  # The run whose message activated it.
-        # The run that it is part of, which the agents that it spawns inherit; "" for one that anybody may call.
-        self.works_for = ""
+    address: str
+    kind: AgentType
+    mailbox: Mailbox
+    last_used: float
+    state: State = State.NEW
+    incarnation: int = 0
+    count: int = 0  # Messages this activation has sent.
+    spawned: int = 0
+    noted_until: float = 0.0  # When its rate allows the next note for the audit log.
+    instance: Agent | None = None
+    reentrant: bool = False  # As its class says; known with the instance.
+    server: asyncio.Task[None] | None = None
+    started: asyncio.Future[None] | None = None  # Made by the first that waits for the end of STARTING.
+    gone: asyncio.Future[None] | None = None  # Made by the first that waits until it is GONE.
+    saving: asyncio.Lock | None = None  # Made by the first checkpoint.
+    claimed_by: str = ""  # The cell that has claimed this agent while it was not ready to go.
+    turns: dict[CellTurn, None] = field(default_factory=dict)  # In order of their start.
+    run: str = ""  # The run whose message activated it.
+    # The run that it is part of, which the agents that it spawns inherit; "" for one that anybody may call.
+    works_for: str = ""
 
     def note(self, size_bytes: int, now: float, limits: Limits) -> float:
         """Count a note for the audit log against this agent's rate. Returns how many seconds it has to wait."""

@@ -55,9 +55,8 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     expires_s: float | None = None
     scope: Literal["once", "run"] = "once"
     schema: dict[str, Any] | None = None
-    agent: str = (
-        ""  # With `capability` and `pieces`: the call, where a capability demands the approval itself.
-    )
+    # With `capability` and `pieces`: the call, where a capability demands the approval itself.
+    agent: str = ""
     capability: str = ""
     pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
     goes_on: bool = False

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Container, Iterator
+from dataclasses import dataclass
 
 from ..errors import AgentLost, AIPError, Cancelled, DeadlineExceeded, Deadlock, from_record
 from . import codec
@@ -55,37 +56,22 @@ class Durations:
         self.counts[int(duration_s * 1e6).bit_length()] += 1
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Call:
     """One open call. `future` gets the reply's payload; `parts` are those of a stream that were not read yet."""
 
-    __slots__ = (
-        "arrived",
-        "cell",
-        "envelope",
-        "future",
-        "is_returned",
-        "listener",
-        "log",
-        "parts",
-        "probed_at",
-        "read",
-        "started_at",
-        "wake",
-    )
-
-    def __init__(self, envelope: Envelope, now: float, future: asyncio.Future[bytes | None]) -> None:
-        self.envelope = envelope
-        self.future = future
-        self.started_at = now
-        self.probed_at = now
-        self.cell = ""  # The cell that it was sent to; "" while it waits to be sent.
-        self.is_returned = False  # That cell is ending, and has said that the call has not begun.
-        self.listener: Listener | None = None
-        self.log: Callable[[int, str], None] | None = None  # Reads the receiver's log lines.
-        self.parts: deque[bytes] | None = None
-        self.arrived = 0
-        self.read = 0
-        self.wake: asyncio.Event | None = None
+    envelope: Envelope
+    future: asyncio.Future[bytes | None]
+    started_at: float
+    probed_at: float
+    cell: str = ""  # The cell that it was sent to; "" while it waits to be sent.
+    is_returned: bool = False  # That cell is ending, and has said that the call has not begun.
+    listener: Listener | None = None
+    log: Callable[[int, str], None] | None = None  # Reads the receiver's log lines.
+    parts: deque[bytes] | None = None
+    arrived: int = 0
+    read: int = 0
+    wake: asyncio.Event | None = None
 
     def add_part(self, part: Part) -> None:
         """Parts come in order and once; any other is a duplicate and is dropped."""
@@ -98,18 +84,6 @@ class Call:
 
 class OpenCalls:
     """The open calls of one cell. `send` takes a destination cell and an item for it."""
-
-    __slots__ = (
-        "_by_sender",
-        "_calls",
-        "_cell",
-        "_clock",
-        "_depth_max",
-        "_locator",
-        "_send",
-        "_timer",
-        "next_deadline",
-    )
 
     def __init__(
         self, cell: str, locator: Locator, clock: Clock, depth_max: int, send: Callable[[str, Item], None]
@@ -135,7 +109,7 @@ class OpenCalls:
         return self._calls.get(call_id)
 
     def open(self, envelope: Envelope, now: float) -> Call:
-        call = self._calls[envelope.id] = Call(envelope, now, asyncio.get_running_loop().create_future())
+        call = self._calls[envelope.id] = Call(envelope, asyncio.get_running_loop().create_future(), now, now)
         self._by_sender = None
         if envelope.deadline < self.next_deadline:
             self._set_timer(envelope.deadline)

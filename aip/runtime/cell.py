@@ -33,7 +33,7 @@ from ..settings import DEFAULT_LIMITS, Limits
 from . import codec
 from .activation import Activation, AgentType
 from .caller_log import LogReader, send_to_callers
-from .calls import Call, Durations, Listener
+from .calls import NEVER, Call, Durations, Listener
 from .credential import Credentials
 from .envelope import (
     Cancel,
@@ -116,9 +116,8 @@ class Cell:
         self.locator = locator
         self.checkpoints = checkpoints
         self.steps = steps
-        self.player_of: Callable[[Envelope], Player | None] | None = (
-            None  # In a replay: in place of the recorder.
-        )
+        # In a replay: in place of the recorder.
+        self.player_of: Callable[[Envelope], Player | None] | None = None
         self.audit = audit
         self.guard = guard
         self.clock = clock
@@ -232,7 +231,7 @@ class Cell:
             envelope = await self._draw_budget(envelope, refusal)
         self.audit.admitted(envelope)
         # Not an open call: no message answers it, and a probe would take it for a deadlock.
-        call = Call(envelope, self.clock(), asyncio.get_running_loop().create_future())
+        call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock(), NEVER)
         error: AIPError | None = None
         try:
             return await OwnTurn(caller, envelope, action).answered(self.host.turns)

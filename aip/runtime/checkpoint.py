@@ -60,14 +60,12 @@ from .succession import ALL, Succession, Upgrade, Watch
 if TYPE_CHECKING:
     from .journal_pages import Pages
 
-EFFECTS_KEPT_MAX = (
-    4_096  # Outcomes one agent remembers; the oldest *finished* ones go first, an open one never.
-)
+# Outcomes one agent remembers; the oldest *finished* ones go first, an open one never.
+EFFECTS_KEPT_MAX = 4_096
 
 WHOLE_BYTES = 256  # A state this small is journaled whole: comparing it saves nothing.
-RETURN_S = (
-    86_400.0  # After this long with all agents an upgrade is final. Their older states are kept until then.
-)
+# After this long with all agents an upgrade is final. Their older states are kept until then.
+RETURN_S = 86_400.0
 FORGOTTEN_AT_ONCE = 1_000  # Runs, or agents, of one record.
 
 _MARK = re.compile(r"\+([0-9a-f]{32})")  # Of a conversation, in the keys of its agents (`conversations.py`).
@@ -160,7 +158,8 @@ Record = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+encode_record: Callable[[Record], bytes] = _encoder.encode
+decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 
 
 class _Forgotten(msgspec.Struct, array_like=True):
@@ -654,14 +653,6 @@ def _kept(old: bytes, new: bytes) -> tuple[int, int]:
 def _longest(most: int, same: Callable[[int], bool]) -> int:
     """The largest count, up to `most`, that is the `same`: each comparison is one pass of memcmp, and there are few."""
     return bisect_left(range(1, most + 1), True, key=lambda count: not same(count))
-
-
-def encode_record(record: Record) -> bytes:
-    return _encoder.encode(record)
-
-
-def decode_record(data: bytes) -> Record:
-    return _decoder.decode(data)
 
 
 class ShardState:

@@ -91,25 +91,25 @@ def _submitting(submit: Callable[..., Any], place: int, variable: ContextVar[Any
     return submitted
 
 
+@dataclass(eq=False, repr=False)
 class _PooledWork:
     """A function to be called under a value of a context variable. In another process a turn is its names."""
 
-    def __init__(self, variable: ContextVar[Any], value: Any, function: Callable[..., Any]) -> None:
-        self._variable = variable
-        self._value = value
-        self._function = function
+    variable: ContextVar[Any]
+    value: Any
+    function: Callable[..., Any]
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
-        token = self._variable.set(self._value)
+        token = self.variable.set(self.value)
         try:
-            return self._function(*arguments, **named)
+            return self.function(*arguments, **named)
         finally:
-            self._variable.reset(token)
+            self.variable.reset(token)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        turn = self._value
+        turn = self.value
         names = turn and _Names(turn.run, turn.agent, dict(turn.labels), callers_of(turn))
-        return _unpickled, (names, self._function)
+        return _unpickled, (names, self.function)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -19,7 +19,7 @@ from ..at_rest.places import JOURNALS
 from ..errors import AIPError
 from ..settings import Home
 from ..system import NO_ROOM, sync_data, sync_file
-from ..system.private_file import cut_file
+from ..system.private_file import cut_file, sync_folder
 from . import sealed_journal
 from .sealed_journal import SealedFile
 
@@ -170,11 +170,7 @@ class DiskStorage:
         missing = [path for path in (self._folder, *self._folder.parents) if not path.exists()]
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in missing:
-            parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                sync_file(parent)
-            finally:
-                os.close(parent)
+            sync_folder(path.parent)
 
     def _lock(self, holder: str) -> int:
         file = os.open(_LOCK, os.O_RDWR | os.O_CREAT | _FLAGS, 0o600, dir_fd=self._folder_fd)

@@ -16,6 +16,7 @@ accepts growing numbers of a sender's newest generation only, so a duplicated or
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from enum import IntEnum
 
 import msgspec
@@ -53,9 +54,8 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     labels: tuple[tuple[str, str], ...] = ()
     incarnation: int = 0  # The sender's.
     answers: bytes = b""  # To questions of agents, by the one who began (`question.py`).
-    log_level: int = (
-        0  # The caller reads the receiver's log lines from this level on (`caller_log.py`); 0: none.
-    )
+    # The caller reads the receiver's log lines from this level on (`caller_log.py`); 0: none.
+    log_level: int = 0
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):
@@ -138,9 +138,8 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     generation: int
     number: int
     items: list[Item]
-    epoch: int = (
-        0  # The sender's: a receiver that is behind and owns nothing of this waits until it has caught up.
-    )
+    # The sender's: a receiver that is behind and owns nothing of this waits until it has caught up.
+    epoch: int = 0
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="A"):
@@ -151,22 +150,10 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     items: list[Item] = []
 
 
-_encoder = msgspec.msgpack.Encoder()
-_frame_decoder = msgspec.msgpack.Decoder(Frame)
-_ack_decoder = msgspec.msgpack.Decoder(Ack)
-_envelope_decoder = msgspec.msgpack.Decoder(Envelope)
-
-
-def encode(message: Frame | Ack | Item) -> bytes:
-    return _encoder.encode(message)
-
-
-def decode_frame(data: bytes) -> Frame:
-    return _frame_decoder.decode(data)
-
-
-def decode_ack(data: bytes) -> Ack:
-    return _ack_decoder.decode(data)
+encode: Callable[[Frame | Ack | Item], bytes] = msgspec.msgpack.Encoder().encode
+decode_frame: Callable[[bytes], Frame] = msgspec.msgpack.Decoder(Frame).decode
+decode_ack: Callable[[bytes], Ack] = msgspec.msgpack.Decoder(Ack).decode
+decode_record: Callable[[bytes], Envelope] = msgspec.msgpack.Decoder(Envelope).decode
 
 
 def record(envelope: Envelope, person: str = "") -> bytes:
@@ -176,10 +163,4 @@ def record(envelope: Envelope, person: str = "") -> bytes:
     """
     payload = hashlib.sha256(envelope.payload).digest()
     answers = hashlib.sha256(envelope.answers).digest() if envelope.answers else b""
-    return _encoder.encode(
-        msgspec.structs.replace(envelope, payload=payload, answers=answers, credential=person)
-    )
-
-
-def decode_record(data: bytes) -> Envelope:
-    return _envelope_decoder.decode(data)
+    return encode(msgspec.structs.replace(envelope, payload=payload, answers=answers, credential=person))

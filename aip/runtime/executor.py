@@ -12,13 +12,16 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import Any, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..errors import DeadlineExceeded, Undelivered
 from ..settings import Limits
 from .agent_error import agent_error
-from .envelope import Envelope
 from .ports import Audit
+
+if TYPE_CHECKING:
+    from .turn import CellTurn
 
 T = TypeVar("T")
 
@@ -42,9 +45,8 @@ class Tasks:
         self._audit = audit
         self._loop: asyncio.AbstractEventLoop | None = None
         self.running: dict[asyncio.Task[Any], None] = {}  # In order of their start.
-        self.ended = (
-            False  # All tasks are cancelled, so a cancellation without another reason is the end of the cell.
-        )
+        # All tasks are cancelled, so a cancellation without another reason is the end of the cell.
+        self.ended = False
 
     def bind(self) -> None:
         """Belong to the running loop."""
@@ -100,21 +102,10 @@ class NoThread(Undelivered):
     default_hint = "`aip kill AGENT` ends such code with its process; have it time out by itself"
 
 
-class Worker(Protocol):
-    """The turn that a piece of blocking code belongs to."""
-
-    agent: str
-    envelope: Envelope
-
-    def remaining_s(self) -> float: ...
-
-
+@dataclass(slots=True, eq=False)
 class _Work:
-    __slots__ = ("left", "turn")
-
-    def __init__(self, turn: Worker | None) -> None:
-        self.turn = turn
-        self.left = False
+    turn: CellTurn | None
+    left: bool = False
 
 
 class Threads:
@@ -124,7 +115,7 @@ class Threads:
         self._places = asyncio.Semaphore(limits.threads_max)
         self._at_work: dict[_Work, None] = {}
 
-    def __iter__(self) -> Iterator[Worker]:
+    def __iter__(self) -> Iterator[CellTurn]:
         """The turns whose code is in a thread, also those that are over (semantics O5)."""
         return (work.turn for work in list(self._at_work) if work.turn is not None)
 
@@ -132,7 +123,7 @@ class Threads:
         return len(self._at_work)
 
     async def run(
-        self, turn: Worker | None, action: Callable[[], T], check: Callable[[], None] | None = None
+        self, turn: CellTurn | None, action: Callable[[], T], check: Callable[[], None] | None = None
     ) -> T:
         """Run `action` in a thread. Its logs and prints there are still this turn's.
 
@@ -165,7 +156,7 @@ class Threads:
             work.left = True
             self._places.release()
 
-    async def _place(self, turn: Worker | None) -> None:
+    async def _place(self, turn: CellTurn | None) -> None:
         if not self._places.locked():
             await self._places.acquire()
             return

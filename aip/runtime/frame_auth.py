@@ -48,9 +48,8 @@ class FrameAuth:
     def __init__(self, locator: Locator) -> None:
         self._locator = locator
         self._epoch = -1
-        self._senders: dict[
-            str, set[str]
-        ] = {}  # Source -> agents in whose name it may send, under this membership.
+        # Source -> agents in whose name it may send, under this membership.
+        self._senders: dict[str, set[str]] = {}
 
     def frame(self, peer: PeerIdentity, frame: Frame) -> str:
         """Why this frame is refused whole: it is not the peer's, or the peer was replaced; "" where its items may be checked."""

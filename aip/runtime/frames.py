@@ -21,7 +21,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from ..errors import AIPError, to_record
 from ..settings import Limits
@@ -32,10 +32,12 @@ from .peer_identity import PeerIdentity
 from .placement import EpochWaiter
 from .ports import Audit, CellLost, Clock, Locator, NotSent, Transport
 
+if TYPE_CHECKING:
+    from .router import Router
+
 UNREACHABLE_PAUSE_S = 0.05  # Between attempts at a cell that does not accept connections.
-NON_MEMBER_TRIES_MAX = (
-    20  # At one that is no member: a client or a run that is alive answers within a second.
-)
+# At one that is no member: a client or a run that is alive answers within a second.
+NON_MEMBER_TRIES_MAX = 20
 CATCH_UP_S = 2.0  # A cell learns of a membership by a push, at the latest with its next heartbeat.
 FLUSH_S = 1.0  # How long a cell that leaves waits for its last items to go out.
 ACK_HOLD_S = 0.001  # How long an ack waits for the replies to its own frame: a quick agent answers within one delivery.
@@ -122,20 +124,6 @@ class OpenAck:
             self.done.set_result(None)
 
 
-class Returns(Protocol):
-    """The interface of a cell's `Router` for its `FrameSender`."""
-
-    def route(self, envelope: Envelope) -> AIPError | None: ...
-
-    def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
-        """A frame arrived. `full`: messages whose mailbox had no room, and those behind them, by their receiver."""
-        ...
-
-    def lost(self, cell: str, items: list[Item], *, again: bool = True) -> None: ...
-    def orphaned(self, cell: str, items: list[Item]) -> None: ...
-    def refused(self, cell: str, items: list[Item], refusal: AIPError) -> None: ...
-
-
 class FrameSender:
     def __init__(
         self,
@@ -145,7 +133,7 @@ class FrameSender:
         locator: Locator,
         limits: Limits,
         tasks: Tasks,
-        returns: Returns,
+        router: Router,
         handle: Callable[[str, Item], bool],
     ) -> None:
         """`handle` receives the items of an ack."""
@@ -155,7 +143,7 @@ class FrameSender:
         self._locator = locator
         self._limits = limits
         self._tasks = tasks
-        self._returns = returns
+        self._router = router
         self._handle = handle
         self.outboxes: dict[str, Outbox] = {}
         self.open_acks: dict[str, list[OpenAck]] = {}  # By the cell whose frame they acknowledge.
@@ -199,13 +187,13 @@ class FrameSender:
                     await self._send_again(destination, outbox, items)
                     continue
                 except CellLost:
-                    self._returns.lost(destination, items)
+                    self._router.lost(destination, items)
                 except AIPError as refusal:
-                    self._returns.refused(destination, items, refusal)
+                    self._router.refused(destination, items, refusal)
                 else:
                     self._acknowledged(destination, outbox, items, ack)
                     if outbox.is_orphaned:
-                        self._returns.orphaned(destination, items)
+                        self._router.orphaned(destination, items)
                 outbox.tries, outbox.in_flight = 0, ()
         finally:
             outbox.busy = False
@@ -221,15 +209,15 @@ class FrameSender:
         locate = self._locator.locate
         for item in outbox.pull(lambda it: isinstance(it, Envelope) and locate(it.recipient) != destination):
             assert isinstance(item, Envelope)
-            self._returns.route(item)
+            self._router.route(item)
         if outbox.tries >= NON_MEMBER_TRIES_MAX and self._locator.generation(destination) is None:
             for envelope in self.take_back(destination):
-                self._returns.route(envelope)
+                self._router.route(envelope)
 
     def _acknowledged(self, destination: str, outbox: Outbox, items: list[Item], ack: Ack) -> None:
         if not ack.accepted:
             # The receiver knows a newer generation of this cell, or has received this frame already.
-            self._returns.lost(destination, items, again=False)
+            self._router.lost(destination, items, again=False)
             return
         full: dict[str, list[Envelope]] = {}
         for index in ack.full:
@@ -245,7 +233,7 @@ class FrameSender:
             ):
                 assert isinstance(item, Envelope)
                 full[item.recipient].append(item)
-        self._returns.accepted(items, full)
+        self._router.accepted(items, full)
 
     def orphan(self, destination: str) -> set[str]:
         """The ids of the messages in flight to a cell that has ended. The fate of their frame decides on them."""

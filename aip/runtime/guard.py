@@ -41,31 +41,24 @@ class Fence(Check, Protocol):
 
     def enters(self, envelope: Envelope, now: float) -> AIPError | None:
         """Refuse a message that is about to be sent, or to begin after it has waited."""
-        ...
 
     def holds(self) -> bool:
         """Whether any order makes messages wait. Where none does, `waits` and `begin` need not be called."""
-        ...
 
     def waits(self, envelope: Envelope, now: float) -> bool:
         """Whether this message stays in its mailbox for now."""
-        ...
 
     def begin(self, envelope: Envelope, now: float) -> None:
         """Count a message that begins against the rates that cover it."""
-        ...
 
     def effect(self, envelope: Envelope, now: float) -> AIPError | None:
         """Refuse an effect that is about to begin."""
-        ...
 
     def record_spawn(self, parent: str, child: str) -> None:
         """Record that `parent` spawns `child`, so that orders reach it."""
-        ...
 
     def stop(self, by: str, target: str, reason: str, now: float) -> None:
         """An agent stops itself or a descendant: durable and in force when this returns. Raises `Denied`."""
-        ...
 
 
 @runtime_checkable
@@ -89,7 +82,6 @@ class EffectCheck(Protocol):
 
     def acts(self, message: Envelope, now: float) -> AIPError | str:
         """A refusal, or the revision of the policy that allows it, for the audit log. `message` is addressed to `OWN`."""
-        ...
 
 
 class Guard:

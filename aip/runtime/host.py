@@ -19,6 +19,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Mapping
 from enum import IntEnum
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -49,7 +50,10 @@ from .mailbox import PASSED_ON, Delivery, Mailbox
 from .placement import EpochWaiter
 from .ports import AgentQuota
 from .trial import Tally
-from .turn import CURRENT, CellTurn, TurnCell, note_refusal
+from .turn import CURRENT, CellTurn, note_refusal
+
+if TYPE_CHECKING:
+    from .cell import Cell
 
 HAND_OVER_WAIT_S = 10.0  # Longer than any turn should run; then the fence, not courtesy, ends the old owner.
 
@@ -86,7 +90,7 @@ def platform_stops(consequence: str) -> PlatformUnavailable:
 
 class Host:
     def __init__(
-        self, cell: TurnCell, types: Mapping[str, AgentType], epochs: EpochWaiter, quota: AgentQuota | None
+        self, cell: Cell, types: Mapping[str, AgentType], epochs: EpochWaiter, quota: AgentQuota | None
     ) -> None:
         self._cell = cell
         self._router = cell.router
@@ -649,9 +653,7 @@ class Host:
 
     async def stop_all(self) -> None:
         self.closing = True
-        stopping = [self.stop(activation) for activation in list(self.agents.values())]
-        if stopping:
-            await asyncio.gather(*stopping)
+        await asyncio.gather(*map(self.stop, list(self.agents.values())))
 
     def drop(self, activation: Activation, error: AIPError) -> None:
         """End an outdated incarnation at once; its mail goes to the newer one."""

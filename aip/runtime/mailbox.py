@@ -59,13 +59,12 @@ class Mailbox:
         self.seen = {**seen, **{s: max(n, seen.get(s, -1)) for s, n in self.seen.items()}}
         return [e for e in came if is_late(e, seen)]
 
-    def discard(self, call_id: str) -> Envelope | None:
+    def discard(self, call_id: str) -> None:
         """Remove a message whose caller has left."""
         for envelope in self.queue:
             if envelope.id == call_id:
                 self.queue.remove(envelope)
-                return envelope
-        return None
+                return
 
 
 def is_late(envelope: Envelope, seen: dict[str, int]) -> bool:

@@ -61,12 +61,8 @@ RESULT_CHARS_MAX = 20_000  # The longest result: it is sent and paid for again a
 PICTURES_MAX = 16  # The newest ones are shown: each is paid for again at every later step.
 # All pictures together, as base64: a message between agents has room for 8 MiB.
 PICTURE_CHARS_MAX = 6 * 2**20
-PICTURE_MIMES = (
-    "image/png",
-    "image/jpeg",
-    "image/webp",
-    "image/gif",
-)  # Every endpoint for pictures takes these.
+# Every endpoint for pictures takes these.
+PICTURE_MIMES = ("image/png", "image/jpeg", "image/webp", "image/gif")
 ERROR_CHARS_MAX = 600  # The longest error that a model reads.
 QUEUED_S_MAX = 60.0  # Beside a capability's own time limit, which begins when its message leaves the mailbox.
 ENDS_THE_TURN = (BudgetExceeded, ApprovalNeeded, InputNeeded, Killed, Cancelled, Fenced, EffectInDoubt)

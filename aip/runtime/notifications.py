@@ -65,16 +65,8 @@ class Settled(msgspec.Struct, frozen=True, array_like=True, tag="s"):
 Record = Queued | Failed | Settled
 Send = Callable[[Notification], Awaitable[None]]
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
-
-
-def encode_record(record: Record) -> bytes:
-    return _encoder.encode(record)
-
-
-def decode_record(data: bytes) -> Record:
-    return _decoder.decode(data)
+encode_record: Callable[[Record], bytes] = msgspec.msgpack.Encoder().encode
+decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 
 
 class NotificationQueue:
@@ -176,11 +168,10 @@ class NotDelivered(Undelivered):
         message: str,
         *,
         final: bool = False,
-        hint: str = "",
         left: tuple[str, ...] = (),
         retry_after_s: float | None = None,
     ) -> None:
-        super().__init__(message, hint=hint, final=final)
+        super().__init__(message, final=final)
         if retry_after_s:
             self.details["retry_after_s"] = retry_after_s
         self.final = final

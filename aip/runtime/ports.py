@@ -30,7 +30,6 @@ class Transport(Protocol):
 
     async def transmit(self, cell: str, frame: bytes) -> bytes:
         """Hand `frame` to `cell`, return its ack. Raises `NotSent` or `CellLost`."""
-        ...
 
 
 class Activated(msgspec.Struct, frozen=True, array_like=True):
@@ -65,7 +64,6 @@ class Checkpoints(Protocol):
 
     async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
         """Grant an incarnation to `cell`, which knows membership `epoch`. `force`: also where another cell holds the agent."""
-        ...
 
     async def save(self, agent: str, incarnation: int, state: bytes) -> None: ...
     async def release(self, agent: str, incarnation: int) -> None: ...
@@ -80,11 +78,9 @@ class Steps(Protocol):
 
     async def open(self, work: Work) -> tuple[int, Sequence[bytes]]:
         """Begin an attempt: its number, and the entries of those before it."""
-        ...
 
     def append(self, id: str, attempt: int, number: int, entry: bytes, state: State) -> asyncio.Future[Any]:
         """Done when the entry survives `kill -9`. Entries are written in the order of these calls. Fails with `Superseded`."""
-        ...
 
 
 class Audit(Protocol):
@@ -93,7 +89,6 @@ class Audit(Protocol):
     def admitted(self, envelope: Envelope) -> None: ...
     def settled(self, envelope: Envelope, started: float, ended: float, code: str) -> None:
         """A call on behalf of a run has ended; `code` is its error's, or empty. Reported by the caller's cell only."""
-        ...
 
     def note(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None: ...
     async def record(self, kind: str, subject: str, detail: Mapping[str, Any]) -> None: ...
@@ -107,23 +102,18 @@ class Resolver(Protocol):
 
         Raises `NotFound`.
         """
-        ...
 
     async def named(self, run: str, name: str) -> str:
         """The address of an agent of the run's plan: of one of its replicas. Raises `NotFound`."""
-        ...
 
     async def resource_updated(self, uri: str) -> None:
         """Tell who subscribes to this resource that it has changed."""
-        ...
 
     async def send(self, message: NewMessage) -> str:
         """Have the broker accept a message of an agent, durably; its id."""
-        ...
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
         """Add tasks to `run` on behalf of one of its attempts; durable when this returns."""
-        ...
 
 
 class Budgets(Protocol):
@@ -132,15 +122,12 @@ class Budgets(Protocol):
     async def spend(self, account: str, amounts: Mapping[str, int]) -> None: ...
     async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
         """Reserve without spending. Raises `BudgetExceeded`."""
-        ...
 
     def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         """End a `hold` and charge what was spent, more or less than was held."""
-        ...
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
         """Open `part`, an account under `account` with limits of its own. Idempotent."""
-        ...
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None: ...
     async def close(self, account: str) -> None: ...
@@ -151,7 +138,6 @@ class DataLabels(Protocol):
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         """Those of the message's run, after `more` were added: durable, and visible to all processes."""
-        ...
 
 
 class AgentQuota(Protocol):
@@ -159,7 +145,6 @@ class AgentQuota(Protocol):
 
     async def admit(self, address: str, run: str) -> None:
         """Return when this agent may start, on behalf of `run`. Raises `BudgetExceeded`."""
-        ...
 
 
 class Effects(Protocol):
@@ -176,13 +161,11 @@ class Effects(Protocol):
         until: float,
     ) -> Any:
         """The result, a plain value. Raises `EffectInDoubt`, or other typed errors where nothing was done."""
-        ...
 
 
 class Clock(Protocol):
     def __call__(self) -> float:
         """Seconds since the Unix epoch."""
-        ...
 
 
 class Locator(Protocol):
@@ -192,20 +175,15 @@ class Locator(Protocol):
     def epoch(self) -> int: ...
     def locate(self, address: str) -> str | None:
         """The cell that owns this agent, or None where no cell does; `absent` says why."""
-        ...
 
     def absent(self, address: str) -> AIPError:
         """The error for an address that no cell owns: retryable where its pool has no living cell now, else `NotFound`."""
-        ...
 
     def generation(self, cell: str) -> int | None:
         """The generation of a cell, or None where it is not a member."""
-        ...
 
     def hosts(self, cell: str, address: str) -> bool:
         """Whether the cell is of this agent's pool, and so may send messages in its name."""
-        ...
 
     def precedes(self, cell: str, address: str) -> bool:
         """Whether the cell runs an older version of this agent, whose messages this one gets."""
-        ...

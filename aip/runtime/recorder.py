@@ -27,7 +27,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -51,7 +51,6 @@ from ..errors import (
 )
 from ..ids import is_well_known, name_in_plan, plain_type
 from .conversations import conversation_owner
-from .envelope import Envelope
 from .ports import Clock, Steps
 from .step_log import StepsLost, Superseded
 from .transcript import (
@@ -74,6 +73,9 @@ from .transcript import (
     work_id,
 )
 from .turn_keys import Scope
+
+if TYPE_CHECKING:
+    from .turn import CellTurn
 
 STEPS_MAX = 10_000  # Of one piece of work: each attempt reads them all.
 STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
@@ -112,19 +114,6 @@ ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled, EffectInDoubt)
 SERVER_LOST = "tool.server_lost"
 
 
-class RecordedTurn(Protocol):
-    """The turn whose steps are recorded."""
-
-    agent: str
-    envelope: Envelope
-
-    @property
-    def run(self) -> str: ...
-    @property
-    def idempotency_key(self) -> str: ...
-    def seen_labels(self, more: Sequence[str]) -> Sequence[str]: ...
-
-
 @dataclass(slots=True)
 class Asked:
     """A step as the agent asks for it. `is_exact`: only AIP's own errors, which a record has whole, can end it."""
@@ -159,7 +148,7 @@ class Recorder:
     """The records of one attempt. Made by `open`."""
 
     def __init__(
-        self, turn: RecordedTurn, steps: Steps, clock: Clock, id: str, attempt: int, entries: Sequence[bytes]
+        self, turn: CellTurn, steps: Steps, clock: Clock, id: str, attempt: int, entries: Sequence[bytes]
     ) -> None:
         self.id = id
         self._turn = turn
@@ -176,7 +165,7 @@ class Recorder:
         self._failure: BaseException | None = None  # Of the first entry that was not written.
 
     @classmethod
-    async def open(cls, turn: RecordedTurn, steps: Steps, clock: Clock, person: str) -> Recorder:
+    async def open(cls, turn: CellTurn, steps: Steps, clock: Clock, person: str) -> Recorder:
         """Begin an attempt at the work of this turn."""
         envelope = turn.envelope
         labels = dict(envelope.labels)
@@ -196,10 +185,8 @@ class Recorder:
             is_private=any(map(conversation_owner, (turn.agent, envelope.sender, *envelope.chain))),
         )
         attempt, entries = await steps.open(work)
-        recorder, before = (
-            cls(turn, steps, clock, id, attempt, entries),
-            Transcript(map(decode_entry, entries)),
-        )
+        recorder = cls(turn, steps, clock, id, attempt, entries)
+        before = Transcript(map(decode_entry, entries))
         last = before.outcome
         # A run that starts a further attempt after an answer has rejected that answer (R9).
         is_rejected = (

@@ -28,9 +28,8 @@ from .ports import Audit, Clock, Locator, Transport
 # The first pause is about one delivery: a mailbox of fast turns has room again by then.
 BACKOFF = Backoff(initial_s=0.002, max_s=0.1)
 SWEEP_EVERY_S = 1.0  # Ten thousand that wait cost a hundredth of a second each time.
-OWNERSHIP_PAUSE_S = (
-    0.01  # Before a message is routed again that no cell may serve now: the membership is about to change.
-)
+# Before a message is routed again that no cell may serve now: the membership is about to change.
+OWNERSHIP_PAUSE_S = 0.01
 # A cell that has taken a call over tells its caller (`Taken`). The cell that passed it on stays this long, so that the caller
 # hears of that before it hears of the end, which would make the call count as lost.
 TAKEN_WITHIN_S = 1.0
@@ -191,9 +190,8 @@ class Router:
         self.calls = OpenCalls(cell, locator, clock, limits.call_depth_max, self.send)
         self.frames = FrameSender(cell, generation, transport, locator, limits, tasks, self, handle)
         self.stalls = Stalls(limits.stalled_max)
-        self.waiting_senders: dict[
-            str, list[asyncio.Future[None]]
-        ] = {}  # Of tells, by the receiver without room.
+        # Of tells, by the receiver without room.
+        self.waiting_senders: dict[str, list[asyncio.Future[None]]] = {}
         self.deliver: Callable[[Envelope], bool]  # `Host.deliver`: False where the mailbox has no room.
 
     def route(self, envelope: Envelope, later: bool = False) -> AIPError | None:
@@ -341,7 +339,7 @@ class Router:
         return MailboxFull(f"{recipient} is behind, and {waiting} messages wait in {self._cell}")
 
     def accepted(self, items: list[Item], full: dict[str, list[Envelope]]) -> None:
-        """A frame was received, all but the messages in `full`, whose mailboxes have no room."""
+        """A frame was received, all but `full`: the messages without room in a mailbox and those behind them, by receiver."""
         if any(map(self._is_passed_on, items)):
             self._passed_on_at = self._clock()
         for recipient, envelopes in full.items():

@@ -33,11 +33,8 @@ if TYPE_CHECKING:
 PAGE_BYTES = 256 * 2**10  # Waking an agent reads a whole page; a million agents of 2 KB are 8,000 files.
 CHUNK_BYTES_MAX = 8 * 2**10  # A look-up searches one chunk, and a change copies it.
 
-HELD, STATE, BEFORE = (
-    1,
-    2,
-    4,
-)  # Flags: a cell holds the agent; it has a state; it has one from before an upgrade.
+# Flags: a cell holds the agent; it has a state; it has one from before an upgrade.
+HELD, STATE, BEFORE = 1, 2, 4
 
 _MAGIC = b"AIPpage1"
 _HEAD = Struct("<8sQQ")
@@ -65,9 +62,8 @@ class Directory(msgspec.Struct, array_like=True):
     chunks: list[bytes] = msgspec.field(default_factory=lambda: [b""])
     pages: dict[int, _Use] = {}
     condemned: set[int] = set()  # Pages with a forgotten agent.
-    standing: dict[
-        str, list[int]
-    ] = {}  # By type: agents that belong to no run, and those of them that are held.
+    # By type: agents that belong to no run, and those of them that are held.
+    standing: dict[str, list[int]] = {}
     count: int = 0
 
 

@@ -41,7 +41,6 @@ class JournaledState(Protocol):
 
     def restore(self, snapshot: bytes) -> None:
         """Take over what `snapshot` returned. Called first, on a new state."""
-        ...
 
     def apply(self, record: Record) -> None: ...
 
@@ -56,11 +55,9 @@ class PagedState(JournaledState, Protocol):
 
     def waiting_bytes(self) -> int:
         """The memory and disk that `page_out` would free, roughly. They count like bytes of records."""
-        ...
 
     def page_out(self) -> None:
         """Move to new pages what need not be in memory. Called right before `snapshot`."""
-        ...
 
     def named_pages(self) -> frozenset[int]: ...
 

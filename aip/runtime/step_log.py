@@ -14,7 +14,7 @@ A work that is opened again, or appended to after it was filed, comes back witho
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -104,19 +104,12 @@ class UnnamedRecord(msgspec.Struct, frozen=True, array_like=True, tag="u"):
 Record = OpenRecord | EntryRecord | FiledRecord | PartRecord | UnnamedRecord
 RECORD_KIND = 1
 _encode = msgspec.msgpack.Encoder().encode
-_record: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
+encode_record: Callable[[Record], bytes] = _encode
+decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
 # Version 2 has the sums of spending.
 FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))),))
-
-
-def encode_record(record: Record) -> bytes:
-    return _encode(record)
-
-
-def decode_record(data: bytes) -> Record:
-    return _record.decode(data)
 
 
 def joined(filed: Log | None, known: Log) -> Log:

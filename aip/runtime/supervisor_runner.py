@@ -60,25 +60,20 @@ class Living:
 class ChildProcesses(Protocol[C_contra]):
     async def adopt(self, name: str) -> Living | None:
         """The living process of this name, if there is one and it answers."""
-        ...
 
     async def start(self, child: C_contra, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
         """Start a process. Raises what it fails with; None where the child was stopped meanwhile (`is_wanted`)."""
-        ...
 
     async def watch(self, living: Living) -> str:
         """Return when the process has ended, with the reason. Sets `leaving` where it left by itself."""
-        ...
 
     async def leave(self, living: Living) -> None:
         """Ask the process to end."""
-        ...
 
     def kill(self, living: Living) -> None: ...
 
     def kill_unadopted(self, name: str) -> bool:
         """Kill a process that is still being started or adopted. False: there is none, or its start will not report its end."""
-        ...
 
 
 OnChange = Callable[[str, Living | None, str], Awaitable[None]]

@@ -2,7 +2,7 @@
 
 A bucket holds at most `burst` tokens and gains `per_s` of them each second. What is limited takes a token, or several:
 
-    try_acquire    takes them only if they are there       a request that is refused
+    try_acquire    takes one only if it is there           a request that is refused
     spend          takes them in any case, into debt       work that was done already, and is paid for by waiting
     give_back      undoes that                             work that turned out not to count
 
@@ -30,11 +30,11 @@ class TokenBucket:
         self._at = now
         return max(0.0, tokens - self._tokens) / self._per_s
 
-    def try_acquire(self, now: float, tokens: float = 1.0) -> float:
-        """Take the tokens if they are there. Otherwise returns the seconds until they will be, and takes none."""
-        wait_s = self.wait_s(now, tokens)
+    def try_acquire(self, now: float) -> float:
+        """Take a token if one is there. Otherwise returns the seconds until one will be, and takes none."""
+        wait_s = self.wait_s(now)
         if not wait_s:
-            self._tokens -= tokens
+            self._tokens -= 1.0
         return wait_s
 
     def spend(self, now: float, tokens: float = 1.0) -> float:

@@ -16,7 +16,7 @@ import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import msgspec
 
@@ -34,28 +34,24 @@ from ..errors import (
     UsageError,
 )
 from ..ids import WELL_KNOWN, base_type, check_address, is_channel, project_of, well_known
-from ..settings import Limits
 from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
 from .agent_error import sendable
 from .audit_note import PREFIX, audit_note
-from .calls import Listener
 from .codec import all_parts
 from .credential import MAY, condition, end_after, person_of
 from .envelope import OWN, Envelope, Kind, Part, Progress
-from .executor import Tasks, Threads
-from .guard import RULED, Guard
+from .guard import RULED
 from .new_message import NewMessage, Timer
-from .ports import Audit, Checkpoints, Clock, Locator, Steps
+from .ports import Audit
 from .question import Question
-from .router import Router
 from .succession import MOVES_MAX
 from .terms import Terms
 from .turn_keys import TurnKeys
-from .turn_services import TurnServices
 
 if TYPE_CHECKING:
+    from .cell import Cell
     from .fallback import Fallback
     from .playback import Player
     from .recorder import Recorder
@@ -67,34 +63,6 @@ SENT = "aip.send"
 OWN_CALL_S_MAX = 3_600.0  # The time limit of an own call in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers take no longer ones.
 PARTS_MAX = 256  # Of one turn. More is a loop that forgot that a part can be used again.
-
-
-class TurnCell(Protocol):
-    """The cell of a turn, as far as turns and the host of agents use it."""
-
-    name: str
-    locator: Locator
-    checkpoints: Checkpoints
-    steps: Steps | None
-    player_of: Callable[[Envelope], Player | None] | None
-    audit: Audit
-    guard: Guard
-    clock: Clock
-    limits: Limits
-    router: Router
-    tasks: Tasks
-    threads: Threads
-    services: TurnServices
-
-    def new_id(self) -> str: ...
-    async def dispatch(self, envelope: Envelope, listener: Listener | None = None) -> bytes | None: ...
-    async def follow(self, envelope: Envelope) -> bytes | None: ...
-    async def dispatch_own(
-        self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[Any]] | None
-    ) -> bytes: ...
-    async def dispatch_tell(self, envelope: Envelope) -> None: ...
-    def dispatch_stream(self, envelope: Envelope) -> AsyncGenerator[bytes, None]: ...
-    def fence_out(self, activation: Activation, error: AIPError) -> None: ...
 
 
 class _Done:
@@ -131,7 +99,9 @@ class CellTurn:
         "wake",
     )
 
-    def __init__(self, cell: TurnCell, activation: Activation, envelope: Envelope) -> None:
+    is_durable = False
+
+    def __init__(self, cell: Cell, activation: Activation, envelope: Envelope) -> None:
         self.cell = cell
         self.activation = activation
         self.envelope = envelope
@@ -156,10 +126,6 @@ class CellTurn:
         from .durable_turn import DurableTurn
 
         return Context(cast(Turn, DurableTurn(self, self.recorder)))
-
-    @property
-    def is_durable(self) -> bool:
-        return False
 
     @property
     def keys(self) -> TurnKeys:
@@ -205,6 +171,10 @@ class CellTurn:
             # A turn that has not begun ends when it begins. One that stops itself (it was fenced) raises its error next.
             if self.begun and self.task is not None and self.task is not asyncio.current_task():
                 self.task.cancel()
+
+    def _check_running(self) -> None:
+        if self.stopped is not None:
+            raise self.stopped
 
     async def uncancel(self) -> None:
         """Leave no cancellation of this turn's task behind: the task serves many turns (D1).
@@ -431,8 +401,7 @@ class CellTurn:
         capability: str,
         timer: Mapping[str, Any] | None = None,
     ) -> str:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         services, cause = self.cell.services, self.envelope
         if "/" in target:
             target = target if is_channel(target) else self._with_digest(target)
@@ -536,8 +505,7 @@ class CellTurn:
         return _DONE
 
     async def ask_caller(self, asked: Question) -> Any:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         cause = self.envelope
         if self.reported.kind == Kind.TELL:
             raise UsageError(
@@ -565,11 +533,7 @@ class CellTurn:
 
     async def spawn(self, kind: str, key: str | None) -> str:
         activation = self.activation
-        name = (
-            kind
-            if "@" in kind
-            else kind + activation.kind.name[len(activation.kind.name.partition("@")[0]) :]
-        )
+        name = kind if "@" in kind else self._of_own_code(kind)
         if activation.spawned >= self.cell.limits.spawn_per_agent_max:
             raise UsageError(
                 f"{self.agent} has spawned {activation.spawned} agents, the limit",
@@ -587,13 +551,17 @@ class CellTurn:
         fence, now = self.cell.guard.fence, self.cell.clock()
         await self.cell.threads.run(CURRENT.get(), lambda: fence.stop(self.agent, target, reason, now))
 
+    def _of_own_code(self, kind: str) -> str:
+        _, at, digest = self.activation.kind.name.partition("@")
+        return f"{kind}{at}{digest}"
+
     def _with_digest(self, target: str) -> str:
         """Add the digest that an agent leaves out of the address of another one of its own code."""
         if "@" in target or self.cell.locator.locate(target) is not None:
             return target
         kind, _, key = target.partition("/")
         own = self.activation.kind.name
-        sibling = f"{kind}{own[len(own.partition('@')[0]) :]}/{key}"
+        sibling = f"{self._of_own_code(kind)}/{key}"
         if kind in WELL_KNOWN and "@" in own and self.cell.locator.locate(sibling) is None:
             return f"{well_known(kind, project_of(own))}/{key}"
         return sibling
@@ -614,8 +582,7 @@ class CellTurn:
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         """Have the effect gateway perform an effect. It checks fence, policy, shard and audit log itself."""
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         until = self.cell.clock() + (self.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if self.envelope.deadline:
             until = min(until, self.envelope.deadline)
@@ -662,8 +629,8 @@ class CellTurn:
                 f"{self.agent} began effect {key!r} before and its outcome is not known", key=key
             )
         decided = {"policy": ruled, "decision": message.id} if ruled else {}
-        begun = {"effect": name, "key": key, "run": self.run, **decided}
-        await cell.audit.record("effect.begun", self.agent, begun)
+        about = {"effect": name, "key": key, "run": self.run}
+        await cell.audit.record("effect.begun", self.agent, about | decided)
         refusal = cell.guard.fence.effect(self.envelope, cell.clock())
         if refusal is not None:
             # The order came while the intent was being written. Nothing was done, and that is what the record says.
@@ -677,31 +644,21 @@ class CellTurn:
             raise  # Cut off, not ended (E4).
         except BaseException as error:
             await cell.checkpoints.end_effect(self.agent, incarnation, key, None)
-            cell.audit.note(
-                "effect.failed",
-                self.agent,
-                {"effect": name, "key": key, "run": self.run, "error": agent_error(error, "").message},
-            )
+            cell.audit.note("effect.failed", self.agent, about | {"error": agent_error(error, "").message})
             raise
         data = codec.encode(result, cell.limits)
         await cell.checkpoints.end_effect(self.agent, incarnation, key, data)
-        cell.audit.note("effect.done", self.agent, {"effect": name, "key": key, "run": self.run})
+        cell.audit.note("effect.done", self.agent, about)
         return codec.decode(data)
 
     def _as_message(self, name: str, key: str | None) -> Envelope:
         """An effect that this agent is about to do itself, as a message for the guard: on whose behalf, with which budget."""
-        cause = self.envelope
         return msgspec.structs.replace(
-            cause,
+            self._as_call(OWN, name),
             id=self.cell.new_id(),
             kind=Kind.CALL,
-            sender=self.agent,
-            recipient=OWN,
-            capability=name,
-            run=self.run,
             idempotency_key=key or "",
-            causation=cause.id,
-            chain=(*cause.chain, self.agent),
+            causation=self.envelope.id,
             incarnation=self.activation.incarnation,
         )
 
@@ -736,8 +693,7 @@ class CellTurn:
         self.cell.services.unhold(self.envelope.budget, held, spent)
 
     async def resource_updated(self, uri: str) -> None:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         if not 0 < len(uri) <= URI_CHARS_MAX:
             raise UsageError(
                 f"the URI of a resource has up to {URI_CHARS_MAX} characters, this one {len(uri)}"
@@ -745,20 +701,17 @@ class CellTurn:
         await self.cell.services.resource_updated(sendable(uri))
 
     async def data_labels(self, more: Sequence[str]) -> Sequence[str]:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         return self.cell.services.data_labels(self.envelope, more)
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         await self.cell.services.add_tasks(self.run, self.labels.get("attempt", ""), tasks)
 
     async def note(
         self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]
     ) -> None:
-        if self.stopped is not None:
-            raise self.stopped
+        self._check_running()
         cell, envelope = self.cell, self.envelope
         told, size_bytes = audit_note(kind, detail, person, personal, cell.limits)
         if (wait_s := self.activation.note(size_bytes, cell.clock(), cell.limits)) > 0:
@@ -769,18 +722,12 @@ class CellTurn:
         )
 
     def only(self, capabilities: Sequence[str]) -> PartTurn:
-        return self._only(self, capabilities)
-
-    def _only(self, whole: CellTurn, capabilities: Sequence[str]) -> PartTurn:
         cause, now = self.envelope, self.cell.clock()
         limit, ends_at = condition(MAY, capabilities), end_after(cause.deadline or now)
         credential = self.cell.services.credentials.narrowed(cause, limit, ends_at)
-        return PartTurn(whole, msgspec.structs.replace(cause, credential=credential))
+        return PartTurn(self, msgspec.structs.replace(cause, credential=credential))
 
     async def split(self, name: str, amounts: Mapping[str, int]) -> PartTurn:
-        return await self._split(self, name, amounts)
-
-    async def _split(self, whole: CellTurn, name: str, amounts: Mapping[str, int]) -> PartTurn:
         if not PART.match(name):
             raise UsageError(
                 f"split({name!r}): invalid name; a part needs a short one", hint="such as draft or web-search"
@@ -791,11 +738,11 @@ class CellTurn:
         # Of the piece of work, not of the attempt: what one attempt has spent the next one has not got again.
         work = hashlib.sha256(f"{self.agent}\0{self.idempotency_key}".encode()).hexdigest()[:12]
         part = f"{account}/{name}.{work}"
-        if part not in whole.parts and len(whole.parts) >= PARTS_MAX:
+        if part not in self.parts and len(self.parts) >= PARTS_MAX:
             raise UsageError(f"{self.agent} has split its budget {PARTS_MAX} times in one turn, the limit")
         await self.cell.services.split(account, part, amounts)
-        whole.parts[part] = None
-        return PartTurn(whole, msgspec.structs.replace(self.envelope, budget=part))
+        self.parts[part] = None
+        return PartTurn(self, msgspec.structs.replace(self.envelope, budget=part))
 
     def _unpaid_account(self) -> str:
         """The account of work whose plan sets no budget: without a limit, unlike the parts that are split off it."""
@@ -879,9 +826,10 @@ class PartTurn(CellTurn):
 
     __slots__ = ("whole",)
 
-    def __init__(self, whole: CellTurn, envelope: Envelope) -> None:
+    def __init__(self, parent: CellTurn, envelope: Envelope) -> None:
+        whole = parent.whole if isinstance(parent, PartTurn) else parent
         super().__init__(whole.cell, whole.activation, envelope)
-        self.whole = whole
+        self.whole: CellTurn = whole
         self.restored = whole.restored
         self.parts = whole.parts
         self._keys = whole.keys
@@ -890,18 +838,11 @@ class PartTurn(CellTurn):
     def reported(self) -> Envelope:
         return self.whole.reported
 
-    def only(self, capabilities: Sequence[str]) -> PartTurn:
-        return self._only(self.whole, capabilities)
-
-    async def split(self, name: str, amounts: Mapping[str, int]) -> PartTurn:
-        return await self._split(self.whole, name, amounts)
-
     async def ask_caller(self, asked: Question) -> Any:
         return await self.whole.ask_caller(asked)
 
     def _check(self, capability: str) -> None:
-        if self.whole.stopped is not None:
-            raise self.whole.stopped
+        self.whole._check_running()
         super()._check(capability)
 
 

@@ -112,18 +112,12 @@ class TurnServices:
         await self._resolver.add_tasks(run, attempt, tasks)
 
     async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
-        if not account:
-            return  # This work has no budget.
-        if self.budgets is None:
-            raise BudgetExceeded(f"the account {account} cannot be reached from here")
-        await self.budgets.spend(account, amounts)
+        if account:  # Else this work has no budget.
+            await self._budgets_of(account).spend(account, amounts)
 
     async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
-        if not account:
-            return
-        if self.budgets is None:
-            raise BudgetExceeded(f"the account {account} cannot be reached from here")
-        await self.budgets.hold(account, amounts)
+        if account:
+            await self._budgets_of(account).hold(account, amounts)
 
     def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
         if account and self.budgets is not None:
@@ -148,9 +142,12 @@ class TurnServices:
         return self._effects
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
+        await self._budgets_of(account).split(account, part, limits)
+
+    def _budgets_of(self, account: str) -> Budgets:
         if self.budgets is None:
             raise BudgetExceeded(f"the account {account} cannot be reached from here")
-        await self.budgets.split(account, part, limits)
+        return self.budgets
 
     async def settle_account(self, account: str) -> None:
         """Report to the account's ledger what was spent. If it cannot be reached, the turn's answer still goes out."""
