@@ -42,11 +42,11 @@ class KeeperClient(Client):
     late_types = {"Signable": "aip.identity.proof"}
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
-        send = self.peers.request_with_retry if request.is_idempotent else self.peers.request_at_most_once
+        carrier: Request[..., Any] = Request(KeeperClient.keys.declaration, request.is_idempotent)
         action = msgspec.msgpack.encode({"action": request.name, **msgspec.msgpack.decode(payload)})
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S if request.is_idempotent else CHANGE_WITHIN_S):
-                return await send(self.process, KeeperClient.keys.name, action, self.timeout_s)
+                return await super().retrying(carrier, action, timeout_s)
         except TimeoutError:
             hint = "see `aip keys`"
             raise PlatformUnavailable("the holders have not answered in time", hint=hint) from None

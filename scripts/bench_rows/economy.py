@@ -78,7 +78,8 @@ def _tasks(stage: Stage) -> Row:
         *_, view = stage.platform.watch(stage.platform.submit_spec(spec))
         if view["state"] != "succeeded":
             raise RunFailed(f"{name} {view['state']}: {view['error']}")
-        assert view["finished_at_s"] is not None and view["accepted_at_s"] is not None
+        assert view["finished_at_s"] is not None
+        assert view["accepted_at_s"] is not None
         return float(1e6 * (view["finished_at_s"] - view["accepted_at_s"]) / TASKS)
 
     taken = [(task_us("own", OWN), task_us("bought", BOUGHT)) for _ in range(1 + CHAINS)]
