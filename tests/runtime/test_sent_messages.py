@@ -22,7 +22,7 @@ async def test_a_repeated_attempt_sends_the_same_messages_and_another_call_sends
     keys: list[str] = []
 
     async def send(self: LocalResolver, message: Any) -> str:
-        keys.append(message["key"])
+        keys.append(message.key)
         return await done(self, message)
 
     done = LocalResolver.send
