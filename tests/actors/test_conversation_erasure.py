@@ -6,11 +6,12 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from processes_kit import POOL, Waiter
 from test_conversations import gateway, key
 
+from aip.actors.clients.broker import BrokerClient
+from aip.actors.clients.shard import ShardClient
 from aip.actors.ipc.peers import Peers
 from aip.projects import Role
 from aip.runtime.conversations import conversation_key
@@ -22,10 +23,6 @@ async def test_erased_conversations_leave_no_byte_and_others_stay(
     async with gateway(tmp_path, monkeypatch) as (made, http):
         loop, peers = asyncio.get_running_loop(), Peers(Path(made.site.sockets))
 
-        def ask(name: str, method: str, **arguments: Any) -> Any:
-            asked = peers.request(name, method, msgspec.msgpack.encode(arguments))
-            return msgspec.msgpack.decode(asyncio.run_coroutine_threadsafe(asked, loop).result())
-
         async def note(person: str, text: str, headers: dict[str, str]) -> Any:
             agent = f"waiter@{POOL}/{conversation_key(person, 'c1')}"
             return (await http.post(f"/v1/agents/{agent}/note", json={"text": text}, headers=headers)).json()
@@ -34,7 +31,8 @@ async def test_erased_conversations_leave_no_byte_and_others_stay(
             files = (one for one in made.site.home.state.rglob("*") if one.is_file())
             return any(text.encode() in one.read_bytes() for one in files)
 
-        made.platform.ask = ask
+        made.platform.get = lambda request: asyncio.run_coroutine_threadsafe(request, loop).result()
+        made.platform.broker, made.platform.shard = BrokerClient(peers), ShardClient(peers)
         bob, admin = key(made, "user:bob"), key(made, "user:eve", Role.ADMIN)
         await note("user:ada", "Elm Street", {})
         await note("user:bob", "Oak Street", bob)
