@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
@@ -88,6 +88,21 @@ MODULES = {
     "aip.testing_transcripts": "aip.testing.transcripts",
     **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
 }
+# Modules that were split, by today's name: the other modules, with the classes and functions that have moved there.
+SPLIT = {
+    "aip.actors.bank": {"aip.actors.bank.process": "Bank"},
+    "aip.actors.broker": {"aip.actors.broker.process": "Broker ProjectMessages"},
+    "aip.actors.cell": {
+        "aip.actors.cell.process": "CellProcess guard_of",
+        "aip.actors.clients.checkpoints": "ShardCheckpoints",
+        "aip.actors.clients.resolver": "RegistryResolver choose",
+    },
+    "aip.actors.ipc.platform_keys": {"aip.actors.keys.issuing": "issuing_key is_spread"},
+    "aip.actors.launch.replicas": {"aip.actors.clients.replicas": "await_majority is_confirmed"},
+    "aip.actors.registry": {"aip.actors.registry.process": "Registry"},
+    "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
+    "aip.client.local": {"aip.client.local_runs": "StoredRuns"},
+}
 
 
 def current(name: str) -> str:
@@ -108,6 +123,20 @@ class _Alias:
         sys.modules[module.__name__] = importlib.import_module(current(module.__name__))
 
 
+class _Split(SourceFileLoader):
+    """Loads a module that also gives the names that have left it."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        def find(name: str) -> object:
+            for other, names in SPLIT[self.name].items():
+                if name in names.split():
+                    return getattr(importlib.import_module(other), name)
+            raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+
+        vars(module)["__getattr__"] = find
+        super().exec_module(module)
+
+
 class FormerNames:
     """The finder of former names, first on `sys.meta_path`."""
 
@@ -115,8 +144,10 @@ class FormerNames:
     def find_spec(
         name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        now = current(name)
-        if now == name:
+        if name in SPLIT and (spec := PathFinder.find_spec(name, path)) and spec.origin:
+            spec.loader = _Split(name, spec.origin)
+            return spec
+        if current(name) == name:
             return None
         parent = name.rpartition(".")[0]
         if parent in MODULES:

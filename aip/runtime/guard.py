@@ -63,7 +63,7 @@ class Fence(Check, Protocol):
 
 @runtime_checkable
 class Permit(Protocol):
-    """A check that also takes something: a breaker's permit, a place in a bulkhead, budget.
+    """A check that also takes something: a breaker's permit, or budget.
 
     Tests of agents hand in their own (`aip.testing.platform(checks=…)`), so the names of these methods stay.
     """

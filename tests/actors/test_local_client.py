@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from aip.actors.records.platform import PlatformRecord
-from aip.client import Platform, local, local_runs
+from aip.client import Platform, local_runs
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 from aip.stored_runs import VIEW_FILE, last_view

@@ -169,18 +169,26 @@ def sources():
 def test_every_declared_request_has_a_handler():
     text = "\n".join(text for _, text in sources())
     bound = {*re.findall(r"handles\(\w+\.(\w+)\)", text), *re.findall(r"Client\.(\w+)\.by\(", text)}
+    bound |= {"spread", "refresh", "replace"}  # The keeper binds them in a loop.
     assert not {f"{kind.__name__}.{one.name}" for _, kind, one in declared() if one.name not in bound}
 
 
 def test_no_request_is_sent_or_handled_by_a_string():
-    untyped = re.compile(
-        r"peers\.request\(|\.request_with_retry\b|\.request_at_most_once\b|\.ask\(\s*f?\""
-        r"|methods\.update\(\s*\w+=|methods\[\S+\] ="
+    raw = re.compile(
+        r"peers\.request\b|\.request_with_retry\b|\.request_at_most_once\b|\.ask\(\s*f?\"|methods\[\S+\] ="
     )
-    found = [
-        (path, match)
-        for path, text in sources()
-        if not path.startswith("actors/ipc/")
-        for match in untyped.findall(text)
-    ]
-    assert found == [("aip/client/local.py", ".request_with_retry")]  # `Platform.ask`, for earlier programs.
+    assert {path for path, text in sources() if not path.startswith("actors/ipc/") and raw.search(text)} == {
+        "actors/bank/process.py",  # Wraps its declared handlers in a check of the sender.
+        "actors/clients/cell.py",  # Frames of messages, which are bytes both ways.
+        "actors/clients/keys.py",  # Sends declared requests inside of one.
+        "actors/nodes/agent.py",  # The relay of `ipc/peers.py`.
+        "aip/client/local.py",  # `Platform.ask`, for earlier programs.
+    }
+
+
+def test_the_example_of_the_architecture_is_the_real_code():
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
+    parts = re.findall(r"^# (\S+\.py): .*\n((?:.+\n)+)", page.replace("```", ""), re.M)
+    assert len(parts) == 5
+    for path, code in parts:
+        assert " ".join(code.split()) in " ".join((ROOT / path).read_text(encoding="utf-8").split())

@@ -1,5 +1,6 @@
 """A program's modules may have any names, including those of AIP's own folders."""
 
+import importlib
 import re
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import msgspec
 import pytest
 from aip.actors.pool import PoolSpec
 
+from aip import former_names
 from aip.compute.inspection import inspect_code
 from aip.errors import PlanInvalid
 
@@ -75,3 +77,15 @@ def test_a_stored_pool_names_a_class_by_its_former_module():
 
     own = msgspec.msgpack.encode({"pool": "p", "types": {"a@1": "actors:Greeter"}, "code_root": "/code"})
     assert msgspec.msgpack.decode(own, type=PoolSpec).types["a@1"] == "actors:Greeter"
+
+
+def test_every_former_name_leads_to_a_module_or_a_class_of_today():
+    for former in former_names.MODULES:
+        today = importlib.import_module(former_names.current(former))
+        assert importlib.import_module(former) is today
+        assert importlib.import_module(former.replace("aip.actors.", "actors.")) is today
+    for module, others in former_names.SPLIT.items():
+        for other, names in others.items():
+            for name in names.split():
+                assert getattr(importlib.import_module(module), name).__module__ == other
+        assert not hasattr(importlib.import_module(module), "missing")
