@@ -18,7 +18,7 @@ import random
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -306,16 +306,6 @@ def spawn(
     if kind not in _REMOTE:
         _REMOTE[kind] = ray.remote(kind)
     return _REMOTE[kind].options(**settings).remote(site, name, generation, *arguments)
-
-
-def rpc(handler: Callable[..., Coroutine[Any, Any, Any]]) -> Handler:
-    """Make a method of plain values: the arguments are one MessagePack map, the answer is one value."""
-
-    async def serve(payload: bytes) -> bytes:
-        arguments = msgspec.msgpack.decode(payload) if payload else {}
-        return msgspec.msgpack.encode(await handler(**arguments))
-
-    return serve
 
 
 TEXT_CHARS_MAX = 8_000  # Of a message, and of the end of a traceback. Collectors cut longer lines anywhere.

@@ -26,12 +26,14 @@ import pytest
 from fastapi import FastAPI
 
 import aip
-from aip.actors.base.process import Process, rpc
+from aip.actors.base.process import Process
 from aip.actors.cell import process as cell
 from aip.actors.cell.process import CellProcess
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc import peers
 from aip.actors.ipc.link import Connection
 from aip.actors.ipc.paths import NodePaths
+from aip.actors.ipc.request import handles
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.registry import process as registry
@@ -226,19 +228,21 @@ class Root(Process):
         members = tuple(CellRecord(f"cell-{POOL}-{number}", POOL, site.node, 1) for number in range(cells))
         self.membership = Membership(1, {POOL: members}, dict.fromkeys(TYPES, POOL))
 
-    async def opened(self) -> None:
-        self.methods.update(membership=self._membership, join=rpc(self._join), load=rpc(self._load))
-        self.methods |= dict.fromkeys(("want_broker", "want_bank", "want_effects"), rpc(self._want))
+    @handles(OrchestratorClient.membership)
+    async def _membership(self) -> Membership:
+        return self.membership
 
-    async def _membership(self, payload: bytes) -> bytes:
+    @handles(OrchestratorClient.join)
+    async def _join(self, name: str, agents: int = 0) -> bytes:
         return msgspec.msgpack.encode(self.membership)
 
-    async def _join(self, name: str) -> bytes:
-        return await self._membership(b"")
-
+    @handles(OrchestratorClient.want_broker)
+    @handles(OrchestratorClient.want_bank)
+    @handles(OrchestratorClient.want_effects)
     async def _want(self) -> None:
         """Tests start it themselves."""
 
+    @handles(OrchestratorClient.load)
     async def _load(self, **load: Any) -> int:
         return 1
 
