@@ -21,7 +21,7 @@ from typing import Any
 
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, write_spec
-from aip.client.local import StoredRuns
+from aip.client.local_runs import StoredRuns
 from aip.errors import ErrorRecord
 from aip.gateway.app import application
 from aip.gateway.listen import Endpoint, listening
@@ -34,6 +34,7 @@ from aip.orchestration.run import RunMachine
 from aip.orchestration.run_view import view
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.sign_in import new_code
+from aip.results.runs import RunRow, RunView, TaskDetail
 from aip.runtime import codec
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal
@@ -139,17 +140,17 @@ class Scene:
 
     # The platform, as far as the console asks it
 
-    def _view(self, run: str, machine: RunMachine) -> Json:
+    def _view(self, run: str, machine: RunMachine) -> RunView:
         return {**view(machine), "outputs": None, "version": self.version}
 
-    def runs(self) -> list[Json]:
+    def runs(self) -> list[RunRow]:
         return self._index.rows(live=lambda run: self.run(run) if run in self.live else None)
 
-    def run(self, run: str) -> Json:
+    def run(self, run: str) -> RunView:
         machine = self.live.get(run)
         return self._stored.run(run) if machine is None else self._view(run, machine)
 
-    def views(self, run: str) -> Iterator[Json | None]:
+    def views(self, run: str) -> Iterator[RunView | None]:
         seen = -1
         while True:
             now = self.version
@@ -157,7 +158,7 @@ class Scene:
             seen = now
             time.sleep(0.1)
 
-    def task(self, run: str, task: str, unit: int | None = None) -> Json:
+    def task(self, run: str, task: str, unit: int | None = None) -> TaskDetail:
         return self._stored.task(run, task, unit)
 
     def waiting_messages(self, by: str = "", role: str = "", project: str | None = None) -> list[Json]:

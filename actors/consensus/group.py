@@ -268,7 +268,7 @@ class ConsensusGroup:
         with suppress(AIPError, *UNANSWERED):  # It is being restarted, or reads many files.
             sent = await asyncio.wait_for(ReplicatorClient(self._root.peers).progress.once(), LOOK_EVERY_S)
         if sent is None:
-            return {**self.summary(), "problem": problem}
+            return {**self.summary(), "problem": problem}  # type: ignore[typeddict-item]  # Without the optional keys.
         return {
             **self.summary(),
             "batches": sent.batches,

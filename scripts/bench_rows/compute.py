@@ -9,9 +9,9 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Iterator
-from typing import Any
 
 from aip import client
+from aip.results.platform import ProcessTree
 from aip.settings.file import FILE
 
 from . import bare_ray_start
@@ -100,7 +100,7 @@ def _first_call_s(stage: Stage, run: str) -> float:
     return time.perf_counter() - began
 
 
-def _running(node: dict[str, Any]) -> Iterator[str]:
+def _running(node: ProcessTree) -> Iterator[str]:
     """The names of all processes of the platform."""
     if node["pid"]:
         yield node["name"]

@@ -11,6 +11,7 @@ import signal
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from aip.actors.launch import launcher, ray_head
 from aip.actors.records import platform as record
 from aip.actors.records import processes
 from aip.orchestration.run_lifecycle import ENDED
+from aip.results.runs import RunView
 from aip.settings import Home
 
 AGENT_SLOTS = 400_000  # Room for the large rows; slots are book-keeping and cost nothing.
@@ -85,16 +87,14 @@ class Stage:
         return Run(view, took_s, self.cpu_s() - cpu_s, at_s)
 
     @contextmanager
-    def running(
-        self, plan: Path, timeout_s: float = RUN_TIMEOUT_S
-    ) -> Iterator[Callable[[], dict[str, Any] | None]]:
+    def running(self, plan: Path, timeout_s: float = RUN_TIMEOUT_S) -> Iterator[Callable[[], RunView | None]]:
         """A running run: the block gets a function for its last view, which is None until it has ended.
 
         Waits for its success at the end.
         """
         until, run = time.monotonic() + timeout_s, self.platform.submit(plan, {})
 
-        def ended() -> dict[str, Any] | None:
+        def ended() -> RunView | None:
             view = self.platform.run(run)
             return view if view["state"] in ENDED or time.monotonic() > until else None
 
@@ -103,16 +103,14 @@ class Stage:
         if view["state"] != "succeeded":
             raise _failed(plan, view)
 
-    def _end_of(self, run: str, until: float) -> dict[str, Any]:
+    def _end_of(self, run: str, until: float) -> RunView:
         """The last view. A run that takes too long is killed."""
         late = threading.Timer(
             max(0.0, until - time.monotonic()), self.platform.kill, (f"run/{run}", "the benchmark gave it up")
         )
         late.start()
-        view: dict[str, Any] = {}
         try:
-            for seen in self.platform.watch(run):
-                view = seen
+            (view,) = deque(self.platform.watch(run), maxlen=1)
         finally:
             late.cancel()
         if time.monotonic() >= until:
