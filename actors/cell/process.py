@@ -299,15 +299,15 @@ class CellProcess(Process):
         now = self.clock()
         return [
             {
-                "name": shown.name,
-                "state": str(shown.state),
+                "name": breaker.name,
+                "state": str(breaker.state),
                 "cell": self.name,
-                "failure_percent": shown.failure_percent,
-                "refused": shown.refused,
-                "due_in_s": None if shown.due_at is None else max(0.0, shown.due_at - now),
+                "failure_percent": breaker.failure_percent,
+                "refused": breaker.refused,
+                "due_in_s": None if breaker.due_at is None else max(0.0, breaker.due_at - now),
             }
             for breaker in self.breakers
-            if (shown := breaker.snapshot(now)).state is not BreakerState.CLOSED
+            if breaker.state is not BreakerState.CLOSED
         ]
 
     @handles(WorkerClient.drain)

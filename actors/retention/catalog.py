@@ -64,9 +64,8 @@ class CatalogKeeper:
         self._write = write
         self._term = declarations.term + 1
         self.catalog = CatalogWriter(home, declarations.term)
-        self.entering = (
-            asyncio.Lock()
-        )  # Held from the reading of a run's files to its entry, and to delete them.
+        # Held from the reading of a run's files to its entry, and to delete them.
+        self.entering = asyncio.Lock()
         self._catching_up = asyncio.Lock()
         self._built = asyncio.Event()
         self._is_first_look = True

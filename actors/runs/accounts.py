@@ -93,7 +93,7 @@ class RunAccounts:
     @handles(PayerClient.hold)
     async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
         self._driver.flush()
-        if self._has_ended:
+        if self._run.has_ended:
             raise NotFound(f"the run {self._id} has ended, and pays for no more calls")
         self._admit(account, cell_of(name))
         refusal = self._ledger.hold(name, account, amounts)
@@ -125,10 +125,6 @@ class RunAccounts:
             self._ledger.begin(account_of(self._id, task.name), task.generation, {})
         self._ledger.split(account, part, limits)
 
-    @property
-    def _has_ended(self) -> bool:
-        return self._run.state is not None and self._run.state.terminal
-
     def _account(self, account: str) -> str:
         """The account of a task, from that or a part of it."""
         return account_of(self._id, task_of(account))
@@ -149,7 +145,7 @@ class RunAccounts:
         task = self._run.tasks.get(task_of(account))
         if task is None or not task.is_in_flight:
             self._ledger.mark_reported(self._account(account), spent)
-        if not self._has_ended:
+        if not self._run.has_ended:
             self._driver.record(msg.Charge(spent, task_of(account), hold))
 
 

@@ -48,9 +48,8 @@ class RunLedger:
         self._spent_before = dict(spent)
         self._plan = Ledger()
         self._plan.open(run, {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in limits.items()})
-        self._own: dict[
-            str, tuple[Ledger, int, str]
-        ] = {}  # account -> (its ledger, generation, earmark in the plan's ledger)
+        # account -> (its ledger, generation, earmark in the plan's ledger)
+        self._own: dict[str, tuple[Ledger, int, str]] = {}
         self._reported: dict[str, dict[str, int]] = {}
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
         self._parts: dict[str, dict[str, None]] = {}  # By account, the oldest first.
@@ -147,11 +146,7 @@ class RunLedger:
         spent = dict(self._of(account).statement(account).spent)
         self._reported[account] = spent
         self._drawn_on.discard(account)
-        return {
-            unit: amount - reported.get(unit, 0)
-            for unit, amount in spent.items()
-            if amount > reported.get(unit, 0)
-        }
+        return dict(Counter(spent) - Counter(reported))
 
     def mark_reported(self, account: str, spent: Amounts) -> None:
         """Leave these amounts out of the next `newly_spent`, as far as that would have them."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from aip.errors import AIPError
 from aip.identity.evidence import Address, marks_of
@@ -11,12 +10,11 @@ from aip.identity.outside_agents import record_of
 from aip.identity.reputation import NO_EVIDENCE, Evidence, Marks
 from aip.ids import record_name
 from aip.orchestration import run_events as ev
-from aip.orchestration.artifact import ArtifactRef, ArtifactStore
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.agents import REMOTE_AGENT
 from aip.orchestration.plan import Plan
-from aip.runtime import codec
-from aip.runtime.journal import journal_files, open_copy
+from aip.orchestration.stored_journal import events_in, loader
+from aip.runtime.journal import journal_files
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
 
@@ -34,18 +32,13 @@ def evidence_of(home: Home, run: str, owner: str) -> Evidence | None:
     place = folder(home, run) / "journal"
     if sum(path.stat().st_size for path in journal_files(place)) > FILE_BYTES_MAX:
         return None
-    events = [event for _, event in ev.recorded(open_copy(place, ev.FORM))]
+    events = events_in(place.parent)
     last = next((one for one in reversed(events) if isinstance(one, ev.RunFinished | ev.RunRetried)), None)
     if not isinstance(last, ev.RunFinished):
         return None
     plan = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS)
-    store = ArtifactStore(home.artifacts)
-
-    def load(ref: ArtifactRef) -> Any:
-        return codec.decode(store.get(ref))
-
     addresses = Addresses(spec, plan).of
-    marks = marks_of(plan, events, addresses, load)
+    marks = marks_of(plan, events, addresses, loader(home.artifacts))
     marks |= outside_marks(plan, marks, addresses, spec.project)
     who = submitter_of(home, spec)
     person = owner if who is None else who.person

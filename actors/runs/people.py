@@ -59,7 +59,8 @@ class RunPeople:
             return ""
         person = Claims(self._credentials.owner, (OWNER_ROLE,))
         if who is not None:
-            person = Claims(who.person, self._roles(who.person, who.role), attributes_of(who.attributes))
+            roles = _in_project(_members_of(self._book, self._project), who.person, who.role)
+            person = Claims(who.person, roles, attributes_of(who.attributes))
         claims = msgspec.structs.replace(
             person, project=self._project, epoch=self._epoch(), expires_at=end_after(deadline)
         )
@@ -98,9 +99,6 @@ class RunPeople:
     def owner_stands_in(self) -> bool:
         """Whether the owner approves a call in place of a role that no person has."""
         return not self._project
-
-    def _roles(self, person: str, role: str) -> tuple[str, ...]:
-        return _in_project(_members_of(self._book, self._project), person, role)
 
 
 def roles_of(

@@ -680,11 +680,8 @@ class RunProcess(Process):
     async def _approved(self, attempt: str, digest: str) -> list[str]:
         run = self.machine.run
         one = next((one for one in run.in_flight.values() if one.id == attempt), None)
-        return (
-            []
-            if one is None
-            else [grant.by for grant in run.grants(one.task, one.unit) if grant.digest == digest]
-        )
+        grants = [] if one is None else run.grants(one.task, one.unit)
+        return [grant.by for grant in grants if grant.digest == digest]
 
     @handles(RunClient.add_tasks)
     async def _add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:

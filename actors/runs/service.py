@@ -115,15 +115,12 @@ class ServedRun(Protocol):
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
         """The message in the run's name. Raises what refuses it."""
-        ...
 
     def charge_calls(self, agent: str) -> None:
         """Take down what the calls to an agent have spent."""
-        ...
 
     def log_failure(self, call: Envelope, agent: str, error: AIPError) -> None:
         """Write the error of a call to the run's log."""
-        ...
 
 
 class ServiceAgent(Agent):

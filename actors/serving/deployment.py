@@ -17,7 +17,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -242,12 +241,10 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("wanted", nargs="?", default="{}")
     options = parser.parse_args()
-    began = time.monotonic()
     match options.verb:
         case "up":
             wanted = json.loads(options.wanted)
             _deploy(options.address, Deployment(**wanted))
-            print(json.dumps({"deployed_s": round(time.monotonic() - began, 3)}))
         case "down":
             _shut_down(options.address)
         case _:

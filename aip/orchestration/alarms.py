@@ -19,9 +19,8 @@ from ..errors import ErrorRecord, Sleeping
 from .run_tasks import TaskRun
 
 NO_UNIT = -1
-SLEEP_S_MIN = (
-    1.0  # The clock of the agent's node may be behind: its sleep is then not over when it is due here.
-)
+# The clock of the agent's node may be behind: its sleep is then not over when it is due here.
+SLEEP_S_MIN = 1.0
 SLEEP_S_MAX = 367 * 86_400.0  # A day more than `ctx.sleep` takes, for a clock that is ahead.
 
 

@@ -34,6 +34,7 @@ from ..at_rest.sealing import OVERHEAD_BYTES
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound, UsageError
 from ..ids import KEY
 from ..system import sync_file
+from ..system.private_file import sync_folder
 
 # Objects are read whole; larger data belongs in files that are passed by their path.
 ARTIFACT_BYTES_MAX = 256 * 2**20
@@ -122,7 +123,7 @@ class ArtifactStore:
         except FileNotFoundError:
             self._write(path, data)
         # Also if the object exists: the process that wrote it may not have synced yet.
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
         return ref
 
     def get(self, ref: ArtifactRef) -> bytes:
@@ -162,21 +163,19 @@ class ArtifactStore:
         self._refs_file(run).unlink(missing_ok=True)
 
     def held_by(self, run: str) -> set[str]:
-        try:
-            with self._refs_file(run).open(encoding="ascii", errors="replace") as lines:
-                return held(lines)
-        except FileNotFoundError:
-            return set()
+        return held(self._lines(run))
 
     def dropped_by(self, run: str) -> set[str]:
         """The objects that `run` has held, and no longer needs."""
-        try:
-            lines = (
-                self._refs_file(run).read_text(encoding="ascii", errors="replace").splitlines(keepends=True)
-            )
-        except FileNotFoundError:
-            return set()
+        lines = self._lines(run)
         return held(line for line in lines if line.startswith("+")) - held(lines)
+
+    def _lines(self, run: str) -> list[str]:
+        try:
+            with self._refs_file(run).open(encoding="ascii", errors="replace") as file:
+                return file.readlines()
+        except FileNotFoundError:
+            return []
 
     def size_of(self, sha256: str) -> int:
         """The bytes of an object on disk; 0 if it is deleted."""
@@ -240,7 +239,7 @@ class ArtifactStore:
         except BaseException:
             Path(name).unlink(missing_ok=True)
             raise
-        _sync_folder(self._objects)
+        sync_folder(self._objects)
 
     def _append(self, run: str, sign: str, refs: Iterable[ArtifactRef]) -> None:
         path = self._refs_file(run)
@@ -266,12 +265,3 @@ class ArtifactStore:
         if not KEY.match(run):
             raise UsageError(f"{run[:80]!r} is not the id of a run")
         return self._refs / run
-
-
-def _sync_folder(folder: Path) -> None:
-    """Make a rename durable, which needs an fsync of the folder."""
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        sync_file(handle)
-    finally:
-        os.close(handle)

@@ -2,8 +2,8 @@
 
 The cell of the *sender* has one breaker for each (recipient type, capability). `CircuitBreaker` counts the answers in a sliding
 window and decides whether the next call may be made; `Breakers` holds those of one cell; `BreakerCheck` is their permit of the
-guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events and its states
-for operators.
+guard. The behaviour is that of resilience4j 2 (CircuitBreakerStateMachine and its tests), without its events, its time windows
+and its states for operators.
 
     state          lets through            may become         when
     CLOSED         all                     OPEN               a rate reaches its threshold
@@ -29,14 +29,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from ..errors import AIPError, CircuitOpen, UsageError
 from ..ids import type_of
 from ..runtime.backoff import Backoff
 
+if TYPE_CHECKING:
+    from ..runtime.envelope import Envelope
+
 WINDOW_CALLS_MAX = 10_000  # One byte for each call; a larger window would react too late.
-WINDOW_S_MAX = 3_600  # Four numbers for each second, which the first call after a long silence has to clear.
 
 GROWTH_MAX = 10.0
 STRAGGLER_SLACK_S = 0.001  # `now - duration_s` is the start of a call up to rounding errors.
@@ -46,7 +48,7 @@ BREAKERS_MAX = 4_096  # (type, capability) pairs in one cell; about 1 KB each.
 EVICT_SCAN_MAX = 16  # How many circuits an eviction looks at to find a closed one.
 CALL = 0  # `Envelope.kind` of a call, the only kind whose answer can be counted.
 
-# An outcome is two bits, so that a count window needs one byte for each call.
+# An outcome is two bits, so that a window needs one byte for each call.
 FAILED = 1
 SLOW = 2
 
@@ -79,7 +81,6 @@ class BreakerConfig:
     """
 
     window_calls: int = 100
-    window_s: int = 0  # Above 0: count the calls of this many seconds instead of the last `window_calls`.
     # With fewer calls no rate is computed. Most agents of a plan never reach resilience4j's 100.
     calls_min: int = 20
     failure_percent: int = 50
@@ -91,13 +92,11 @@ class BreakerConfig:
     open_jitter: float = 0.2  # So that cells do not probe at the same moment.
     half_open_calls: int = 3
     half_open_max_s: float = 120.0  # Twice the default deadline of a call. 0: no limit.
-    half_open_then: BreakerState = _S.OPEN  # or CLOSED
     record: tuple[str, ...] = ("agent.failed", "undelivered")
     ignore: tuple[str, ...] = ("refused", "user", "undelivered.cancelled", "effect", "state")
 
     def __post_init__(self) -> None:
         within("window_calls", self.window_calls, 1, WINDOW_CALLS_MAX)
-        within("window_s", self.window_s, 0, WINDOW_S_MAX)
         within("calls_min", self.calls_min, 1, 2**31)
         within("failure_percent", self.failure_percent, 1, 100)
         within("slow_percent", self.slow_percent, 1, 100)
@@ -108,8 +107,6 @@ class BreakerConfig:
         within("open_s", self.open_s, 0.001, float("inf"))
         within("open_max_s", self.open_max_s, self.open_s, float("inf"))
         within("half_open_max_s", self.half_open_max_s, 0.0, float("inf"))
-        if self.half_open_then not in (_S.OPEN, _S.CLOSED):
-            raise UsageError(f"half_open_then must be open or closed, not {self.half_open_then}")
 
     def judge(self, error: AIPError) -> Judgement:
         families = _families(type(error))
@@ -142,23 +139,6 @@ def _families(kind: type[AIPError]) -> frozenset[str]:
     return frozenset().union(*map(_prefixes, codes))
 
 
-@dataclass(frozen=True, slots=True)
-class BreakerSnapshot:
-    """A circuit for people to read. A rate is None if there were too few calls."""
-
-    name: str
-    state: BreakerState
-    failure_percent: float | None
-    slow_percent: float | None
-    calls: int
-    failures: int
-    slow: int
-    slow_failures: int
-    refused: int
-    attempts: int
-    due_at: float | None
-
-
 class CircuitBreaker:
     """One circuit. `state` is that of the last call of a method."""
 
@@ -170,28 +150,26 @@ class CircuitBreaker:
         "_rng",
         "_since",
         "_slow_s",
-        "_until",
-        "_window",
         "attempts",
+        "due_at",
         "name",
         "refused",
         "state",
+        "window",
     )
 
     def __init__(self, name: str, config: BreakerConfig, rng: Random) -> None:
         self.name = name
         self.state = _CLOSED
         self.attempts = 0  # How often it has opened since it was last closed.
-        self.refused = 0
         self._config = config
         self._rng = rng
         self._slow_s = config.slow_s
         self._since = 0.0
-        self._until: float | None = None  # When OPEN or HALF_OPEN ends by itself.
+        self.due_at: float | None = None  # When OPEN or HALF_OPEN ends by itself.
         self._permits = 0  # Probes that may still be sent.
         self._outstanding = 0  # Probes that are not answered yet.
-        self._window = self._fresh_window()
-        self._minimum = self._minimum_of(_CLOSED)
+        self._begin_window(config.window_calls)
 
     # Before a call
 
@@ -204,8 +182,6 @@ class CircuitBreaker:
             self._permits -= 1
             self._outstanding += 1
             return True
-        if self.state is _CLOSED:
-            return True
         self.refused += 1
         return False
 
@@ -213,9 +189,9 @@ class CircuitBreaker:
         """The result that `try_acquire` would return, without changing anything."""
         if self.state is _CLOSED:
             return True
-        due = self._until is not None and now >= self._until
+        due = self.due_at is not None and now >= self.due_at
         if self.state is _S.HALF_OPEN:
-            return self._config.half_open_then is _CLOSED if due else self._permits > 0
+            return not due and self._permits > 0
         return due
 
     # After it
@@ -232,8 +208,8 @@ class CircuitBreaker:
         if outcome or self.state is not _CLOSED:
             self._record_rest(now, duration_s, outcome)
             return
-        window = self._window
-        window.record(now, 0)
+        window = self.window
+        window.record(0)
         if window.failures or window.slow:
             self._judge_rates(now)
 
@@ -253,27 +229,10 @@ class CircuitBreaker:
     # For people
 
     @property
-    def due_at(self) -> float | None:
-        """When the present state ends by itself; None if it does not."""
-        return self._until
-
-    def snapshot(self, now: float) -> BreakerSnapshot:
-        window = self._window
-        window.move(now)
-        judged = window.calls >= self._minimum and window.calls > 0
-        return BreakerSnapshot(
-            name=self.name,
-            state=self.state,
-            failure_percent=100 * window.failures / window.calls if judged else None,
-            slow_percent=100 * window.slow / window.calls if judged else None,
-            calls=window.calls,
-            failures=window.failures,
-            slow=window.slow,
-            slow_failures=window.slow_failures,
-            refused=self.refused,
-            attempts=self.attempts,
-            due_at=self._until,
-        )
+    def failure_percent(self) -> float | None:
+        """None if there were too few calls."""
+        window = self.window
+        return 100 * window.failures / window.calls if window.calls >= self._minimum else None
 
     # Inside
 
@@ -285,7 +244,7 @@ class CircuitBreaker:
             return
         if state is _S.HALF_OPEN:
             self._outstanding -= 1
-        self._window.record(now, outcome)
+        self.window.record(outcome)
         if state is not _S.OPEN:  # A late answer is counted, but the circuit is open already.
             self._judge_rates(now)
 
@@ -295,7 +254,7 @@ class CircuitBreaker:
         return not self._outstanding or now - duration_s < self._since - STRAGGLER_SLACK_S
 
     def _judge_rates(self, now: float) -> None:
-        window, config = self._window, self._config
+        window, config = self.window, self._config
         if window.calls < self._minimum:
             return
         failing = 100 * window.failures >= config.failure_percent * window.calls
@@ -306,10 +265,10 @@ class CircuitBreaker:
             self.enter(_CLOSED, now)
 
     def _pass_time(self, now: float, *, asked: bool) -> None:
-        if self._until is None or now < self._until:
+        if self.due_at is None or now < self.due_at:
             return
         if self.state is _S.HALF_OPEN:
-            self.enter(self._config.half_open_then, now)
+            self.enter(_S.OPEN, now)
         elif asked:
             self.enter(_S.HALF_OPEN, now)
 
@@ -317,127 +276,45 @@ class CircuitBreaker:
         config = self._config
         if state is _S.OPEN:
             self.attempts += 1
-            self._until = now + config.open_time_s(self.attempts, self._rng)
+            self.due_at = now + config.open_time_s(self.attempts, self._rng)
         elif state is _S.HALF_OPEN:
-            self._until = now + config.half_open_max_s if config.half_open_max_s else None
-            self._window = CountWindow(config.half_open_calls)
+            self.due_at = now + config.half_open_max_s if config.half_open_max_s else None
+            self._begin_window(config.half_open_calls)
             self._permits, self._outstanding = config.half_open_calls, 0
         else:
-            self._until = None
-            self._window = self._fresh_window()
+            self.due_at = None
+            self._begin_window(config.window_calls)
             self.attempts = 0
-        if state is not _S.OPEN:
-            self.refused = 0
-            self._minimum = self._minimum_of(state)
         self.state, self._since = state, now
 
-    def _fresh_window(self) -> Window:
-        config = self._config
-        return TimeWindow(config.window_s) if config.window_s else CountWindow(config.window_calls)
-
-    def _minimum_of(self, state: BreakerState) -> int:
-        """The number of calls from which on rates count. It cannot exceed the size of a count window."""
-        config = self._config
-        if state is _S.HALF_OPEN:
-            return min(config.calls_min, config.half_open_calls)
-        return config.calls_min if config.window_s else min(config.calls_min, config.window_calls)
+    def _begin_window(self, size: int) -> None:
+        self.window = CountWindow(size)
+        self.refused = 0
+        self._minimum = min(self._config.calls_min, size)  # From so many calls on, rates count.
 
 
-class Window(Protocol):
-    """Sums over the calls of a sliding window, as of the last `record` or `move`. Each call costs constant time.
+class CountWindow:
+    """Sums over the last `size` calls, which lie in a ring buffer with one byte for each."""
 
-    Like resilience4j's FixedSizeSlidingWindowMetrics and SlidingTimeWindowMetrics.
-    """
-
-    calls: int
-    failures: int
-    slow: int
-    slow_failures: int
-
-    def record(self, now: float, outcome: int) -> None: ...
-
-    def move(self, now: float) -> None:
-        """Remove the calls that have become too old."""
-
-
-class _Sums:
-    """The sums, without `calls`, which each window counts itself."""
-
-    __slots__ = ("calls", "failures", "slow", "slow_failures")
-
-    def __init__(self) -> None:
-        self.calls = self.failures = self.slow = self.slow_failures = 0
-
-    def _add(self, outcome: int, sign: int) -> None:
-        if outcome & FAILED:
-            self.failures += sign
-        if outcome & SLOW:
-            self.slow += sign
-            if outcome & FAILED:
-                self.slow_failures += sign
-
-
-class CountWindow(_Sums):
-    """The last `size` calls, in a ring buffer with one byte for each."""
-
-    __slots__ = ("_at", "_ring", "_size")
+    __slots__ = ("_at", "_ring", "_size", "calls", "failures", "slow")
 
     def __init__(self, size: int) -> None:
-        super().__init__()
+        self.calls = self.failures = self.slow = 0
         self._ring = bytearray(size)
         self._size = size
         self._at = 0
 
-    def record(self, now: float, outcome: int) -> None:
+    def record(self, outcome: int) -> None:
         at = self._at
         before = self._ring[at]  # 0, a fast success, until the ring is full.
         if before != outcome:
             self._ring[at] = outcome
-            self._add(before, -1)
-            self._add(outcome, 1)
+            self.failures += bool(outcome & FAILED) - bool(before & FAILED)
+            self.slow += bool(outcome & SLOW) - bool(before & SLOW)
         if self.calls < self._size:
             self.calls += 1
         at += 1
         self._at = at if at < self._size else 0
-
-    def move(self, now: float) -> None:
-        """Calls leave this window only when later ones replace them."""
-
-
-class TimeWindow(_Sums):
-    """The calls of the last `size_s` seconds, including the present one, in a ring buffer with one bucket for each second.
-
-    If the clock was set back, calls count in the latest bucket. Moving costs time in the seconds that have passed, at most
-    `size_s`.
-    """
-
-    __slots__ = ("_at", "_buckets", "_second", "_size_s")
-
-    def __init__(self, size_s: int) -> None:
-        super().__init__()
-        self._buckets = [[0, 0, 0, 0] for _ in range(size_s)]  # The number of calls by outcome.
-        self._size_s = size_s
-        self._at = 0
-        self._second = 0
-
-    def record(self, now: float, outcome: int) -> None:
-        if int(now) > self._second:
-            self.move(now)
-        self._buckets[self._at][outcome] += 1
-        self.calls += 1
-        if outcome:
-            self._add(outcome, 1)
-
-    def move(self, now: float) -> None:
-        second = int(now)
-        for _ in range(min(max(second - self._second, 0), self._size_s)):
-            self._at = (self._at + 1) % self._size_s
-            bucket = self._buckets[self._at]
-            self.calls -= sum(bucket)
-            for outcome in (FAILED, SLOW, FAILED | SLOW):
-                self._add(outcome, -bucket[outcome])
-            bucket[:] = (0, 0, 0, 0)
-        self._second = max(second, self._second)
 
 
 Key = tuple[str, str]  # (recipient type, capability)
@@ -484,17 +361,6 @@ class Breakers:
         del self._breakers[oldest]
 
 
-class Routed(Protocol):
-    """The part of an envelope that a check reads."""
-
-    @property
-    def kind(self) -> int: ...
-    @property
-    def recipient(self) -> str: ...
-    @property
-    def capability(self) -> str: ...
-
-
 class BreakerCheck:
     """The breakers as a permit of the guard. It applies to calls only, since a tell has no answer."""
 
@@ -503,7 +369,7 @@ class BreakerCheck:
     def __init__(self, breakers: Breakers) -> None:
         self.breakers = breakers
 
-    def peek(self, envelope: Routed, now: float) -> AIPError | None:
+    def peek(self, envelope: Envelope, now: float) -> AIPError | None:
         if envelope.kind != CALL:
             return None
         breaker = self.breakers.find((type_of(envelope.recipient), envelope.capability))
@@ -512,19 +378,19 @@ class BreakerCheck:
         breaker.refused += 1  # A count for people; no decision depends on it.
         return refusal(breaker, now)
 
-    def take(self, envelope: Routed, now: float) -> AIPError | None:
+    def take(self, envelope: Envelope, now: float) -> AIPError | None:
         if envelope.kind != CALL:
             return None
         breaker = self.breakers.of((type_of(envelope.recipient), envelope.capability))
         return None if breaker.state is _CLOSED or breaker.try_acquire(now) else refusal(breaker, now)
 
-    def give_back(self, envelope: Routed, now: float) -> None:
+    def give_back(self, envelope: Envelope, now: float) -> None:
         if envelope.kind == CALL:
             breaker = self.breakers.find((type_of(envelope.recipient), envelope.capability))
             if breaker is not None:
                 breaker.give_back()
 
-    def settle(self, envelope: Routed, now: float, duration_s: float, error: AIPError | None) -> None:
+    def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         if envelope.kind == CALL:
             key = (type_of(envelope.recipient), envelope.capability)
             (self.breakers.find(key) or self.breakers.of(key)).settle(now, duration_s, error)

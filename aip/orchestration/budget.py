@@ -32,12 +32,15 @@ A refusal is *returned* as `BudgetExceeded`, since running out of budget is no a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from ..errors import AIPError, BudgetExceeded, BudgetNotDrawn, Corrupt, NotFound, UsageError
 from ..formats.amounts import figure, unit_name
+
+if TYPE_CHECKING:
+    from ..runtime.envelope import Envelope
 
 ACCOUNTS_MAX = 250_000  # Twice the items of the largest `for_each`.
 RESERVATIONS_MAX = 250_000
@@ -45,7 +48,6 @@ DEPTH_MAX = 16  # plan > task > agent, and room for agents that pass parts of th
 UNITS_MAX = 16
 AMOUNT_MAX = 2**53 - 1  # Amounts are sent as JSON numbers, and some readers round larger ones.
 DRAW_SHARE = 4  # Beyond what it needs at once, a draw gets at most 1/4 of what is left.
-STATE_VERSION = 1
 
 
 LEASES_MAX = 10_000  # Accounts that one cell spends from at the same time.
@@ -115,25 +117,6 @@ class Reservation:
 
 
 @dataclass(frozen=True, slots=True)
-class Overrun:
-    """By how much an account has just been charged above its limit."""
-
-    account: str
-    unit: str
-    amount: int
-
-
-@dataclass(frozen=True, slots=True)
-class Settlement:
-    """The amounts that a report or a settlement has charged and freed, and which limits it has exceeded."""
-
-    account: str
-    charged: Amounts
-    returned: Amounts
-    overruns: tuple[Overrun, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Statement:
     """An account for people to read. `spent` and `reserved` include all accounts below it."""
 
@@ -142,11 +125,6 @@ class Statement:
     spent: Amounts
     reserved: Amounts
     overrun: Amounts
-
-    def left(self, unit: str) -> int | None:
-        """The amount that this account's own limit still allows to reserve; None if it does not limit the unit."""
-        limit = self.limits.get(unit)
-        return None if limit is None else max(0, limit - self.spent.get(unit, 0) - self.reserved.get(unit, 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +222,7 @@ class Ledger:
                 hint="within one task a name stands for one part of the budget: choose another name for the new part",
             )
 
-    def close(self, account: str) -> Statement:
+    def close(self, account: str) -> None:
         """Close an account without open children and reservations. What it has spent becomes its parent's own spending."""
         node = self._account(account)
         if node.children or node.holds:
@@ -252,13 +230,11 @@ class Ledger:
                 f"account {account} has {node.children} open children and {node.holds} open reservations",
                 hint="close and settle those first; `lost` settles the reservations of a holder that is gone",
             )
-        statement = self.statement(account)
         del self._accounts[account]
         parent = self._accounts.get(parent_of(account))
         if parent is not None:
             parent.children -= 1
             add(parent.own, node.spent)
-        return statement
 
     def limit(self, account: str, unit: str, amount: int) -> None:
         """Change a limit while work goes on. It cannot become lower than what is spent and reserved."""
@@ -334,40 +310,37 @@ class Ledger:
         left = {unit: least for unit in units if (least := self.available(account, unit)) is not None}
         return LeaseGrant(self.reservation(id), answer if isinstance(answer, BudgetExceeded) else None, left)
 
-    def report(self, reservation: Reservation | str, spent: Amounts) -> Settlement:
+    def report(self, reservation: Reservation | str, spent: Amounts) -> None:
         """Charge up to `spent`, the total so far. A total lower than the known one is late and changes nothing."""
         _, hold = self._known(reservation)
-        return self._charge(hold, spent, closing=False)
+        self._charge(hold, spent, closing=False)
 
-    def settle(self, reservation: Reservation | str, spent: Amounts) -> Settlement:
+    def settle(self, reservation: Reservation | str, spent: Amounts) -> None:
         """Close the reservation: charge `spent` in total, even if it exceeds what was reserved, and free the rest."""
         id, hold = self._known(reservation)
-        settlement = self._charge(hold, spent, closing=True)
+        self._charge(hold, spent, closing=True)
         self._drop_hold(id, hold)
-        return settlement
 
-    def release(self, reservation: Reservation | str) -> Settlement:
+    def release(self, reservation: Reservation | str) -> None:
         """Close a reservation of which no more was spent than was reported."""
-        return self.settle(reservation, {})
+        self.settle(reservation, {})
 
-    def lost(self, holder: str) -> list[Settlement]:
+    def lost(self, holder: str) -> None:
         """Close all reservations of a holder that is gone. Since it cannot report, all that it held counts as spent."""
-        ids = list(self._by_holder.get(holder, ()))
-        return [self.settle(id, self._holds[id].granted) for id in ids]
+        for id in list(self._by_holder.get(holder, ())):
+            self.settle(id, self._holds[id].granted)
 
     def reservation(self, id: str) -> Reservation:
         return self._reservation(id, self._hold(id))
 
-    def reservations(self, holder: str | None = None) -> list[Reservation]:
-        ids: Iterable[str] = self._holds if holder is None else self._by_holder.get(holder, ())
-        return [self._reservation(id, self._holds[id]) for id in ids]
+    def reservations(self) -> list[Reservation]:
+        return [self._reservation(id, hold) for id, hold in self._holds.items()]
 
     # State
 
     def to_state(self) -> dict[str, Any]:
         """Plain data, without sums."""
         return {
-            "version": STATE_VERSION,
             "number": self._number,
             "accounts": [
                 [name, dict(node.limits), positive(node.own), positive(node.overrun)]
@@ -420,21 +393,15 @@ class Ledger:
             granted[unit] = max(least, min(most, share))
         return granted
 
-    def _charge(self, hold: _Hold, spent: Amounts, *, closing: bool) -> Settlement:
+    def _charge(self, hold: _Hold, spent: Amounts, *, closing: bool) -> None:
         self._admit(spent)
-        path = self._path(hold.account)
-        charged, returned, overruns = {}, {}, []
+        path, own = self._path(hold.account), self._accounts[hold.account].own
         for unit in dict.fromkeys((*hold.granted, *spent)):
             before = hold.outstanding(unit)
             new = max(0, spent.get(unit, 0) - hold.spent.get(unit, 0))
             hold.spent[unit] = hold.spent.get(unit, 0) + new
-            after = hold.outstanding(unit)
-            overruns += _charge_path(path, unit, new, before - (0 if closing else after))
-            self._accounts[hold.account].own[unit] = self._accounts[hold.account].own.get(unit, 0) + new
-            charged[unit] = new
-            if closing:
-                returned[unit] = after
-        return Settlement(hold.account, positive(charged), positive(returned), tuple(overruns))
+            _charge_path(path, unit, new, before - (0 if closing else hold.outstanding(unit)))
+            own[unit] = own.get(unit, 0) + new
 
     def _account(self, account: str) -> _Account:
         node = self._accounts.get(account)
@@ -467,13 +434,11 @@ class Ledger:
                 f"limit of {RESERVATIONS_MAX} open reservations reached", hint="settle or release some"
             )
         self._number += 1
-        self._add_hold(str(self._number), _Hold(account, holder, {}))
-        return str(self._number)
-
-    def _add_hold(self, id: str, hold: _Hold) -> None:
-        self._account(hold.account).holds += 1
-        self._holds[id] = hold
-        self._by_holder.setdefault(hold.holder, {})[id] = None
+        id = str(self._number)
+        self._account(account).holds += 1
+        self._holds[id] = _Hold(account, holder, {})
+        self._by_holder.setdefault(holder, {})[id] = None
+        return id
 
     def _drop_hold(self, id: str, hold: _Hold) -> None:
         self._accounts[hold.account].holds -= 1
@@ -504,18 +469,15 @@ def _check_path(account: str) -> None:
         )
 
 
-def _charge_path(path: Path, unit: str, spent: int, freed: int) -> list[Overrun]:
+def _charge_path(path: Path, unit: str, spent: int, freed: int) -> None:
     """Turn reserved into spent amounts on the whole path, and record by how much limits are exceeded."""
-    overruns = []
-    for name, node in path:
+    for _, node in path:
         above_before = max(0, -(node.left(unit) or 0))
         node.spent[unit] = node.spent.get(unit, 0) + spent
         node.reserved[unit] = node.reserved.get(unit, 0) - freed
         above = max(0, -(node.left(unit) or 0)) - above_before
         if above > 0:
             node.overrun[unit] = node.overrun.get(unit, 0) + above
-            overruns.append(Overrun(name, unit, above))
-    return overruns
 
 
 def _exceeded(account: str, node: _Account, unit: str, wanted: int) -> BudgetExceeded:
@@ -704,10 +666,8 @@ class BudgetLease:
         for unit, amount in grant.reservation.amounts.items():
             (self._dry.discard if amount > self._granted.get(unit, 0) else self._dry.add)(unit)
             self._granted[unit] = amount
-        for (
-            unit,
-            amount,
-        ) in grant.reservation.spent.items():  # The ledger may know spending that this lease has lost.
+        # The ledger may know spending that this lease has lost.
+        for unit, amount in grant.reservation.spent.items():
             self._spent[unit] = max(self._spent.get(unit, 0), amount)
         self._low = {unit: self._chunk(unit) // LOW_WATER for unit in self._granted if unit not in self._dry}
         return grant.refusal
@@ -770,13 +730,6 @@ class BudgetLeases:
         self._leases = {account: lease for account, lease in self._leases.items() if not lease.idle}
 
 
-class Paid(Protocol):
-    """The part of an envelope that the check reads."""
-
-    @property
-    def budget(self) -> str: ...
-
-
 class BudgetCheck:
     """The budget as a permit of the guard: every message costs the account that it names `cost`.
 
@@ -786,13 +739,12 @@ class BudgetCheck:
     """
 
     name = "budget"
+    cost = MESSAGE_COST
 
-    def __init__(self, leases: BudgetLeases, cost: Amounts = MESSAGE_COST) -> None:
-        check_amounts(cost)
+    def __init__(self, leases: BudgetLeases) -> None:
         self.leases = leases
-        self.cost = dict(cost)
 
-    def peek(self, envelope: Paid, now: float) -> AIPError | None:
+    def peek(self, envelope: Envelope, now: float) -> AIPError | None:
         if not envelope.budget:
             return None
         lease = self.leases.find(envelope.budget)
@@ -800,17 +752,17 @@ class BudgetCheck:
             None if lease is not None and lease.covers(self.cost) else not_drawn(envelope.budget, self.cost)
         )
 
-    def take(self, envelope: Paid, now: float) -> AIPError | None:
+    def take(self, envelope: Envelope, now: float) -> AIPError | None:
         if not envelope.budget:
             return None
         lease = self.leases.find(envelope.budget)
         return not_drawn(envelope.budget, self.cost) if lease is None else lease.spend(self.cost)
 
-    def give_back(self, envelope: Paid, now: float) -> None:
+    def give_back(self, envelope: Envelope, now: float) -> None:
         if envelope.budget:
             self.leases.of(envelope.budget).unspend(self.cost)
 
-    def settle(self, envelope: Paid, now: float, duration_s: float, error: AIPError | None) -> None:
+    def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         """A message that was sent stays paid."""
 
 

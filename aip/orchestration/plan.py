@@ -112,9 +112,7 @@ class AgentSpec:
     effects: tuple[str, ...] = ()  # The connectors of effects.yaml that it may use.
     image: str = ""  # The image of its container, by digest; "" for a sandbox over this machine's own Python.
     node: str = ""  # The kind of node that it runs on; "" for ordinary nodes.
-    key: Template | None = (
-        None  # Of a standing agent, which all runs share; None for one that belongs to the run.
-    )
+    key: Template | None = None  # Of a standing agent, which all runs share; None for one of the run.
 
 
 class Method(StrEnum):
@@ -204,25 +202,25 @@ class Compensation:
     position: Position
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TaskSpec:
     """One task. Its units of work are the items of its `for_each`; in a vote, unit u is voter u % voters on item u // voters."""
 
     name: str
-    agent: str | None  # None for a gate, and for a capability whose agent the registry finds.
-    capability: str | None
+    agent: str | None = None  # None for a gate, and for a capability whose agent the registry finds.
+    capability: str | None = None
     arguments: Template
-    needs: tuple[str, ...]  # Written ones first, then those that expressions refer to, each once.
-    for_each: Template | None
-    condition: Template | None  # `if`
+    needs: tuple[str, ...] = ()  # Written ones first, then those that expressions refer to, each once.
+    for_each: Template | None = None
+    condition: Template | None = None  # `if`
     when: When
     retry: Retry
-    timeout_s: float | None  # For one attempt, from its start to its end.
-    deadline_s: float | None  # For the task with all its attempts, from its first start.
-    idempotency_key: Template | None
-    gate: Gate | None
-    vote: Vote | None
-    budget: Mapping[str, int]
+    timeout_s: float | None = None  # For one attempt, from its start to its end.
+    deadline_s: float | None = None  # For the task with all its attempts, from its first start.
+    idempotency_key: Template | None = None
+    gate: Gate | None = None
+    vote: Vote | None = None
+    budget: Mapping[str, int] = field(default_factory=dict)
     position: Position
     role: Role = Role.WORK
     priority: Priority = Priority.NORMAL
@@ -234,9 +232,7 @@ class TaskSpec:
     compensate: Compensation | None = None
     market: Market | None = None
     plan: str | None = None  # The file of another plan, relative to this one: the task runs that plan.
-    may: tuple[
-        str, ...
-    ] = ()  # Capabilities that agents may call while they work on it; empty: no such limit.
+    may: tuple[str, ...] = ()  # Capabilities that agents may call while they work on it; empty: no limit.
     rates: str | None = None  # The task whose agents its answer grades, for their reputation.
 
     @property

@@ -32,7 +32,6 @@ Not guaranteed
                           sleep, or has failed for good
     Progress              is shown to people, and puts off the end of a silent attempt
     Waiting               stops the timeout of an attempt while the run that it has started waits
-    AgentLost             every attempt at that agent fails with undelivered.agent_lost
     Tick                  whatever is due, see below
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
     Pause / Resume        nothing new starts / it does again; attempts in flight continue
@@ -305,7 +304,7 @@ class RunMachine:
     def _continue(self) -> None:
         """After a crash: void the leases of attempts in flight, ask people again, and look at every open task."""
         run = self.run
-        if self._is_over:
+        if self.run.has_ended:
             for task in run.order if self._expiry.is_used else ():
                 self._expire_output(task)
             outputs, data = None, b""
@@ -383,18 +382,15 @@ class RunMachine:
         self._changed.append(attempt.task)
 
     def _on_failed(self, report: msg.Failed) -> None:
-        attempt = self._attempt_of(report)
-        if attempt is not None:
+        if (attempt := self._attempt_of(report)) is not None:
             self._fail(attempt, report.error, report.spent)
 
     def _on_agent_found(self, report: msg.AgentFound) -> None:
-        attempt = self._attempt_of(report)
-        if attempt is not None:
+        if (attempt := self._attempt_of(report)) is not None:
             attempt.found = report.address
 
     def _on_progress(self, report: msg.Progress) -> None:
-        attempt = self._attempt_of(report)
-        if attempt is not None:
+        if (attempt := self._attempt_of(report)) is not None:
             attempt.progress_at_s = self._now_s
             text = report.text[:PROGRESS_CHARS_MAX]
             self.progress[attempt.task.name] = msgspec.structs.replace(report, text=text)
@@ -411,14 +407,6 @@ class RunMachine:
         attempt.expires_at_s = self.run.expiry_s(attempt.task, counted_from_s)
         self._alarms.want(attempt.expires_at_s)
 
-    def _on_agent_lost(self, report: msg.AgentLost) -> None:
-        for attempt in list(self.run.in_flight.values()):
-            if attempt.agent == report.agent and report.replica in (None, attempt.replica):
-                lost = AgentLost(
-                    f"{report.agent}/{attempt.replica} was lost while it worked on {attempt.task.name}"
-                )
-                self._fail(attempt, to_record(lost), {})
-
     def _on_add_tasks(self, act: msg.AddTasks) -> None:
         attempt = next((one for one in self.run.in_flight.values() if one.id == act.attempt), None)
         if attempt is None:
@@ -431,7 +419,7 @@ class RunMachine:
             self._take_in_new_tasks()
 
     def _on_reserve(self, act: msg.Reserve) -> None:
-        if not self._is_over and act.reservation not in self.run.calls_in_flight:
+        if not self.run.has_ended and act.reservation not in self.run.calls_in_flight:
             self._emit(ev.BudgetReserved(self._now_s, act.reservation, act.account, act.amounts))
 
     def _on_charge(self, act: msg.Charge) -> None:
@@ -517,17 +505,19 @@ class RunMachine:
         self._queue.budget_returned()
 
     def _on_cancel(self, act: msg.Cancel) -> None:
-        if self.run.phase is not Role.WORK and not self._is_over:
+        if self.run.phase is not Role.WORK and not self.run.has_ended:
             raise UsageError(
                 f"run {self.run.id} is {self.run.state}: its work is over",
                 hint=f"wait for its end, or stop it at once with `aip kill run/{self.run.id}`",
             )
-        if self.run.ending is None and not self._is_over:
+        if self.run.ending is None and not self.run.has_ended:
             why = Cancelled(f"cancelled by {act.by}" + (f": {act.reason}" if act.reason else ""))
             self._end_run(RunState.CANCELLED, why, act.by, reach_running=True)
 
     def _on_kill(self, act: msg.Kill) -> None:
-        if not self._is_over and (self.run.ending is None or self.run.ending.state is not RunState.KILLED):
+        if not self.run.has_ended and (
+            self.run.ending is None or self.run.ending.state is not RunState.KILLED
+        ):
             why = Killed(f"killed by {act.by}" + (f": {act.reason}" if act.reason else ""))
             self._end_run(RunState.KILLED, why, act.by, reach_running=True, grace_s=0.0)
 
@@ -541,7 +531,7 @@ class RunMachine:
             raise UsageError(
                 f"{act.task} has not ended; it is {task.state}", hint="wait for it, or cancel the run first"
             )
-        if (self.run.ending is not None or self.run.phase is not Role.WORK) and not self._is_over:
+        if (self.run.ending is not None or self.run.phase is not Role.WORK) and not self.run.has_ended:
             raise UsageError(f"run {self.run.id} is ending", hint="retry when it has ended")
         again = self.run.again_from(act.task)
         numbers = {one.number for one in again}
@@ -567,12 +557,8 @@ class RunMachine:
             raise NotFound(f"run {self.run.id} has no task {name!r}")
         return task
 
-    @property
-    def _is_over(self) -> bool:
-        return self.run.state is not None and self.run.state.terminal
-
     def _refuse_if_over(self, verb: str) -> None:
-        if self._is_over or self.run.ending is not None or self.run.phase is not Role.WORK:
+        if self.run.has_ended or self.run.ending is not None or self.run.phase is not Role.WORK:
             raise UsageError(f"run {self.run.id} is {self.run.state}, so it cannot be {verb}")
 
     # Time
@@ -838,13 +824,7 @@ class RunMachine:
         self._alarms.set(gate.expires_at_s, task)
 
     def _decide(
-        self,
-        task: TaskRun,
-        decision: str,
-        by: str,
-        note: str,
-        role: str = "",
-        answer: bytes | None = None,
+        self, task: TaskRun, decision: str, by: str, note: str, role: str = "", answer: bytes | None = None
     ) -> None:
         note = note[: self._limits.inline_bytes_max // 4]
         self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
@@ -1110,7 +1090,6 @@ _HANDLERS: dict[type, Any] = {
     msg.AgentFound: RunMachine._on_agent_found,
     msg.Progress: RunMachine._on_progress,
     msg.Waiting: RunMachine._on_waiting,
-    msg.AgentLost: RunMachine._on_agent_lost,
     msg.Decide: RunMachine._on_decide,
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,
@@ -1170,7 +1149,7 @@ def _start_command(
 def _located(task: TaskRun, unit: int | None, error: ErrorRecord) -> ErrorRecord:
     """The error with its place in the plan; in a `for_each` with the item's index, in a vote with the voter's name."""
     if unit is not None and task.spec.vote is not None:
-        voter = vote.voter_name(task.spec.vote, task.spec.voter_of(unit))
+        voter = vote.voter_names(task.spec.vote)[task.spec.voter_of(unit)]
         error = msgspec.structs.replace(error, details={"voter": voter, **error.details})
     return _located_item(task, None if unit is None else task.spec.item_of(unit), error)
 

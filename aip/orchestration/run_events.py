@@ -144,9 +144,7 @@ class CallsCharged(Event, frozen=True, array_like=True, tag="calls_charged"):
     since_s: float | None = None
     task: str = ""
     reservation: str = ""
-    in_report: bool = (
-        False  # An attempt of the task is in flight, and the report at its end has these amounts too.
-    )
+    in_report: bool = False  # An attempt of the task is in flight, and its report has these amounts too.
 
 
 class TaskReady(Event, frozen=True, array_like=True, tag="task_ready"):

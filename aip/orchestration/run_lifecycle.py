@@ -90,7 +90,3 @@ TASK_TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     _T.SKIPPED: frozenset(),
     _T.CANCELLED: frozenset(),
 }
-
-
-def can_become(old: TaskState, new: TaskState) -> bool:
-    return new in TASK_TRANSITIONS[old]

@@ -66,13 +66,6 @@ class Waiting(msgspec.Struct, frozen=True):
     is_waiting: bool
 
 
-class AgentLost(msgspec.Struct, frozen=True):
-    """The process of an agent has ended. `replica` None: that of every replica."""
-
-    agent: str
-    replica: int | None = None
-
-
 class Decide(msgspec.Struct, frozen=True):
     """A person's decision on a gate: "approve" or "deny". If it has approvers, `by` or one of `roles` must be among them.
 
@@ -150,7 +143,6 @@ Input = (
     | AgentFound
     | Progress
     | Waiting
-    | AgentLost
     | Decide
     | Cancel
     | Kill

@@ -50,7 +50,7 @@ from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from .parse.plan_file import added_entries, parse_added
 from .plan import Plan, Role, TaskSpec
-from .run_lifecycle import RUN_TRANSITIONS, RunState, TaskState, can_become
+from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
 from .run_tasks import (
     BIDS_SUFFIX,
     COMPENSATION_SUFFIX,
@@ -119,9 +119,7 @@ class Run:
         self.unreserved_spent: dict[str, int] = {}
         self.spent: dict[str, int] = {}
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # By reservation.
-        self.refs: dict[
-            ArtifactRef, int
-        ] = {}  # Artifacts that the run needs, and how many values refer to each.
+        self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
         self.replica_loads: dict[str, list[int]] = {}  # By agent: attempts in flight at each replica.
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
         self.repeats: dict[tuple[int, int], Repeat] = {}  # By task and unit.
@@ -137,12 +135,7 @@ class Run:
         self.tasks = {task.name: task for task in self.order}
         self.open_count = len(self.order)  # Tasks that have not ended.
         for task in self.order:
-            task.needs = [self.tasks[name] for name in task.spec.needs]
-            task.open_needs = len(task.needs)
-            for need in task.needs:
-                need.dependants.append(task)
-            if task.spec.market is not None:
-                task.bids = self.tasks[task.name + BIDS_SUFFIX]
+            self._link(task)
 
     def apply(self, event: ev.AnyEvent) -> None:
         """Apply one event. Raises `Corrupt` if it contradicts the events before it."""
@@ -152,6 +145,10 @@ class Run:
             raise Corrupt(f"the journal of run {self.id} does not fit its plan at {event!r}") from error
 
     # Questions about the state
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state is not None and self.state.terminal
 
     @property
     def deadline_at_s(self) -> float | None:
@@ -173,10 +170,7 @@ class Run:
             return RunState.FAILED, first.error
         if any(task.state is TaskState.CANCELLED for task in order):
             # Cancelled earlier, and not part of what a person has retried since.
-            return (
-                RunState.CANCELLED,
-                None,
-            )
+            return RunState.CANCELLED, None
         return RunState.SUCCEEDED, None
 
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
@@ -497,6 +491,8 @@ class Run:
         for need in task.needs:
             need.dependants.append(task)
         task.count_needs()
+        if task.spec.market is not None:
+            task.bids = self.tasks[task.name + BIDS_SUFFIX]
 
     def _limited_labels(self, spec: TaskSpec) -> tuple[str, ...]:
         labels = (f"{key}={value}" for key, value in spec.labels.items())
@@ -554,10 +550,7 @@ class Run:
         for task in fresh:
             task.adder = adder
             task.source = json.dumps(entries.get(task.name.removesuffix(BIDS_SUFFIX)))
-            if task.spec.market is not None:
-                task.bids = self.tasks[task.name + BIDS_SUFFIX]
             adder.added.append(task)
-        for task in fresh:
             self._link(task)
         for task in fresh:
             for one in waiting:
@@ -673,7 +666,7 @@ class Run:
         self._settle(task)
 
     def _move_task(self, task: TaskRun, state: TaskState, event: ev.AnyEvent) -> None:
-        if not can_become(task.state, state):
+        if state not in TASK_TRANSITIONS[task.state]:
             self._corrupt(f"task {task.name} is {task.state} and cannot become {state}", event)
         task.state = state
 

@@ -24,7 +24,7 @@ from __future__ import annotations
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from ..errors import ErrorRecord
 from ..runtime.approval import Asked
@@ -44,35 +44,26 @@ IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)
 """Phases of a unit. DELAYED: it may start again at a known time."""
 
 
+@dataclass(slots=True, eq=False)
 class Units:
     """The units of one generation of one task."""
 
-    __slots__ = (
-        "attempts",
-        "count",
-        "cursor",
-        "delays",
-        "done",
-        "failed",
-        "first_error",
-        "kept",
-        "phases",
-        "running",
-        "values",
-    )
+    count: int
+    phases: bytearray = field(init=False)
+    attempts: array[int] = field(init=False)
+    values: list[ev.Value | None] = field(init=False)
+    cursor: int = 0  # The first unit that has never started; `count` if all have.
+    delays: dict[int, float] = field(default_factory=dict)  # By unit: when it may start again.
+    running: int = 0
+    done: int = 0
+    failed: int = 0
+    kept: int = 0  # Units that finished in an earlier generation; `done` or `failed` counts them too.
+    first_error: ErrorRecord | None = None
 
-    def __init__(self, count: int) -> None:
-        self.count = count
-        self.phases = bytearray(count)
-        self.attempts = array("I", bytes(4 * count))
-        self.values: list[ev.Value | None] = [None] * count
-        self.cursor = 0  # The first unit that has never started; `count` if all have.
-        self.delays: dict[int, float] = {}  # By unit: when it may start again.
-        self.running = 0
-        self.done = 0
-        self.failed = 0
-        self.kept = 0  # Units that finished in an earlier generation; `done` or `failed` counts them too.
-        self.first_error: ErrorRecord | None = None
+    def __post_init__(self) -> None:
+        self.phases = bytearray(self.count)
+        self.attempts = array("I", bytes(4 * self.count))
+        self.values = [None] * self.count
 
     @property
     def ended(self) -> bool:
@@ -204,20 +195,18 @@ class Votes:
         return fresh
 
 
+@dataclass(slots=True, eq=False)
 class GateState:
     """An open or decided gate."""
 
-    __slots__ = ("answer", "by", "decided_at_s", "decision", "expires_at_s", "note", "question", "role")
-
-    def __init__(self, question: str, expires_at_s: float | None) -> None:
-        self.question = question
-        self.expires_at_s = expires_at_s
-        self.decision: str | None = None
-        self.by = ""
-        self.role = ""
-        self.note = ""
-        self.answer: bytes | None = None
-        self.decided_at_s = 0.0
+    question: str
+    expires_at_s: float | None
+    decision: str | None = None
+    by: str = ""
+    role: str = ""
+    note: str = ""
+    answer: bytes | None = None
+    decided_at_s: float = 0.0
 
 
 class TaskRun:
@@ -285,9 +274,8 @@ class TaskRun:
         self.deadline_at_s: float | None = None
         self.worked_s = 0.0  # The duration of all attempts together.
         self.spent: dict[str, int] = {}
-        self.charged_ahead: dict[
-            str, int
-        ] = {}  # In `spent` already, and in the next reports of its attempts too.
+        # In `spent` already, and in the next reports of its attempts too.
+        self.charged_ahead: dict[str, int] = {}
         self.expired = False  # Its result was deleted after its `ttl`.
         self.reservation = ""  # In the run's ledger; empty if the task has no budget of its own.
         self.count_needs()
@@ -465,9 +453,7 @@ class Attempt:
         self.task = task
         self.unit = event.unit
         self.agent = task.agent_of(event.unit)
-        self.found = (
-            ""  # The address of the agent that the registry has chosen; journaled at the attempt's end.
-        )
+        self.found = ""  # The address of the agent that the registry chose; journaled at the attempt's end.
         self.number = event.attempt
         self.replica = event.replica
         self.started_at_s = event.at_s
@@ -551,16 +537,9 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
         capability=how.capability,
         arguments=how.arguments,
         needs=after,
-        for_each=None,
-        condition=None,
         when=When.ALWAYS,
         retry=how.retry,
         timeout_s=how.timeout_s,
-        deadline_s=None,
-        idempotency_key=None,
-        gate=None,
-        vote=None,
-        budget={},
         position=how.position,
         role=Role.UNDO,
         priority=task.priority,
@@ -574,20 +553,10 @@ def approval_task(task: TaskSpec, name: str, asked: Asked) -> TaskSpec:
     question = Template(asked.question.replace("${{", "$ {{"))
     return TaskSpec(
         name=name,
-        agent=None,
-        capability=None,
         arguments=Template({}),
-        needs=(),
-        for_each=None,
-        condition=None,
         when=When.ALWAYS,
         retry=Retry(attempts=1),
-        timeout_s=None,
-        deadline_s=None,
-        idempotency_key=None,
         gate=Gate(question, asked.approvers, asked.expires_s, "deny", asked.schema),
-        vote=None,
-        budget={},
         position=task.position,
         role=Role.APPROVAL,
         priority=task.priority,

@@ -21,9 +21,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -65,10 +65,8 @@ class OutputInvalid(AgentFailed):
     )
 
 
-class Load(Protocol):
-    """Loads an artifact. The shell caches them. An AIPError fails the task that needed the artifact."""
-
-    def __call__(self, ref: ArtifactRef, /) -> Any: ...
+# Loads an artifact. The shell caches them. An AIPError fails the task that needed the artifact.
+Load = Callable[[ArtifactRef], Any]
 
 
 class Scopes:

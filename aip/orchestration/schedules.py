@@ -36,7 +36,7 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
@@ -212,10 +212,7 @@ def passed(schedule: Schedule, after: float, now: float) -> list[int]:
 
 
 def _until(schedule: Schedule, after: float, now: float) -> Iterator[int]:
-    for at in times(schedule, after):
-        if at > now:
-            return
-        yield at
+    return takewhile(lambda at: at <= now, times(schedule, after))
 
 
 def due_at(schedule: Schedule, at: float) -> float:

@@ -15,7 +15,7 @@ from ..runtime import codec
 from ..runtime.journal import open_copy
 from ..settings import DEFAULT_LIMITS
 from . import run_events as ev
-from .artifact import ArtifactRef, ArtifactStore
+from .artifact import ArtifactStore
 from .drawing import drawing
 from .parse import parse
 from .plan import Plan
@@ -60,15 +60,15 @@ def journaled_drawing(folder: Path, artifacts: Path) -> dict[str, Any]:
 
 def journaled_task(folder: Path, artifacts: Path, task: str, unit: int | None = None) -> TaskDetail:
     """One task of the run in detail. Raises `NotFound`."""
-    events = _events(folder)
+    events = events_in(folder)
     machine = _replayed(folder, artifacts, events)
-    return task_detail(machine, events, _loader(artifacts), task, unit)
+    return task_detail(machine, events, loader(artifacts), task, unit)
 
 
 def journaled_values(folder: Path, artifacts: Path, task: str, unit: int = 0) -> TaskValues:
     """The whole input and output of one unit of a task. Raises `NotFound`."""
-    machine = _replayed(folder, artifacts, _events(folder))
-    return task_values(machine.run, _loader(artifacts), task_of(machine.run, task), unit)
+    machine = _replayed(folder, artifacts, events_in(folder))
+    return task_values(machine.run, loader(artifacts), task_of(machine.run, task), unit)
 
 
 @lru_cache(PLANS_MAX)
@@ -76,21 +76,17 @@ def _parsed(source: str, name: str) -> Plan:
     return parse(source.encode(), name, DEFAULT_LIMITS)
 
 
-def _events(folder: Path) -> list[ev.AnyEvent]:
+def events_in(folder: Path) -> list[ev.AnyEvent]:
     return [event for _, event in ev.recorded(open_copy(folder / "journal", ev.FORM))]
 
 
-def _loader(artifacts: Path) -> Load:
+def loader(artifacts: Path) -> Load:
     store = ArtifactStore(artifacts)
-
-    def load(ref: ArtifactRef) -> Any:
-        return codec.decode(store.get(ref))
-
-    return load
+    return lambda ref: codec.decode(store.get(ref))
 
 
 def _machine(folder: Path, artifacts: Path) -> RunMachine | None:
-    events = _events(folder)
+    events = events_in(folder)
     return _replayed(folder, artifacts, events) if events else None
 
 
@@ -100,7 +96,7 @@ def _replayed(folder: Path, artifacts: Path, events: list[ev.AnyEvent]) -> RunMa
     last = ev.last_plan(events)
     assert last is not None
     plan = _parsed(last.plan_source, f"{folder.name}/plan.yaml")
-    machine = RunMachine(plan, load=_loader(artifacts), rng=random.Random(0))
+    machine = RunMachine(plan, load=loader(artifacts), rng=random.Random(0))
     for event in events:
         machine.run.apply(event)
     return machine

@@ -183,11 +183,6 @@ def voter_names(vote: Vote) -> tuple[str, ...]:
     return tuple(names)
 
 
-def voter_name(vote: Vote, voter: int) -> str:
-    agent = vote.voters[voter]
-    return f"{agent}/{vote.voters[:voter].count(agent)}" if vote.voters.count(agent) > 1 else agent
-
-
 def leader(counts: Mapping[str, int], threshold: float) -> str | None:
     """The answer with more than `threshold` of all counted votes and more than any other answer; None if there is none."""
     if not counts:

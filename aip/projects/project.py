@@ -105,9 +105,7 @@ class Offer(msgspec.Struct, frozen=True):
     usd_micro: int  # For one call.
     to: tuple[str, ...] = ()  # The projects that may buy it; none: all of this platform.
     anyone: bool = False  # Strangers may buy it, too: they pay over HTTP 402 (`aip.protocols.x402`).
-    stake: int = (
-        0  # In micro-dollars: what the seller has put up for broken promises (`aip/actors/bank/stakes.py`).
-    )
+    stake: int = 0  # Micro-dollars that the seller has put up for broken promises (`actors/bank/stakes.py`).
     within_s: float = 0.0  # An answer after it breaks the promise; 0: only one that breaks its schema does.
 
     def is_for(self, buyer: str) -> bool:
@@ -203,9 +201,7 @@ class AccessKey(msgspec.Struct, frozen=True):
     expires_at: float = 0.0  # 0: never.
     revoked_at: float = 0.0
     scopes: tuple[str, ...] = ()
-    may: tuple[
-        str, ...
-    ] = ()  # Capabilities that it may call, as AGENT.CAPABILITY; none: all that the policy allows.
+    may: tuple[str, ...] = ()  # What it may call, as AGENT.CAPABILITY; none: all that the policy allows.
     attributes: dict[str, Any] = {}  # Of the person, for policies.
     presentation: str = ""  # The presentation of a credential for which it was given, as a digest.
     code: str = ""  # The one-time code of a console for which it is given, as a digest (`sign_in.py`).

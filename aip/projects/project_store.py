@@ -103,9 +103,8 @@ class Page(msgspec.Struct):
         self.keys[key.id] = key
 
 
-_decode_page = msgspec.json.Decoder(
-    Page
-).decode  # Made with the module: see `aip/actors/records/run_spec.py`.
+# Made with the module: see `aip/actors/records/run_spec.py`.
+_decode_page = msgspec.json.Decoder(Page).decode
 
 
 class ProjectStore:
@@ -176,10 +175,9 @@ def changes(before: Page, after: Page) -> Iterator[ProjectChange]:
     for name, key in after.keys.items():
         yield from _of_key(before.keys.get(name), key)
     for name in before.keys.keys() - after.keys.keys():
-        if not (
-            before.keys[name].presentation or before.keys[name].code
-        ):  # Those are removed after their end.
-            yield _revoked(before.keys[name])
+        key = before.keys[name]
+        if not (key.presentation or key.code):  # Those are removed after their end.
+            yield _revoked(key)
 
 
 def _of_project(old: Project | None, new: Project) -> Iterator[ProjectChange]:

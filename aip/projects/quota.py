@@ -187,20 +187,17 @@ class ProjectUsage:
 
     def began(self, run: str, demand: Demand) -> None:
         """Count a run that was submitted, or that continues after its end."""
-        self._leave(run)
+        self.withdrawn(run)
         self._ended.pop(run, None)
         self._runs[run] = demand
         self._planned.add(demand.rooms)
 
     def ended(self, run: str, at: float, usd_micro: int) -> None:
-        self._leave(run)
+        self.withdrawn(run)
         self._ended[run] = at, usd_micro
 
     def withdrawn(self, run: str) -> None:
-        """Forget a run that did not begin after all."""
-        self._leave(run)
-
-    def _leave(self, run: str) -> None:
+        """Forget the demand of a run that has ended, or did not begin after all."""
         demand = self._runs.pop(run, None)
         if demand is not None:
             self._planned.remove(demand.rooms)
@@ -243,14 +240,14 @@ class ProjectUsage:
     ) -> None:
         """Count a run if it fits the quota. Raises `QuotaExceeded`, and then nothing has changed."""
         before = self._runs.get(run), self._ended.get(run)
-        self._leave(run)
+        self.withdrawn(run)
         self._ended.pop(run, None)
         used = self.use(now, living, called)
         self.began(run, demand)
         try:
             check(project, quota, used, self.use(now, living, called), demand)
         except QuotaExceeded:
-            self._leave(run)
+            self.withdrawn(run)
             if before[0] is not None:
                 self.began(run, before[0])
             elif before[1] is not None:

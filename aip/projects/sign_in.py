@@ -23,9 +23,8 @@ from .project_store import Page
 CODE_S = 60.0  # From the command to the page that the browser opens.
 KEY_S = 12 * 3_600.0  # A working day.
 CODE_CHARS_MAX = 200
-OF_END_USER_MAX = (
-    10  # Browsers of one end user, who must not use up the platform's keys. The oldest is signed out.
-)
+# Browsers of one end user, who must not use up the platform's keys. The oldest is signed out.
+OF_END_USER_MAX = 10
 
 
 def new_code(

@@ -44,10 +44,8 @@ def rows() -> list[dict[str, Any]]:
 
     floor_ns = _ns(nothing)
     by_count = BreakerConfig()
-    by_time = BreakerConfig(window_s=60)
     return [
         _row("closed circuit, count window: ask and record", _closed_circuit(by_count), floor_ns, 1_000),
-        _row("closed circuit, time window: ask and record", _closed_circuit(by_time), floor_ns, 1_000),
         _row(
             "closed circuit with failures in its window: ask and record", _failing_circuit(), floor_ns, 1_000
         ),

@@ -18,7 +18,6 @@ from aip.orchestration.breaker import (
     BreakerState,
     CircuitBreaker,
     CountWindow,
-    TimeWindow,
 )
 
 CLOSED, OPEN, HALF_OPEN = BreakerState.CLOSED, BreakerState.OPEN, BreakerState.HALF_OPEN
@@ -27,7 +26,6 @@ FAST_S, SLOW_S = 0.1, 5.0
 
 # The set-up of CircuitBreakerStateMachineTest.
 REFERENCE = BreakerConfig(
-    window_s=20,
     calls_min=5,
     failure_percent=50,
     slow_percent=50,
@@ -76,8 +74,8 @@ class Circuit:
     @property
     def counts(self) -> tuple[float | None, int, int, int, int]:
         """Failure rate, successes, calls, failures, refused: what resilience4j's tests assert on."""
-        seen = self.breaker.snapshot(self.now)
-        return seen.failure_percent, seen.calls - seen.failures, seen.calls, seen.failures, seen.refused
+        breaker, calls, failures = self.breaker, self.breaker.window.calls, self.breaker.window.failures
+        return breaker.failure_percent, calls - failures, calls, failures, breaker.refused
 
 
 NOTHING_COUNTED = (None, 0, 0, 0, 0)
@@ -125,18 +123,6 @@ def test_the_counts_of_a_circuit_that_opens_can_be_followed_call_by_call_and_sta
     assert circuit.state is OPEN
     assert not circuit.acquire()
     assert circuit.counts == (60.0, 2, 5, 3, 1)
-
-
-def test_failures_that_leave_the_time_window_no_longer_count() -> None:
-    """SlidingTimeWindowMetricsTest.shouldClearSlidingTimeWindowMetrics"""
-    circuit = Circuit()
-    circuit.answer("ffff")
-    circuit.now += 19.0
-    assert circuit.counts == (None, 0, 4, 4, 0)
-    circuit.now += 1.0
-    assert circuit.counts == NOTHING_COUNTED
-    circuit.answer("fssss")
-    assert circuit.state is CLOSED
 
 
 def test_a_minimum_above_a_count_window_is_met_when_the_window_is_full() -> None:
@@ -250,18 +236,17 @@ def test_the_probes_decide_whether_a_half_open_circuit_closes(
     assert circuit.counts == counts
 
 
-@pytest.mark.parametrize("then", [OPEN, CLOSED])
-def test_a_half_open_circuit_whose_probes_never_answer_moves_on(then: BreakerState) -> None:
-    """CircuitBreakerStateMachineTest.circuitBreakerTransitionsTo{Open,Closed}AfterWaitDurationInHalfOpenState"""
-    config = BreakerConfig(half_open_calls=1, half_open_max_s=1.0, half_open_then=then, open_jitter=0.0)
+def test_a_half_open_circuit_whose_probes_never_answer_opens_again() -> None:
+    """CircuitBreakerStateMachineTest.circuitBreakerTransitionsToOpenAfterWaitDurationInHalfOpenState"""
+    config = BreakerConfig(half_open_calls=1, half_open_max_s=1.0, open_jitter=0.0)
     circuit = Circuit(config).to(OPEN, HALF_OPEN)
     assert circuit.acquire()
     circuit.now += 0.999
     assert not circuit.acquire()
     circuit.now += 0.001
-    assert circuit.breaker.would_permit(circuit.now) is (then is CLOSED)
-    assert circuit.acquire() is (then is CLOSED)
-    assert circuit.state is then
+    assert not circuit.breaker.would_permit(circuit.now)
+    assert not circuit.acquire()
+    assert circuit.state is OPEN
 
 
 def test_without_a_maximum_a_half_open_circuit_waits_for_its_probes_for_ever() -> None:
@@ -346,11 +331,9 @@ def test_probes_that_were_all_ignored_leave_the_verdict_to_the_next_ones() -> No
         {"slow_percent": 0},
         {"slow_s": 0.0},
         {"window_calls": 0},
-        {"window_s": -1},
         {"calls_min": 0},
         {"half_open_calls": 0},
         {"half_open_max_s": -1.0},
-        {"half_open_then": HALF_OPEN},
         {"open_s": 0.0},
         {"open_s": 10.0, "open_max_s": 5.0},
         {"open_growth": 0.5},
@@ -366,43 +349,26 @@ def test_a_configuration_that_makes_no_sense_is_refused(wrong: dict[str, object]
 
 # Windows, against the plain definition of what lies in them
 
-OUTCOMES = st.lists(st.tuples(st.floats(0.0, 3.0), st.integers(0, 3)), max_size=80)
+OUTCOMES = st.lists(st.integers(0, 3), max_size=80)
 
 
-def sums(outcomes: list[int]) -> tuple[int, int, int, int]:
+def sums(outcomes: list[int]) -> tuple[int, int, int]:
     return (
         len(outcomes),
         sum(outcome & 1 for outcome in outcomes),
         sum(outcome >> 1 for outcome in outcomes),
-        sum(outcome == 3 for outcome in outcomes),
     )
 
 
 @given(calls=OUTCOMES, size=st.integers(1, 9))
-def test_a_count_window_holds_the_last_calls(calls: list[tuple[float, int]], size: int) -> None:
+def test_a_count_window_holds_the_last_calls(calls: list[int], size: int) -> None:
     """FixedSizeSlidingWindowMetricsTest"""
     window = CountWindow(size)
     seen: list[int] = []
-    for _, outcome in calls:
-        window.record(0.0, outcome)
+    for outcome in calls:
+        window.record(outcome)
         seen.append(outcome)
-        assert (window.calls, window.failures, window.slow, window.slow_failures) == sums(seen[-size:])
-
-
-@given(calls=OUTCOMES, size_s=st.integers(1, 9), start=st.floats(0.0, 2e9))
-def test_a_time_window_holds_the_calls_of_its_last_seconds(
-    calls: list[tuple[float, int]], size_s: int, start: float
-) -> None:
-    """SlidingTimeWindowMetricsTest"""
-    window = TimeWindow(size_s)
-    seen: list[tuple[int, int]] = []
-    now = start
-    for step_s, outcome in calls:
-        now += step_s
-        window.record(now, outcome)
-        seen.append((int(now), outcome))
-        inside = [kept for second, kept in seen if second > int(now) - size_s]
-        assert (window.calls, window.failures, window.slow, window.slow_failures) == sums(inside)
+        assert (window.calls, window.failures, window.slow) == sums(seen[-size:])
 
 
 # Any history
@@ -420,13 +386,10 @@ STEPS = st.lists(
 )
 
 
-@given(steps=STEPS, growth=st.sampled_from([1.0, 2.0]), window_s=st.sampled_from([0, 3]))
-def test_no_history_hands_out_too_many_probes(
-    steps: list[tuple[str, object]], growth: float, window_s: int
-) -> None:
+@given(steps=STEPS, growth=st.sampled_from([1.0, 2.0]))
+def test_no_history_hands_out_too_many_probes(steps: list[tuple[str, object]], growth: float) -> None:
     config = BreakerConfig(
         window_calls=4,
-        window_s=window_s,
         calls_min=2,
         open_s=5.0,
         open_growth=growth,
@@ -461,12 +424,6 @@ def test_no_history_hands_out_too_many_probes(
             out -= circuit.state is HALF_OPEN and out > 0
         if circuit.state is not HALF_OPEN:
             out = 0
-        seen = circuit.breaker.snapshot(circuit.now)
-        assert (
-            0
-            <= seen.slow_failures
-            <= min(seen.failures, seen.slow)
-            <= max(seen.failures, seen.slow)
-            <= seen.calls
-        )
-        assert (seen.state is OPEN or seen.state is HALF_OPEN) is (seen.due_at is not None)
+        window = circuit.breaker.window
+        assert 0 <= min(window.failures, window.slow) <= max(window.failures, window.slow) <= window.calls
+        assert (circuit.state is CLOSED) is (circuit.breaker.due_at is None)

@@ -14,8 +14,8 @@ from aip.orchestration.budget import (
     ACCOUNTS_MAX,
     DEPTH_MAX,
     UNITS_MAX,
+    Amounts,
     Ledger,
-    Overrun,
     Reservation,
     account_of,
 )
@@ -85,26 +85,26 @@ def test_a_reservation_that_fits_in_one_unit_but_not_in_another_takes_neither() 
 
 def test_what_was_not_spent_goes_back_and_what_was_spent_stays() -> None:
     book = ledger(tokens=100)
-    done = book.settle(granted(book.reserve("plan/read/ada", {"tokens": 60})), {"tokens": 45})
-    assert (done.charged, done.returned, done.overruns) == ({"tokens": 45}, {"tokens": 15}, ())
+    book.settle(granted(book.reserve("plan/read/ada", {"tokens": 60})), {"tokens": 45})
+    assert book.available("plan", "tokens") == 55
     book.release(granted(book.reserve("plan/read/bob", {"tokens": 55})))
     statement = book.statement("plan")
-    assert (statement.spent, statement.reserved, statement.left("tokens")) == ({"tokens": 45}, {}, 55)
+    assert (statement.spent, statement.reserved, statement.overrun) == ({"tokens": 45}, {}, {})
 
 
 def test_more_than_was_reserved_is_charged_in_full_and_is_no_overrun_while_it_fits() -> None:
     book = ledger(tokens=100)
-    done = book.settle(granted(book.reserve("plan/read/ada", {"tokens": 10})), {"tokens": 70})
-    assert done.overruns == ()
+    book.settle(granted(book.reserve("plan/read/ada", {"tokens": 10})), {"tokens": 70})
+    assert book.statement("plan").overrun == {}
     assert book.available("plan/read/ada", "tokens") == 30
 
 
 def test_an_overrun_is_charged_recorded_and_ends_all_spending_below_it_until_the_limit_is_raised() -> None:
     book = ledger(tokens=100, messages=50)
     book.limit("plan/read", "tokens", 50)
-    done = book.settle(granted(book.reserve("plan/read/ada", {"tokens": 10})), {"tokens": 70})
-    assert done.charged == {"tokens": 70}
-    assert done.overruns == (Overrun("plan/read", "tokens", 20),)
+    book.settle(granted(book.reserve("plan/read/ada", {"tokens": 10})), {"tokens": 70})
+    assert book.statement("plan").spent == {"tokens": 70}
+    assert book.statement("plan").overrun == {}
     assert book.statement("plan/read").overrun == {"tokens": 20}
     refused(book.reserve("plan/read/bob", {"tokens": 1}))
     refused(
@@ -122,17 +122,19 @@ def test_an_overrun_is_charged_recorded_and_ends_all_spending_below_it_until_the
 def test_an_overrun_is_recorded_on_every_account_it_exceeds() -> None:
     book = ledger(usd_micro=100)
     book.limit("plan/read/ada", "usd_micro", 80)
-    done = book.settle(granted(book.reserve("plan/read/ada", {"usd_micro": 80})), {"usd_micro": 130})
-    assert done.overruns == (Overrun("plan/read/ada", "usd_micro", 50), Overrun("plan", "usd_micro", 30))
+    book.settle(granted(book.reserve("plan/read/ada", {"usd_micro": 80})), {"usd_micro": 130})
+    overruns = [book.statement(name).overrun for name in ("plan/read/ada", "plan/read", "plan")]
+    assert overruns == [{"usd_micro": 50}, {}, {"usd_micro": 30}]
 
 
 def test_each_overrun_records_only_what_it_added() -> None:
     book = ledger(tokens=100)
     first = granted(book.reserve("plan/read/ada", {"tokens": 50}))
     second = granted(book.reserve("plan/write/bob", {"tokens": 50}))
-    assert book.settle(first, {"tokens": 60}).overruns == (Overrun("plan", "tokens", 10),)
-    assert book.report(second, {"tokens": 50}).overruns == ()
-    assert book.settle(second, {"tokens": 57}).overruns == (Overrun("plan", "tokens", 7),)
+    book.settle(first, {"tokens": 60})
+    book.report(second, {"tokens": 50})
+    assert book.statement("plan").overrun == {"tokens": 10}
+    book.settle(second, {"tokens": 57})
     assert book.statement("plan").overrun == {"tokens": 17}
 
 
@@ -168,11 +170,13 @@ def test_a_limit_can_be_raised_and_lowered_but_not_below_what_is_used() -> None:
 def test_reports_name_totals_so_that_a_repeated_or_late_one_changes_nothing() -> None:
     book = ledger(tokens=100)
     held = granted(book.reserve("plan/read/ada", {"tokens": 50}))
-    for total, charged in ((20, 20), (20, 0), (10, 0), (30, 10)):
-        assert book.report(held, {"tokens": total}).charged.get("tokens", 0) == charged
+    for total, charged in ((20, 20), (20, 20), (10, 20), (30, 30)):
+        book.report(held, {"tokens": total})
+        assert book.statement("plan").spent == {"tokens": charged}
     statement = book.statement("plan")
     assert (statement.spent, statement.reserved) == ({"tokens": 30}, {"tokens": 20})
-    assert book.settle(held, {"tokens": 30}).returned == {"tokens": 20}
+    book.settle(held, {"tokens": 30})
+    assert book.available("plan", "tokens") == 70
     with pytest.raises(NotFound, match="no open reservation"):
         book.settle(held, {"tokens": 30})
 
@@ -195,10 +199,11 @@ def test_all_that_a_lost_drawer_held_counts_as_spent() -> None:
     book.report(held, {"tokens": 10})
     granted(book.reserve("plan/read/bob", {"tokens": 20}, holder="cell/1"))
     granted(book.reserve("plan/read/bob", {"tokens": 5}, holder="cell/2"))
-    assert [dict(done.charged) for done in book.lost("cell/1")] == [{"tokens": 20}, {"tokens": 20}]
+    book.lost("cell/1")
     statement = book.statement("plan")
     assert (statement.spent, statement.reserved) == ({"tokens": 50}, {"tokens": 5})
-    assert book.lost("cell/1") == []
+    book.lost("cell/1")
+    assert book.statement("plan") == statement
 
 
 def test_an_account_that_closes_leaves_its_spending_to_its_parent() -> None:
@@ -208,9 +213,10 @@ def test_an_account_that_closes_leaves_its_spending_to_its_parent() -> None:
         with pytest.raises(UsageError, match="open"):
             book.close(busy)
     book.settle(held, {"tokens": 12})
-    assert book.close("plan/read/ada").spent == {"tokens": 12}
+    book.close("plan/read/ada")
     book.close("plan/read/bob")
-    assert book.close("plan/read").spent == {"tokens": 12}
+    assert book.statement("plan/read").spent == {"tokens": 12}
+    book.close("plan/read")
     assert book.statement("plan").spent == {"tokens": 12}
     book.check()
     book.open("plan/read")
@@ -306,8 +312,8 @@ class LedgerHistory(RuleBasedStateMachine):
             assert {name: self.book.statement(name) for name in self.names()} == before
             over = before[answer.details["account"]]
             unit = answer.details["unit"]
-            in_debt = over.spent.get(unit, 0) + over.reserved.get(unit, 0) > over.limits[unit]
-            assert in_debt or (over.left(unit) or 0) < at_least[unit]
+            left = over.limits[unit] - over.spent.get(unit, 0) - over.reserved.get(unit, 0)
+            assert left < at_least.get(unit, 0)
             return
         self.open[answer.id] = answer
         for name in self.names():
@@ -323,19 +329,19 @@ class LedgerHistory(RuleBasedStateMachine):
     @rule(data=st.data(), spent=AMOUNTS, closing=st.booleans())
     def report(self, data: st.DataObject, spent: dict, closing: bool) -> None:  # type: ignore[type-arg]
         id = data.draw(st.sampled_from(sorted(self.open)))
-        done = (self.book.settle if closing else self.book.report)(id, spent)
-        self.note(done.charged)
-        self.overran |= bool(done.overruns)
+        known = self.book.reservation(id)
+        (self.book.settle if closing else self.book.report)(id, spent)
+        self.note(known, spent)
+        self.overran |= any(amount > known.amounts.get(unit, 0) for unit, amount in spent.items())
         if closing:
             del self.open[id]
 
     @rule(holder=st.sampled_from(["p", "q"]))
     def lose(self, holder: str) -> None:
-        for done in self.book.lost(holder):
-            self.note(done.charged)
-            assert (
-                not done.overruns or self.overran
-            )  # Counting what was granted as spent goes above no limit.
+        for known in self.book.reservations():
+            if known.holder == holder:
+                self.note(known, known.amounts)
+        self.book.lost(holder)  # Counting what was granted as spent goes above no limit: see `holds`.
         self.open = {reservation.id: reservation for reservation in self.book.reservations()}
 
     @rule(name=st.sampled_from(NAMES), unit=st.sampled_from(UNITS), amount=st.integers(0, 200))
@@ -355,9 +361,9 @@ class LedgerHistory(RuleBasedStateMachine):
         except (UsageError, NotFound):
             return
 
-    def note(self, charged: dict) -> None:  # type: ignore[type-arg]
-        for unit, amount in charged.items():
-            self.charged[unit] += amount
+    def note(self, known: Reservation, total: Amounts) -> None:
+        for unit, amount in total.items():
+            self.charged[unit] += max(0, amount - known.spent.get(unit, 0))
 
     @invariant()
     def holds(self) -> None:
@@ -385,7 +391,8 @@ def test_two_hundred_agents_that_reserve_and_settle_in_any_order_never_overspend
     for _ in range(6_000):
         if held and rng.random() < 0.45:
             reservation, amount = held.pop(rng.randrange(len(held)))
-            spent += book.settle(reservation, {"usd_micro": amount}).charged.get("usd_micro", 0)
+            book.settle(reservation, {"usd_micro": amount})
+            spent += amount
         else:
             amount = rng.randrange(1, 2_000)
             answer = book.reserve(rng.choice(agents), {"usd_micro": amount})

@@ -98,7 +98,7 @@ def test_a_lost_answer_to_a_draw_is_made_good_by_the_next() -> None:
     book.grant(draw)
     lease.request_failed()
     assert fill(lease, book, ONE) is None
-    assert len(book.reservations("cell/1")) == 1
+    assert len(book.reservations()) == 1
     assert lease.left("tokens") == book.statement("plan").reserved["tokens"] == 42
     close(lease, book)
     assert book.available("plan", "tokens") == 1_000

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from run_kit import ONCE, PERMANENT, TRANSIENT, World, agent, plan, task
 
-from aip.errors import AgentLost, BudgetExceeded, Corrupt, DeadlineExceeded, ErrorRecord, to_record
+from aip.errors import BudgetExceeded, Corrupt, DeadlineExceeded, ErrorRecord, to_record
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp
@@ -184,13 +184,6 @@ def test_retries_back_off_end_after_the_last_attempt_and_keep_the_key() -> None:
     assert [one.number for one in world.dispatched] == [1, 2, 3]
     assert {one.idempotency_key for one in world.dispatched} == {"r-1/a/0"}
     assert len({one.lease for one in world.dispatched}) == 3
-
-
-def test_a_lost_agent_fails_its_attempts_only() -> None:
-    world = World(plan(task("a"), task("b"), agents=[agent("worker", replicas_max=2)]))
-    world.tell(inp.AgentLost("worker", 1))
-    assert world.states() == {"a": "running", "b": "ready"}
-    assert AgentLost.code in str(world.machine.run.tasks["b"].units and ev.decode(world.journal[-1]))
 
 
 # Time

@@ -301,7 +301,6 @@ def _act(world: World, rng: random.Random) -> None:
     acts: list[inp.Input] = [
         inp.Pause("ada"),
         inp.Resume("ada"),
-        inp.AgentLost("worker", rng.randrange(4)),
         inp.Decide(rng.choice(names), rng.choice(["approve", "deny"]), "ada"),
     ]
     if rng.random() < 0.1:
