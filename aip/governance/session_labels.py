@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import mmap
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -31,7 +30,7 @@ from typing import TYPE_CHECKING, BinaryIO
 import msgspec
 
 from ..errors import Corrupt
-from ..system import allocate, sync_data
+from ..system import shared_words, sync_data
 from ..system.private_file import append_whole, write_private
 
 if TYPE_CHECKING:
@@ -68,13 +67,7 @@ class SessionLabels:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._path = folder / "labels.jsonl"
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
-        fd = os.open(folder / "labels", os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            allocate(fd, mmap.PAGESIZE)
-            # As words: a store of one is whole.
-            self._words = memoryview(mmap.mmap(fd, mmap.PAGESIZE)).cast("Q")
-        finally:
-            os.close(fd)
+        self._words = shared_words(folder / "labels")
         self._index: LabelIndex | None = None
         self._is_locked = False
         self._read_from(None)

@@ -1,7 +1,6 @@
 """Signatures of HTTP requests (RFC 9421) with digests of their bodies (RFC 9530), by Ed25519 keys that a DID names.
 
-    headers = sign(key, method, "POST", url, body, now)       the client: three headers
-    signed = read(fields, "POST", url, now)                   the server: the signature, whose key has to be looked up
+    signed = read(fields, "POST", url, now)      the signature, whose key has to be looked up
     signed.verify(keys, body)
 
 `read` and `verify` guarantee: the key that `keys` has for `signed.method` signed this method, this URL and this body, within the
@@ -18,13 +17,11 @@ import binascii
 import hashlib
 import hmac
 import re
-import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from .did import Keys, ProofRefused
 from .proof import LEEWAY_S
@@ -32,7 +29,6 @@ from .proof import LEEWAY_S
 INPUT, SIGNATURE, DIGEST = "signature-input", "signature", "content-digest"
 COVERED = ("@method", "@target-uri")  # Each signature covers them, and the digest of a body if there is one.
 WINDOW_S = 300.0  # The longest that ANP-02 recommends.
-NONCE_BYTES = 16
 COMPONENTS_MAX = 32
 _HASHES = {"sha-256": hashlib.sha256, "sha-512": hashlib.sha512}
 
@@ -104,19 +100,6 @@ def read(fields: Mapping[str, str], verb: str, url: str, now: float) -> SignedRe
     return SignedRequest(parameters["keyid"], base, signature, nonce, int(parameters["created"]), digest)
 
 
-def sign(key: Ed25519PrivateKey, method: str, verb: str, url: str, body: bytes, now: float) -> dict[str, str]:
-    """The headers that sign a request, in the name of the verification method."""
-    fields, components = dict[str, str](), ["@method", "@target-uri", "@authority"]
-    if body:
-        fields[DIGEST] = f"sha-256=:{_to_base64(hashlib.sha256(body).digest())}:"
-        components.append(DIGEST)
-    named = " ".join(f'"{one}"' for one in components)
-    times = f"created={int(now)};expires={int(now + WINDOW_S)}"
-    parameters = f'({named});{times};nonce="{secrets.token_hex(NONCE_BYTES)}";keyid="{method}"'
-    signature = key.sign(_base(components, parameters, fields, verb, url))
-    return {**fields, INPUT: f"sig1={parameters}", SIGNATURE: f"sig1=:{_to_base64(signature)}:"}
-
-
 def _parameters(text: str) -> dict[str, str]:
     found = [(name, value.strip('"')) for name, value in _PARAMETER.findall(text)]
     parameters = dict(found)
@@ -168,10 +151,6 @@ def _base(components: list[str], parameters: str, fields: Mapping[str, str], ver
         lines.append(f'"{name}": {value.strip()}')
     lines.append(f'"@signature-params": {parameters}')
     return "\n".join(lines).encode()
-
-
-def _to_base64(data: bytes) -> str:
-    return base64.b64encode(data).decode()
 
 
 def _from_base64(text: str) -> bytes:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import os
 import sys
 import time
@@ -106,6 +107,16 @@ def allocate(descriptor: int, size_bytes: int) -> None:
                 os.write(descriptor, bytes(left_bytes))
         finally:
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags)
+
+
+def shared_words(path: Path, size_bytes: int = mmap.PAGESIZE) -> memoryview:
+    """A private file, made if it is missing, as 64-bit words that processes share. A store of a word is whole."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        allocate(descriptor, size_bytes)
+        return memoryview(mmap.mmap(descriptor, size_bytes)).cast("Q")
+    finally:
+        os.close(descriptor)
 
 
 def allocate_ahead(descriptor: int, size_bytes: int) -> bool:

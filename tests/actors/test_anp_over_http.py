@@ -14,6 +14,7 @@ import httpx2
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from processes_kit import Processes, processes
+from signing_kit import sign
 
 from aip.actors.launch.ray_head import free_port
 from aip.gateway.service import Service
@@ -21,7 +22,6 @@ from aip.gateway.signatures import ACCEPTED
 from aip.identity import proof
 from aip.identity.did import did_of, keys_of, method_of
 from aip.identity.did_wba import thumbprint
-from aip.identity.http_signature import sign
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import mint
 

@@ -516,13 +516,13 @@ async def test_ten_thousand_callers_of_one_role_are_decided_about_once(
     strict = rollout.read(rollout.shipped(), rollout.shipped() / "strict" / "config.json")
     bring(home, dict(strict.files))
     await taken(policy, strict.revision)
-    decisions = policy._serving._active.cache
+    decisions = policy._serving._active.cache._decisions
     for role, allowed in ((Role.OPERATOR, True), (Role.VIEWER, False)):
-        before = decisions.misses
+        before = len(decisions)
         for number in range(10_000 if allowed else 100):
             caller = credential(policy, f"user:{number}", role)
             assert passes(policy, sender=f"client/c-{number}", credential=caller) is allowed
-        assert decisions.misses - before == 1
+        assert len(decisions) - before == 1
 
 
 # Approvals ------------------------------------------------------------------------------------------------------------

@@ -13,11 +13,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 from hypothesis import given
 from hypothesis import strategies as st
+from signing_kit import sign
 
 from aip.identity import http_signature, proof
 from aip.identity.did import ProofRefused, did_of, keys_of, method_of
 from aip.identity.did_wba import authentication_keys, document_url
-from aip.identity.http_signature import WINDOW_S, read, sign
+from aip.identity.http_signature import WINDOW_S, read
 
 SDK = json.loads((Path(__file__).parent / "vectors" / "anp.json").read_bytes())
 AGENT, HOST = SDK["documents"]

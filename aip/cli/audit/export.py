@@ -251,8 +251,8 @@ def prove(
 
 
 def _root_of(folder: Path, origin: str) -> tuple[str, ShardProof, str]:
+    from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import LEAVES, RootFolder
-    from ...governance.audit.signed_note import Unverified
 
     if not (folder / LEAVES).is_file():  # `RootFolder` would create one.
         raise NotFound(f"--root: {folder} has no root", hint="`aip audit root LOG --memory DIR` makes one")

@@ -76,8 +76,8 @@ def verify(session: Session, path: Path | None, keys: tuple[str, ...], checkpoin
 
 def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...] = ()) -> Report:
     """Verify a log against checkpoints, and its own checkpoint against the trusted keys, if there are any."""
-    from ...governance.audit import signed_note
     from ...governance.audit import verify as verify_entries
+    from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.segments import checkpoint_path
     from ...governance.audit.signed_log import verifiers
 
@@ -86,7 +86,7 @@ def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...]
     for path in checkpoints:
         try:
             known.append(_read_checkpoint(path, keys))
-        except signed_note.Unverified as error:
+        except Unverified as error:
             unsigned.append(f"signature: {path}: {error.message}")
     report = verify_entries(log, known, processes=usable_cpus())
     for problem in unsigned:
@@ -94,7 +94,7 @@ def verify_log(log: Path, trusted: list[Verifier], checkpoints: tuple[Path, ...]
     if trusted:
         try:
             _read_checkpoint(checkpoint_path(log), trusted)
-        except signed_note.Unverified as error:
+        except Unverified as error:
             report.problem(f"signature: the log's own checkpoint: {error.message}")
         except NotFound:
             report.problem("signature: the log has no signed checkpoint")
@@ -227,9 +227,9 @@ def root(session: Session, paths: tuple[Path, ...], memory: Path, keys: tuple[st
     former checkpoint is refused with exit code 8; the logs before it in the list are added. Without --trust the key beside a log
     is accepted the first time, and no other key later.
     """
+    from ...governance.audit.merkle_tree import Unverified
     from ...governance.audit.root_log import RootFolder
     from ...governance.audit.signed_log import SignedLog, verifiers
-    from ...governance.audit.signed_note import Unverified
     from ...governance.audit.witness import WitnessFolder
 
     trusted, known = verifiers_of(keys), WitnessFolder(memory / "keys")

@@ -27,7 +27,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -53,24 +53,10 @@ _SEALED = b'"sealed":'
 TICK_NS = 50_000_000  # File systems stamp changes with a clock that ticks every 4 to 10 ms.
 
 
-class PersonKeys(Protocol):
-    """Storage of persons' keys. `of` and `destroy` take the person's name, `by_id` the key id in an entry."""
-
-    def of(self, person: str) -> tuple[str, bytes] | None: ...
-
-    def by_id(self, key_id: str) -> bytes | None: ...
-
-    def add(self, person: str, key_id: str, key: bytes) -> None:
-        """Store a key. It is durable when this returns, since values under a lost key are lost."""
-
-    def destroy(self, person: str) -> str | None:
-        """Destroy the person's key. Returns its id, or None if there was none."""
-
-
 class Vault:
     """Encrypts and decrypts personal values. `entropy` is `os.urandom` outside of tests."""
 
-    def __init__(self, keys: PersonKeys, entropy: Callable[[int], bytes]) -> None:
+    def __init__(self, keys: PersonKeyFolder, entropy: Callable[[int], bytes]) -> None:
         self._keys = keys
         self._entropy = entropy
 
@@ -183,6 +169,7 @@ class PersonKeyFolder:
         return self._ids.get(key_id)
 
     def add(self, person: str, key_id: str, key: bytes) -> None:
+        """Store a key. It is durable when this returns, since values under a lost key are lost."""
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._path(person)
         with held(self._folder):

@@ -25,11 +25,11 @@ line.
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
@@ -40,15 +40,16 @@ from ...runtime.audit_note import PERSONAL
 from ...settings import Home
 from ...system import sync_data
 from ...system.private_file import cut_file, sync_folder, write_private
-from .entry import DROPPED, ERASED, AuditChain, Batch
+from .entry import DROPPED, ERASED, Batch
 from .erasure import Vault
-from .merkle_tree import FileLevels, Tree
+from .merkle_tree import FileLevels, Tree, Unverified, leaf_hash, leaf_hashes
 from .message_records import MessageRecordWriter
 from .segments import (
     Retention,
     SealedRange,
     checkpoint_path,
     dropped_before,
+    first_head,
     lines,
     log_path,
     open_sealed,
@@ -63,7 +64,7 @@ from .segments import (
     witnesses_path,
 )
 from .signed_log import own_checkpoint, verifiers
-from .signed_note import Checkpoint, Signer, Unverified, sign
+from .signed_note import Checkpoint, Signer, sign
 
 # A quarter of a million entries. Opening reads one segment; retention drops whole ones.
 SEGMENT_BYTES_MAX = 64 * 2**20
@@ -239,7 +240,8 @@ class LogWriter:
         self._chain, self._bytes = resume(self._path)
         self._open_active()
         cut_file(self._file, self._bytes)
-        self._first = self._chain.index if not self._bytes else self._first_of(self._path)
+        first = first_head(self._path)
+        self._first = self._chain.index if first is None else first.index
         self._tree = Tree(self._levels)
         # Leaves of the active segment are always computed again.
         self._tree.cut(min(self._tree.size, self._first))
@@ -253,13 +255,10 @@ class LogWriter:
         flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
         self._file = os.open(self._path, flags, 0o600)
 
-    def _first_of(self, path: Path) -> int:
-        with path.open("rb") as file:
-            return AuditChain().follow(file.readline()).index
-
     def _grow_tree(self) -> None:
         """Append the leaves of all lines that the tree lacks."""
-        for leaves in _leaves_at_once(_whole(lines(self._path, self._tree.size))):
+        whole = (line for line in lines(self._path, self._tree.size) if line.endswith(b"\n"))
+        for leaves in _leaves_at_once(whole):
             self._tree.append(leaves)
         if self._tree.size != self._chain.index:
             raise Corrupt(
@@ -321,7 +320,7 @@ class LogWriter:
             written = os.write(self._file, data)
             if written != len(data):
                 raise OSError(f"wrote {written} of {len(data)} bytes")
-            self._tree.append([hashlib.sha256(b"\x00" + line).digest() for line in found])
+            self._tree.append(leaf_hashes(found))
         except OSError as error:
             self._undo(error, mark)
         self._bytes += len(data)
@@ -377,19 +376,10 @@ class LogWriter:
             raise Corrupt(f"{path}: holds entries {first} to {at - 1}, not to {end - 1}", hint=_HINT)
 
 
-def _leaves_at_once(found: Iterator[bytes] | Any) -> Iterator[list[bytes]]:
-    leaves: list[bytes] = []
-    for line in found:
-        leaves.append(hashlib.sha256(b"\x00" + line.removesuffix(b"\n")).digest())
-        if len(leaves) == LEAVES_AT_ONCE:
-            yield leaves
-            leaves = []
-    if leaves:
-        yield leaves
-
-
-def _whole(found: Iterator[bytes]) -> Iterator[bytes]:
-    return (line for line in found if line.endswith(b"\n"))
+def _leaves_at_once(found: Iterable[bytes]) -> Iterator[list[bytes]]:
+    leaves = (leaf_hash(line.removesuffix(b"\n")) for line in found)
+    while some := list(islice(leaves, LEAVES_AT_ONCE)):
+        yield some
 
 
 class OfflineLog:

@@ -80,7 +80,7 @@ def root_of(level: list[bytes]) -> bytes:
 def merkle_root(leaves: Iterable[bytes]) -> bytes:
     """The root over leaf *data*."""
     hashes = leaf_hashes(leaves)
-    return root_of(hashes) if hashes else hashlib.sha256().digest()
+    return root_of(hashes) if hashes else EMPTY_ROOT
 
 
 class Levels(Protocol):
@@ -99,8 +99,6 @@ class Levels(Protocol):
 
 
 class MemoryLevels:
-    """Levels in memory."""
-
     def __init__(self) -> None:
         self._levels: list[bytearray] = []
 
@@ -266,12 +264,6 @@ def open_tree(folder: Path, size: int) -> Tree:
     return Tree.view(FileLevels(folder), size)
 
 
-class Nodes(Protocol):
-    """A whole tree, as `gap_nodes` reads it: a `Tree` is one."""
-
-    def range_root(self, first: int, end: int) -> bytes: ...
-
-
 def cover(first: int, end: int) -> Iterator[tuple[int, int]]:
     """Split [first, end) into the fewest aligned ranges [first, first + 2**level), from left to right, as (first, level)."""
     while first < end:
@@ -281,7 +273,7 @@ def cover(first: int, end: int) -> Iterator[tuple[int, int]]:
         first += 1 << level
 
 
-def gap_nodes(tree: Nodes, first: int, end: int) -> list[bytes]:
+def gap_nodes(tree: Tree, first: int, end: int) -> list[bytes]:
     """The fewest nodes that stand for the leaves [first, end) in a `Frontier`."""
     return [tree.range_root(at, at + (1 << level)) for at, level in cover(first, end)]
 

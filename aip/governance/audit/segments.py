@@ -147,15 +147,16 @@ def sealed_ranges(path: Path) -> list[SealedRange]:
 
 def ranges_of(path: Path, segments: Iterable[Segment]) -> Iterator[SealedRange]:
     """The same for the last sealed segments, each of which is read when its turn comes."""
-    heads = itertools.chain((_sealed_head(path, one.first) for one in segments), map(first_head, [path]))
+    sealed = (first_head(path, one.first) for one in segments)
+    heads = itertools.chain(sealed, map(first_head, [path]))
     for here, after in itertools.pairwise(head for head in heads if head is not None):
         yield SealedRange(here.index, after.index, after.at)
 
 
-def first_head(path: Path) -> Head | None:
-    """The first entry of a file, or None if the file is missing or has no whole line yet."""
+def first_head(path: Path, sealed: int | None = None) -> Head | None:
+    """The first entry of the active segment or a sealed one; None if it is missing or has no whole line yet."""
     try:
-        with open_file(path) as file:
+        with open_file(path) if sealed is None else open_sealed(path, sealed) as file:
             return _head_of(file)
     except FileNotFoundError:
         return None
@@ -177,14 +178,6 @@ def last_index(path: Path) -> int | None:
     try:
         return decode_head(line).index
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
-
-
-def _sealed_head(path: Path, first: int) -> Head | None:
-    try:
-        with open_sealed(path, first) as file:
-            return _head_of(file)
-    except FileNotFoundError:
         return None
 
 

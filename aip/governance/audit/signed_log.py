@@ -72,7 +72,6 @@ class SignedLog:
             )
 
     def line(self, index: int) -> bytes:
-        """One entry."""
         if not 0 <= index < self.size:
             raise NotFound(
                 f"the log's checkpoint signs entries 0 to {self.size - 1}, not {index}",

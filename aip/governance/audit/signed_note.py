@@ -35,18 +35,6 @@ from ...formats.canonical_json import from_base64
 from ...system.private_file import is_exposed
 from .merkle_tree import EMPTY_ROOT, HASH_BYTES, Unverified
 
-__all__ = [
-    "Checkpoint",
-    "Signer",
-    "Unverified",
-    "VerifiedNote",
-    "Verifier",
-    "open_note",
-    "parse",
-    "sign",
-    "verify",
-]
-
 ED25519 = 0x01
 COSIGNATURE = 0x04
 KEY_BYTES = 32

@@ -67,6 +67,7 @@ from .merkle_tree import (
     FileLevels,
     Frontier,
     Levels,
+    Unverified,
     leaf_hash,
     leaf_hashes,
     root_of,
@@ -74,7 +75,7 @@ from .merkle_tree import (
 )
 from .segments import open_segments, tree_path
 from .signed_log import own_checkpoint, witnessed_checkpoint
-from .signed_note import Checkpoint, Unverified
+from .signed_note import Checkpoint
 
 PROBLEMS_MAX = 100
 LEAVES_AT_ONCE = 1_024  # Kept leaf hashes of dropped entries.
@@ -309,14 +310,8 @@ class _LogCheck:
         report.first = self._expected = first if 0 <= first <= self._kept_size else 0
         if report.first:
             report.head = previous  # The hash of the dropped entry before it is only known from here.
-        for leaves in self._kept_leaves(0, report.first):
-            self._add(leaves)
-
-    def _kept_leaves(self, first: int, end: int) -> Iterator[list[bytes]]:
-        while first < end:
-            count = min(LEAVES_AT_ONCE, end - first)
-            yield split_hashes(self._kept.read(0, first, count))
-            first += count
+        for index in range(0, report.first, LEAVES_AT_ONCE):
+            self._add(split_hashes(self._kept.read(0, index, min(LEAVES_AT_ONCE, report.first - index))))
 
     def _add(self, leaves: list[bytes]) -> None:
         """Append leaves, and check each known root on the way."""

@@ -30,8 +30,8 @@ from typing import Protocol
 
 from ...errors import AIPError, UsageError
 from ...system.private_file import append_private, write_private
-from .merkle_tree import EMPTY_ROOT, PROOF_HASHES_MAX, verify_consistency
-from .signed_note import Checkpoint, Signer, Unverified, Verifier, open_note, parse
+from .merkle_tree import EMPTY_ROOT, PROOF_HASHES_MAX, Unverified, verify_consistency
+from .signed_note import Checkpoint, Signer, Verifier, open_note, parse
 
 
 class WitnessRefused(AIPError):

@@ -235,7 +235,6 @@ CAUTION = (
 
 
 def report(framework: Framework, basis: Basis) -> Report:
-    """Make a report on all clauses of a framework."""
     findings = (
         Finding(one.name, one.asks, tuple(one.shows(basis)), one.check, one.not_shown)
         for one in framework.clauses

@@ -122,10 +122,6 @@ def proof_path(export: Path) -> Path:
     return export.with_name(export.name + PROOF_SUFFIX)
 
 
-def gap_part(first: int, end: int, nodes: list[bytes]) -> Gap:
-    return Gap(first, end, [base64.b64encode(node).decode() for node in nodes])
-
-
 def write_part(file: BinaryIO, part: Header | Gap | Context | End) -> None:
     file.write(_encoder.encode(part) + b"\n")
 
@@ -220,14 +216,8 @@ def scope_of(entries: Iterable[dict[str, Any]], selection: Selection) -> Scope:
     return Scope(first, end, revision)
 
 
-def statement(entries: int, first: int, end: int, size: int) -> str:
-    """The sentence in a proof that describes the export."""
-    text = COMPLETE if entries == end - first else PARTIAL
-    return text.format(entries=entries, first=first, last=end - 1, range=end - first, size=size)
-
-
 def proof_end(tally: Tally, first: int, end: int, size: int, written: int, sha256: str) -> End:
-    """The end of a proof."""
+    text = COMPLETE if tally.entries == end - first else PARTIAL
     return End(
         entries=tally.entries,
         left_out=end - first - tally.entries,
@@ -235,7 +225,7 @@ def proof_end(tally: Tally, first: int, end: int, size: int, written: int, sha25
         first_at=tally.first_at,
         last_at=tally.last_at,
         revisions=tally.revisions,
-        statement=statement(tally.entries, first, end, size),
+        statement=text.format(entries=tally.entries, first=first, last=end - 1, range=end - first, size=size),
         bytes=written,
         sha256=sha256,
     )
@@ -252,16 +242,12 @@ class ExportRequest:
     made_by: str
 
 
-def _unseen(entry: dict[str, Any]) -> None:
-    """The default for `seen`."""
-
-
 def write_export(
     log: SignedLog,
     order: ExportRequest,
     out: BinaryIO,
     proof: BinaryIO,
-    seen: Callable[[dict[str, Any]], None] = _unseen,
+    seen: Callable[[dict[str, Any]], None] = lambda entry: None,
 ) -> End:
     """Write the export to `out` and its proof to `proof`; `seen` is called with each exported entry.
 
@@ -271,7 +257,7 @@ def write_export(
     form = FORMATS[order.form]()
     everything = order.selection.everything_in_time
     write_part(proof, _header(log, order, scope, form))
-    work = _Export(log, form, _Hashing(out), proof)
+    work = _Export(log, form, out, proof)
     work.write(form.begin())
     if scope.revision_before is not None:
         before = next(log.lines(scope.revision_before, scope.revision_before + 1))
@@ -315,31 +301,20 @@ def _decode(line: bytes) -> dict[str, Any]:
     return entry
 
 
-class _Hashing:
-    """A file with the size and the digest of its content."""
-
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self.sha256 = hashlib.sha256()
-        self.size = 0
-
-    def write(self, data: bytes) -> None:
-        self._file.write(data)
-        self.sha256.update(data)
-        self.size += len(data)
-
-
 class _Export:
     """The state of an export while it is written."""
 
-    def __init__(self, log: SignedLog, form: Format, out: _Hashing, proof: BinaryIO) -> None:
+    def __init__(self, log: SignedLog, form: Format, out: BinaryIO, proof: BinaryIO) -> None:
         self._log, self._form, self._out, self._proof = log, form, out, proof
         self._tree = Frontier()
         self._tally = Tally()
+        self._sha256, self._size = hashlib.sha256(), 0
         self.contexts = 0
 
     def write(self, data: bytes) -> None:
         self._out.write(data)
+        self._sha256.update(data)
+        self._size += len(data)
 
     def record(self, index: int, line: bytes, entry: dict[str, Any]) -> None:
         self._skip_to(index)
@@ -363,7 +338,7 @@ class _Export:
         if first < index:
             nodes = gap_nodes(self._log.tree, first, index)
             self._tree.append_gap(index, nodes)
-            write_part(self._proof, gap_part(first, index, nodes))
+            write_part(self._proof, Gap(first, index, [base64.b64encode(node).decode() for node in nodes]))
 
     def end(self, scope: Scope) -> End:
         self._skip_to(self._log.size)
@@ -373,7 +348,7 @@ class _Export:
                 hint="see `aip audit verify`",
             )
         end = proof_end(
-            self._tally, scope.first, scope.end, self._log.size, self._out.size, self._out.sha256.hexdigest()
+            self._tally, scope.first, scope.end, self._log.size, self._size, self._sha256.hexdigest()
         )
         write_part(self._proof, end)
         return end

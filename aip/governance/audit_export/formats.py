@@ -131,7 +131,6 @@ def formula_safe(text: str) -> str:
 
 
 def csv_row(cells: Iterable[object]) -> bytes:
-    """One line of CSV."""
     text = io.StringIO()
     csv.writer(text, quoting=csv.QUOTE_ALL, lineterminator="\n").writerow(cells)
     return text.getvalue().encode()

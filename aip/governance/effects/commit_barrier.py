@@ -19,13 +19,11 @@ factor of ten thousand.
 
 from __future__ import annotations
 
-import mmap
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ...system import allocate
+from ...system import shared_words
 
 SUFFIX = ".commits"
 WAIT_S_MAX = 0.1  # A step is some system calls; what takes longer has stopped.
@@ -38,7 +36,7 @@ class CommitPage:
 
     def __init__(self, folder: Path, name: str) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._words = _words(folder / f"{name}{SUFFIX}", os.O_RDWR | os.O_CREAT)
+        self._words = shared_words(folder / f"{name}{SUFFIX}")
         # A predecessor may have died inside its step; it commits no more.
         self._words[0] += self._words[0] & 1
 
@@ -62,7 +60,7 @@ def wait_for_commits(
     """Call it after the fence was raised. Returns the gateways that were inside one step all this time."""
     # An empty file is of a gateway that has not opened, perhaps for lack of room.
     paths = [path for path in folder.glob(f"*{SUFFIX}") if path.stat().st_size]
-    pages = {path.name.removesuffix(SUFFIX): _words(path, os.O_RDWR) for path in paths}
+    pages = {path.name.removesuffix(SUFFIX): shared_words(path) for path in paths}
     sleep(DRAIN_S)
     inside = {name: words[0] for name, words in pages.items() if words[0] & 1}
     deadline = clock() + wait_s
@@ -71,12 +69,3 @@ def wait_for_commits(
         if inside:
             sleep(_POLL_S)
     return sorted(inside)
-
-
-def _words(path: Path, flags: int) -> memoryview:
-    descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
-    try:
-        allocate(descriptor, mmap.PAGESIZE)
-        return memoryview(mmap.mmap(descriptor, mmap.PAGESIZE)).cast("Q")
-    finally:
-        os.close(descriptor)

@@ -121,7 +121,7 @@ def make_connectors(
 
 
 def _connector(
-    config: Any, vault: Vault, resolve: Resolve, identify: Identify | None, proxy: Proxy | None
+    config: AnyConfig, vault: Vault, resolve: Resolve, identify: Identify | None, proxy: Proxy | None
 ) -> Connector:
     match config:
         case HttpConfig():
@@ -136,4 +136,3 @@ def _connector(
             return ProcessConnector(config, vault)
         case SmtpConfig():
             return SmtpConnector(config, vault)
-    raise TypeError(f"no connector takes a {type(config).__name__}")

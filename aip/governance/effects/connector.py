@@ -109,7 +109,6 @@ class Personal(Protocol):
 
     def on_behalf(self, cause: Envelope) -> Connector:
         """This connector for one effect, which is asked for in the turn of the message `cause`."""
-        ...
 
 
 @runtime_checkable
@@ -118,7 +117,6 @@ class Dated(Protocol):
 
     def asked_at(self, at: float) -> Connector:
         """This connector for one effect."""
-        ...
 
 
 class Request(BaseModel):

@@ -148,19 +148,33 @@ def ip_literal(host: str) -> Address | None:
         return None
 
 
+def is_loopback(host: str) -> bool:
+    """Whether a host is written as an address of this machine."""
+    address = ip_literal(host)
+    return address is not None and address.is_loopback
+
+
+def is_this_machine(host: str) -> bool:
+    return host == LOCALHOST or is_loopback(host)
+
+
 async def resolve(host: str, port: int) -> list[str]:
     """Ask the system's resolver, in a thread of the loop."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(str(entry[4][0]) for entry in found))
 
 
+def check_url(text: str) -> str:
+    Url.of(text)
+    return text
+
+
 def check_gateway(text: str) -> str:
     """The address of a gateway, to which a key may be sent. Raises `ValueError`."""
     url = Url.of(text)
-    address = ip_literal(url.host)
     if url.query:
         raise ValueError("the address of a gateway has no query")
-    if url.scheme == "http" and url.host != LOCALHOST and not (address and address.is_loopback):
+    if url.scheme == "http" and not is_this_machine(url.host):
         raise ValueError("the key would be sent unencrypted: use https")
     return text
 
@@ -193,9 +207,7 @@ def is_allowed(address: Address, private: Sequence[Network]) -> bool:
     address = _carried(address)
     if any(address in network for network in private if network.version == address.version):
         return True
-    if isinstance(address, ipaddress.IPv6Address) and (address.teredo or address.scope_id):
-        return False
-    if isinstance(address, ipaddress.IPv6Address) and address not in _UNICAST:
+    if address.version == 6 and (address.teredo or address.scope_id or address not in _UNICAST):
         return False
     return address.is_global and not address.is_multicast and not address.is_reserved
 

@@ -142,7 +142,6 @@ _UNDECIDED = Ruling(False)
 class Grants(Protocol):
     async def check(self, stamp: Stamp) -> None:
         """Raises `NotGranted` (`request_auth.py`)."""
-        ...
 
 
 class Policy(Protocol):

@@ -37,7 +37,17 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from ...formats.amounts import duration_s
 from ...runtime.envelope import Envelope
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request, json_body
-from .destination import Network, Resolve, Url, UrlRule, allowed_addresses, ip_literal, resolve
+from .destination import (
+    Network,
+    Resolve,
+    Url,
+    UrlRule,
+    allowed_addresses,
+    check_url,
+    ip_literal,
+    is_loopback,
+    resolve,
+)
 from .keeping import check_keep
 from .proxy import NO_PROXY, Proxy, ProxySettings
 from .vault import Vault, is_secret
@@ -147,8 +157,7 @@ class HttpConfig(WebConfig):
         if self.identity or any(map(is_secret, self.headers.values())):
             for rule in self.allow:
                 url = UrlRule.of(rule.url)
-                address = ip_literal(url.host)
-                if url.scheme == "http" and not (address and address.is_loopback):
+                if url.scheme == "http" and not is_loopback(url.host):
                     raise ValueError(f"a secret would be sent unencrypted to {rule.url}: use https")
         return self
 
@@ -160,6 +169,7 @@ class HttpRequest(Request):
     body: str | bytes | None = None
     data: Any = Field(default=None, alias="json")
 
+    _url = field_validator("url")(check_url)
     _headers = field_validator("headers")(check_headers)
 
     @field_validator("headers")
@@ -167,12 +177,6 @@ class HttpRequest(Request):
     def _leaves_ours(cls, value: dict[str, str]) -> dict[str, str]:
         if own := sorted(name for name in value if name.lower() in OWN_HEADERS):
             raise ValueError(f"only the connector sets {', '.join(own)}")
-        return value
-
-    @field_validator("url")
-    @classmethod
-    def _is_a_url(cls, value: str) -> str:
-        Url.of(value)
         return value
 
     @model_validator(mode="after")
@@ -328,9 +332,8 @@ class WebClient:
                 )
             except EffectFailed as error:
                 problem, hint = error.message, error.hint
-            except (
-                ssl.SSLError
-            ) as error:  # Before OSError, which it is: a wrong certificate is no dead address.
+            # Before OSError, which it is: a wrong certificate is no dead address.
+            except ssl.SSLError as error:
                 raise EffectFailed(f"{url.authority}: TLS failed: {error.reason or error}") from None
             except OSError as error:
                 problem = error.strerror or str(error)

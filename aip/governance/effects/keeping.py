@@ -54,11 +54,9 @@ class Keeping(Protocol):
 
     def keeps(self, wish: Any) -> bool:
         """Whether this effect may be kept, if the configuration says so (`ConnectorConfig.keep_s`)."""
-        ...
 
     def takes(self, result: Any) -> bool:
         """Whether this answer means that the receiver has taken the effect, or never will."""
-        ...
 
 
 class KeptEffect(msgspec.Struct, frozen=True):
@@ -83,14 +81,12 @@ class Keeper(Protocol):
 
     async def keep_behind(self, effect: KeptEffect, credential: str) -> bool:
         """Keep an effect that has to wait behind others of its agent, or for its receiver. False: it may be sent now."""
-        ...
 
     async def keep(self, effect: KeptEffect, credential: str, away: str) -> None:
         """Return when the effect is durable. `away`: why its receiver cannot be reached, if so.
 
         Raises `QueueFull`, `DiskFull`.
         """
-        ...
 
 
 def key_reused(stamp: Stamp) -> InvalidPayload:

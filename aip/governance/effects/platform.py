@@ -53,6 +53,7 @@ class PlatformConfig(WebConfig):
     repeat_in_doubt: bool = True  # Agents there book under the key.
     request_bytes_max: int = Field(default=2**20, ge=1, le=BODY_BYTES_MAX)
 
+    _url = field_validator("url")(check_gateway)
     _key = field_validator("key")(check_reference)
 
     @field_validator("allow")
@@ -62,11 +63,6 @@ class PlatformConfig(WebConfig):
             if not _CAPABILITIES.match(text):
                 raise ValueError("write TYPE.CAPABILITY, such as stock.sold, or TYPE.*")
         return value
-
-    @field_validator("url")
-    @classmethod
-    def _is_a_gateway(cls, value: str) -> str:
-        return check_gateway(value)
 
 
 class PlatformRequest(Request):

@@ -27,7 +27,7 @@ from typing import Any, ClassVar, Literal
 from pydantic import Field, field_validator, model_validator
 
 from .connector import ConnectorConfig, EffectFailed, NotAllowed, Prepared, Request
-from .destination import ip_literal
+from .destination import is_loopback
 from .vault import Vault, check_reference
 
 RECIPIENTS_MAX = 100  # RFC 5321, 4.5.3.1.8: what every server takes.
@@ -78,8 +78,7 @@ class SmtpConfig(ConnectorConfig):
             raise ValueError("user and password go together")
         if self.password:
             check_reference(self.password)
-        address = ip_literal(self.host)
-        if self.tls == "none" and not (address and address.is_loopback):
+        if self.tls == "none" and not is_loopback(self.host):
             raise ValueError("tls: none is for a server on this machine, by its address")
         return self
 
@@ -178,12 +177,7 @@ class _Delivery:
         self._message = message
         self._password = password
         self._closed = False
-        self._smtp = _Session(config, self._trust())
-
-    def _trust(self) -> ssl.SSLContext | None:
-        if self._config.tls == "none":
-            return None
-        return ssl.create_default_context(cafile=self._config.ca_file or None)
+        self._smtp = _Session(config)
 
     def open(self) -> None:
         config, smtp = self._config, self._smtp
@@ -252,9 +246,11 @@ class _Delivery:
 class _Session(smtplib.SMTP):
     """`smtplib`'s client, with TLS from the first byte where that is configured."""
 
-    def __init__(self, config: SmtpConfig, trust: ssl.SSLContext | None) -> None:
+    def __init__(self, config: SmtpConfig) -> None:
         super().__init__(local_hostname=config.hello, timeout=config.timeout_s)
-        self.trust = trust
+        self.trust = (
+            None if config.tls == "none" else ssl.create_default_context(cafile=config.ca_file or None)
+        )
         self._implicit = config.tls == "implicit"
         self._host: str = config.host  # What `starttls` checks the certificate against.
 

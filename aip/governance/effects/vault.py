@@ -86,5 +86,5 @@ def references(text: str) -> list[str]:
 def check_reference(text: str) -> str:
     """For pydantic: the reference itself, or an error that does not repeat what may be the secret."""
     if not secret.is_reference(text):
-        raise ValueError("write secret:NAME and keep the value with `aip secret set NAME`")
+        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
     return text

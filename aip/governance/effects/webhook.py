@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from .connector import NotAllowed, Prepared, Request, json_body
-from .destination import Resolve, Url, resolve
+from .destination import Resolve, Url, check_url, resolve
 from .http import BODY_BYTES_MAX, WebClient, WebConfig, is_later
 from .proxy import Proxy
 from .vault import Vault, check_reference
@@ -41,13 +41,8 @@ class WebhookConfig(WebConfig):
     # The form of `timestamp` in the body. The specification fixes none, and its examples have ISO 8601.
     timestamp: Literal["seconds", "iso8601"] = "seconds"
 
+    _url = field_validator("url")(check_url)
     _secret = field_validator("secret")(check_reference)
-
-    @field_validator("url")
-    @classmethod
-    def _is_a_url(cls, value: str) -> str:
-        Url.of(value)
-        return value
 
 
 class WebhookRequest(Request):

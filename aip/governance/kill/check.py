@@ -120,9 +120,7 @@ class KillCheck:
 
     def credential(self, envelope: Envelope, issued: int) -> Killed | None:
         """`issued` is the epoch at which the credential was issued. Revoked credentials stay void after the order is lowered."""
-        if self._revision() != self._known:
-            self.refresh()
-        void_since = self._orders.void_since(envelope, self._places)
+        void_since = self.orders.void_since(envelope, self._places)
         if issued >= void_since:
             return None
         return Killed(
@@ -184,10 +182,8 @@ class KillCheck:
 
     def order_on(self, *names: str) -> KillOrder | None:
         """The strictest order that covers one of these names or the platform."""
-        if self._revision() != self._known:
-            self.refresh()
         every = [known for name in names for known in (names_of(name) if "/" in name else (name,))]
-        return strictest(self._orders.covering((PLATFORM, *self._places, *every)))
+        return strictest(self.orders.covering((PLATFORM, *self._places, *every)))
 
     def level(self, envelope: Envelope) -> str:
         """The level of the strictest order that covers this message, or `none`, for policies."""
@@ -199,13 +195,10 @@ class KillCheck:
     @property
     def standing(self) -> Mapping[str, KillOrder]:
         """The orders that end what they cover, by target."""
-        if self._revision() != self._known:
-            self.refresh()
-        return self._orders.ending
+        return self.orders.ending
 
     @property
     def orders(self) -> KillOrders:
-        """All standing orders."""
         if self._revision() != self._known:
             self.refresh()
         return self._orders

@@ -12,7 +12,6 @@ machine. An effect gateway has one step.
 from __future__ import annotations
 
 import math
-import mmap
 import multiprocessing
 import os
 import tempfile
@@ -25,6 +24,7 @@ from pathlib import Path
 
 from ...errors import PlatformUnavailable
 from ...runtime.envelope import Envelope
+from ...system import shared_words
 from .check import KillCheck
 from .fence import Fence
 from .orders import DRILL, KillOrder
@@ -96,7 +96,7 @@ def rehearse(rounds: int, workers: int, rate_per_s: float) -> Report:
 
 @contextmanager
 def _children(folder: Path, page: Path, workers: int, rate_per_s: float) -> Iterator[memoryview]:
-    words = _page(page, workers)
+    words = shared_words(page, workers * _WORDS * 8)
     context = multiprocessing.get_context("spawn")  # Not fork: the caller may have threads.
     children: list[BaseProcess] = [
         context.Process(
@@ -116,20 +116,9 @@ def _children(folder: Path, page: Path, workers: int, rate_per_s: float) -> Iter
                 child.join()
 
 
-def _page(path: Path, workers: int) -> memoryview:
-    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        size = math.ceil(workers * _WORDS * 8 / mmap.PAGESIZE) * mmap.PAGESIZE
-        if os.fstat(fd).st_size < size:
-            os.ftruncate(fd, size)
-        return memoryview(mmap.mmap(fd, size)).cast("Q")
-    finally:
-        os.close(fd)
-
-
 def _work(folder: Path, page: Path, workers: int, index: int, rate_per_s: float, parent: int) -> None:
     """A child process: check, commit, pause, until it is killed or its parent ends."""
-    fence, words = Fence(folder), _page(page, workers)
+    fence, words = Fence(folder), shared_words(page, workers * _WORDS * 8)
     check = KillCheck(fence.revision, fence.orders)
     address = f"{DRILL}/{index}"
     envelope = Envelope(

@@ -25,7 +25,6 @@ Processes that may write the folder can change it. Untrusted code runs without a
 from __future__ import annotations
 
 import fcntl
-import mmap
 import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableSequence
@@ -36,7 +35,7 @@ from pathlib import Path
 import msgspec
 
 from ...errors import Corrupt
-from ...system import allocate, allocate_ahead, sync_file
+from ...system import allocate_ahead, shared_words, sync_file
 from ...system.private_file import append_whole, cut_file, write_private
 from .lease import ALONE_WORD, FenceChanged, LeaseWord
 from .orders import DRILL, KillOrder, KillOrders, new_order, not_lifted
@@ -57,19 +56,9 @@ class Fence:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._own = History(folder / "orders.jsonl")
         self._shared = History(folder / "shared.jsonl")
-        # Written as whole words: `struct` would clear the bytes first.
-        self._words = memoryview(self._map(folder / "fence")).cast("Q")
+        self._words = shared_words(folder / "fence")  # Not `struct`, which would clear the bytes first.
         self._lineage = Lineage(folder / "lineage", writer)
         self.lease = LeaseWord(self._words)  # type: ignore[arg-type]  # As below.
-
-    @staticmethod
-    def _map(path: Path) -> mmap.mmap:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            allocate(fd, mmap.PAGESIZE)
-            return mmap.mmap(fd, mmap.PAGESIZE)
-        finally:
-            os.close(fd)
 
     def revision(self) -> int:
         return self._words[0]
@@ -120,7 +109,7 @@ class Fence:
     def write(self, order: KillOrder) -> None:
         """Raise an order. It is in force and durable when this returns."""
         with self._locked():
-            self._append(self._own, [order])
+            self._own.append([order], self._changed)
 
     def lower(self, decide: Callable[[KillOrders], KillOrder]) -> KillOrder:
         """Write the lift that `decide` returns for the standing orders. Both happen under one lock. Exceptions pass through."""
@@ -131,7 +120,7 @@ class Fence:
             )
         with self._locked():
             order = decide(self.orders())
-            self._append(self._own, [order])
+            self._own.append([order], self._changed)
         return order
 
     def allocate_ahead(self) -> None:
@@ -139,9 +128,6 @@ class Fence:
         self._own.allocate_ahead()
         if self.follows() is not None:
             self._shared.allocate_ahead()
-
-    def _append(self, history: History, orders: list[KillOrder]) -> None:
-        history.append(orders, self._changed)
 
     def _changed(self) -> None:
         self._words[0] += 1
@@ -180,7 +166,7 @@ class Fence:
                     fresh.append(order)
                     epoch += 1
             if fresh:
-                self._append(self._shared, fresh)
+                self._shared.append(fresh, self._changed)
         return epoch
 
     def unreported(self) -> list[KillOrder]:
@@ -197,7 +183,7 @@ class Fence:
             known = max((one.origin_epoch for one in self.history() if one.origin == fence), default=0)
             fresh = [_raised_on(fence, order) for order in raised if order.epoch > known]
             if fresh:
-                self._append(self._own, fresh)
+                self._own.append(fresh, self._changed)
         return len(fresh)
 
     # Lineage --------------------------------------------------------------------------------------------------------
@@ -207,7 +193,6 @@ class Fence:
         self._lineage.record_spawn(parent, child)
 
     def children(self) -> Mapping[str, Iterable[str]]:
-        """The children of each parent."""
         return self._lineage.children()
 
     def invalidate(self) -> None:

@@ -30,14 +30,17 @@ Source: Gray, Cheriton, "Leases" (SOSP 1989).
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, MutableSequence
-from typing import Protocol
+from collections.abc import Callable, MutableSequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...errors import Refused, UsageError
 from ...system import BOOT_CLOCK
 from .orders import KillOrder
+
+if TYPE_CHECKING:
+    from .fence import Fence
 
 LIFE_S = 2.0  # The longest time until an order holds on a disconnected node.
 MARGIN_S = 0.1  # Part of it: for clocks that drift apart by up to 5 %, and from the last check to the commit.
@@ -112,26 +115,6 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     alone_until: int = 0  # As `LeaseWord.alone_until`.
 
 
-class SwitchFence(Protocol):
-    """The kill switch's fence, as `LeaseIssuer` uses it."""
-
-    def revision(self) -> int: ...
-    def identity(self) -> str: ...
-    def history(self) -> Iterable[KillOrder]: ...
-    def adopt(self, fence: str, raised: Iterable[KillOrder]) -> int: ...
-
-
-class FollowingFence(Protocol):
-    """The fence of another node, as `LeaseHolder` uses it."""
-
-    def revision(self) -> int: ...
-    def identity(self) -> str: ...
-    def follow(self, fence: str) -> None: ...
-    def merged(self) -> int: ...
-    def merge(self, orders: Iterable[KillOrder]) -> int: ...
-    def unreported(self) -> list[KillOrder]: ...
-
-
 class LeaseWord:
     """The end of the term, in a word of the fence page; beside it the time when the effects of a site end."""
 
@@ -169,7 +152,7 @@ class LeaseWord:
 class LeaseIssuer:
     """Answers renewals, for the kill switch's fence."""
 
-    def __init__(self, fence: SwitchFence) -> None:
+    def __init__(self, fence: Fence) -> None:
         self._fence = fence
         self._revision = -1
         self._history: list[KillOrder] = []
@@ -201,7 +184,7 @@ class LeaseIssuer:
 class LeaseHolder:
     """Renews the lease of a node."""
 
-    def __init__(self, node: str, fence: FollowingFence, word: LeaseWord) -> None:
+    def __init__(self, node: str, fence: Fence, word: LeaseWord) -> None:
         self._node = node
         self._fence = fence
         self._word = word

@@ -37,7 +37,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, IntEnum
-from functools import lru_cache, total_ordering
+from functools import lru_cache, reduce, total_ordering
 
 import msgspec
 
@@ -221,10 +221,8 @@ def stricter(one: KillOrder, other: KillOrder) -> KillOrder:
 
 
 def strictest(orders: Iterable[KillOrder]) -> KillOrder | None:
-    found: KillOrder | None = None
-    for order in orders:
-        found = order if found is None else stricter(found, order)
-    return found
+    found = list(orders)
+    return reduce(stricter, found) if found else None
 
 
 def not_lifted(history: Iterable[KillOrder], after: int) -> list[KillOrder]:

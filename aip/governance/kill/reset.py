@@ -116,7 +116,6 @@ def make_reset(
     level: Level | None,
     rate: int,
 ) -> Reset:
-    """Make a reset for a standing order."""
     if not 0 < life_s <= LIFE_MAX_S:
         raise ResetRefused(f"a reset may be valid for {LIFE_MAX_S} s at most, not {life_s}")
     reset = Reset(fence, order.target, order.epoch, reason, int(now) + life_s, nonce, level, rate)
@@ -251,7 +250,7 @@ def create_operator(home: Home, name: str, key_path: Path | None = None) -> Path
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     write_private(private, PRIVATE_HEAD + pem)
-    raw = key.public_key().public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
+    raw = key.public_key().public_bytes_raw()
     write_private(public, f"{OPERATOR_KEY_HEAD} {name} {base64.b64encode(raw).decode()}\n", mode=0o644)
     return private
 

@@ -24,10 +24,10 @@ from pydantic import AfterValidator, Field, model_validator
 
 from ...errors import UsageError
 from ...formats.amounts import DURATION_MAX_S, duration_s
-from ...secret import is_reference
 from ...settings.file import Section
 from ...system.private_file import write_private
 from ..effects.destination import check_gateway
+from ..effects.vault import check_reference
 from .orders import DRILL, KillOrder, KillOrders, new_order, stricter
 
 NAME = "site"
@@ -44,12 +44,6 @@ def _duration(text: str) -> str:
     return text
 
 
-def _secret(text: str) -> str:
-    if text and not is_reference(text):
-        raise ValueError("write secret:NAME, and keep the value with `aip secret set NAME`")
-    return text
-
-
 class SiteSettings(Section):
     """The headquarters of a site: its kill orders hold here, too. Changes apply within a second."""
 
@@ -60,7 +54,7 @@ class SiteSettings(Section):
     ] = ""
     key: Annotated[
         str,
-        AfterValidator(_secret),
+        AfterValidator(lambda text: text and check_reference(text)),
         Field(description="A key for that gateway, with the scope kill.", examples=["secret:HQ"]),
     ] = ""
     alone: Annotated[

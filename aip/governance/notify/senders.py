@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Callable
 from email.message import EmailMessage
 from email.utils import formatdate
+from functools import partial
 from typing import Any
 
 import httpx2
@@ -32,19 +33,13 @@ def senders(
     clock: Callable[[], float],
     proxy: Proxy | None = None,
 ) -> dict[str, Send]:
-    return {name: _sender(receiver, resolve, clock, proxy) for name, receiver in settings.receivers.items()}
-
-
-def _sender(
-    receiver: Receiver, resolve: Callable[[str], str], clock: Callable[[], float], proxy: Proxy | None
-) -> Send:
-    async def send(notification: Notification) -> None:
+    async def send(receiver: Receiver, notification: Notification) -> None:
         if receiver.webhook is not None:
             await send_webhook(notification, receiver.webhook, resolve, clock(), proxy)
         elif receiver.smtp is not None:
             await send_mail(notification, receiver.smtp, resolve)
 
-    return send
+    return {name: partial(send, receiver) for name, receiver in settings.receivers.items()}
 
 
 async def send_webhook(

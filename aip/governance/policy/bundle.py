@@ -120,12 +120,12 @@ def from_files(files: Mapping[str, bytes], trust: Trust | None = None) -> Bundle
     files = {name: files[name] for name in sorted(files) if _belongs(name)}
     _check_sizes(files)
     signed_by = verify(files, trust) if trust is not None else ""
-    manifest = _manifest(files.get(MANIFEST, b"{}"))
+    revision, roots = _manifest(files.get(MANIFEST, b"{}"))
     modules = tuple(_module(name, body) for name, body in files.items() if name.endswith(".rego"))
     data = _data(files)
-    _check_roots(manifest.roots, modules, data)
+    _check_roots(roots, modules, data)
     found = digest(files)
-    return Bundle(files, found, manifest.revision or found, manifest.roots, modules, data, signed_by)
+    return Bundle(files, found, revision or found, roots, modules, data, signed_by)
 
 
 def pack(bundle: Bundle) -> bytes:
@@ -259,13 +259,8 @@ def _check_sizes(files: Mapping[str, bytes]) -> None:
 # Contents
 
 
-@dataclass(frozen=True, slots=True)
-class _Manifest:
-    revision: str
-    roots: tuple[str, ...]
-
-
-def _manifest(body: bytes) -> _Manifest:
+def _manifest(body: bytes) -> tuple[str, tuple[str, ...]]:
+    """The revision and the roots."""
     stated = _object(MANIFEST, parse(MANIFEST, body))
     revision, roots = stated.get("revision", ""), stated.get("roots", [""])
     if not isinstance(revision, str) or len(revision) > 256:
@@ -284,7 +279,7 @@ def _manifest(body: bytes) -> _Manifest:
     for root, after in itertools.pairwise(plain):
         if _under(after, (root,)):
             raise BundleRejected(f"{MANIFEST}: the roots {root!r} and {after!r} overlap")
-    return _Manifest(revision, plain)
+    return revision, plain
 
 
 def _module(name: str, body: bytes) -> Module:

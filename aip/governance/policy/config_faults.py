@@ -39,9 +39,8 @@ def config_faults(value: Any, example: Any, path: str = "") -> Iterator[str]:
         sample = next((one for one in example.values() if one), None)
         for key, item in value.items() if sample is not None else ():
             yield from config_faults(item, sample, f"{path}.{key}")
-    elif isinstance(example, dict) and not path.endswith(
-        "].attributes"
-    ):  # Those are a caller's, of any type.
+    # Attributes are a caller's, of any type.
+    elif isinstance(example, dict) and not path.endswith("].attributes"):
         for key in sorted(example.keys() - _UNCHECKED):
             inner = f"{path}.{key}" if path else key
             if key in value:

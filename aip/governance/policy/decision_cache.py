@@ -40,7 +40,7 @@ import msgspec
 from .bundle import Bundle, Module
 from .decision import Decision
 from .input import CHANGING, Input, Principal, Subject, Target
-from .lexer import CLOSING, OPENING, Kind, Token, heads, imports, reference, tokens
+from .lexer import CLOSING, OPENING, Kind, Token, beginnings, heads, imports, known_parts, reference, tokens
 
 ENTRIES_MAX = 16_384  # At some 2 KB each: 32 MB of a cell, pairs of agents that talk with each other often.
 Field = tuple[str, ...]
@@ -59,16 +59,7 @@ _key = msgspec.msgpack.Encoder()
 class DecisionCache:
     """The decisions of one bundle, in one thread. The oldest half goes when it is full."""
 
-    __slots__ = (
-        "_at_rest",
-        "_decisions",
-        "_fields",
-        "_partial_reads",
-        "_reads_persons",
-        "hits",
-        "misses",
-        "reads",
-    )
+    __slots__ = ("_at_rest", "_decisions", "_fields", "_partial_reads", "_reads_persons", "reads")
 
     def __init__(self, bundle: Bundle) -> None:
         found = input_fields_read(bundle)
@@ -81,7 +72,6 @@ class DecisionCache:
         self._at_rest = _at_rest(changing)
         self._reads_persons = ("principal", "id") in whole
         self._decisions: dict[bytes, Decision] = {}
-        self.hits = self.misses = 0
 
     def key(self, input: Input) -> bytes | None:
         """The cache key: all fields on which the decision depends. None if one of them changes with time."""
@@ -96,12 +86,7 @@ class DecisionCache:
         return _key.encode((told, [read(question) for read in self._partial_reads]))
 
     def get(self, key: bytes) -> Decision | None:
-        decision = self._decisions.get(key)
-        if decision is None:
-            self.misses += 1
-        else:
-            self.hits += 1
-        return decision
+        return self._decisions.get(key)
 
     def put(self, key: bytes, decision: Decision) -> None:
         decisions = self._decisions
@@ -182,9 +167,7 @@ class _Rule:
         self.tables: dict[int, Field] = {}  # Data that a bracket selects from, by the first token in it.
         # What a built-in function learns of its argument; () where that is its type only.
         self.tests: dict[Span, Field] = {}
-        for start, token in enumerate(found):
-            if token.kind is not Kind.NAME or self.is_mark(start - 1, "."):
-                continue
+        for start, token in beginnings(found):
             self.names[token.text].append(start)
             path, end = reference(found, start)
             source = imported.get(token.text, ())
@@ -240,7 +223,7 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
             path, end = reference(rule.tokens, start)
             if rule.is_mark(end, ":="):
                 continue  # Declared here, not read.
-            field = (*value, *_known(path[1:]))
+            field = (*value, *known_parts(path[1:]))
             below = {leaf for leaf in leaves if _overlap(leaf, field)}
             if below == {field} and not replaced:
                 table = rule.tables.get(start, ()) if rule.is_mark(end, "]") else ()
@@ -317,13 +300,6 @@ def _variables(parameters: list[Sequence[Token]]) -> dict[int, str]:
         for number, text in enumerate(texts)
         if text and text not in CONSTANTS and texts.count(text) == 1
     }
-
-
-def _known(path: Sequence[str | None]) -> Iterator[str]:
-    for part in path:
-        if part is None:
-            return
-        yield part
 
 
 def _overlap(leaf: Field, read: Field) -> bool:

@@ -94,10 +94,8 @@ class ActivePolicy:
 
     @staticmethod
     def _decide_as_spelled(active: _Active, input: Input | dict[str, Any], id: str) -> Decision:
-        if not isinstance(input, Input):
-            return decide(active.engine, input, id=id)
         cache = active.cache
-        key = cache.key(input)
+        key = cache.key(input) if isinstance(input, Input) else None
         if key is None:
             return decide(active.engine, input, id=id)
         found = cache.get(key)

@@ -22,7 +22,7 @@ from typing import Any, get_args
 
 from . import input as schema
 from .bundle import Bundle
-from .lexer import Kind, references, tokens
+from .lexer import Kind, known_parts, references, tokens
 
 LITERALS_MAX = 5_000  # Of the data's: ten thousand agents' names show no more than the first thousands do.
 VARIED_SHARE = 0.15
@@ -73,8 +73,7 @@ class Vocabulary:
                 elif token.kind is Kind.NUMBER:
                     numbers.add(float(token.text))
             for path in references(module.text, "input"):
-                known = tuple(part for part in path[1 : path.index(None) if None in path else None] if part)
-                paths.add(known)
+                paths.add(tuple(filter(None, known_parts(path[1:]))))
         for table, leaf in islice(_leaves(bundle.data), LITERALS_MAX):
             if isinstance(leaf, str):
                 texts.add(leaf)

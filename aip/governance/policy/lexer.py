@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum
 from functools import lru_cache
+from itertools import islice, takewhile
 from typing import NamedTuple
 
 from .decision import BundleRejected
@@ -77,7 +78,7 @@ def _value(group: str, raw: str, file: str, line: int) -> tuple[Kind, str]:
 @lru_cache(MODULES_KEPT)
 def package_of(text: str, file: str = "") -> tuple[str, ...]:
     """The path of the module's package."""
-    found = list(_first(tokens(text, file), 64))
+    found = list(islice(tokens(text, file), 64))
     if not found or found[0].text != "package" or found[0].kind is not Kind.NAME:
         raise BundleRejected(f"{file}: a module begins with its package")
     path, _ = reference(found, 1)
@@ -109,11 +110,20 @@ def reference(found: list[Token], index: int) -> tuple[list[str | None], int]:
 def references(text: str, root: str) -> Iterator[tuple[str | None, ...]]:
     """Every reference that begins with the name `root`. `None` stands where a part is not known from the text."""
     found = list(tokens(text))
+    return (tuple(reference(found, index)[0]) for index, token in beginnings(found) if token.text == root)
+
+
+def known_parts(path: Sequence[str | None]) -> tuple[str, ...]:
+    """The parts of a reference before the first one that the text does not tell."""
+    return tuple(map(str, takewhile(lambda part: part is not None, path)))
+
+
+def beginnings(found: list[Token]) -> Iterator[tuple[int, Token]]:
+    """The names that begin a reference, each with its index."""
     for index, token in enumerate(found):
         preceded = index > 0 and found[index - 1].text == "." and found[index - 1].kind is Kind.MARK
-        if token.kind is Kind.NAME and token.text == root and not preceded:
-            path, _ = reference(found, index)
-            yield tuple(path)
+        if token.kind is Kind.NAME and not preceded:
+            yield index, token
 
 
 @lru_cache(MODULES_KEPT)
@@ -147,10 +157,7 @@ def calls(text: str) -> tuple[tuple[tuple[str, ...], int], ...]:
 def _calls(text: str) -> Iterator[tuple[tuple[str, ...], int]]:
     found = list(tokens(text))
     known = dict(imports(found))
-    for index, token in enumerate(found):
-        preceded = index > 0 and found[index - 1].text == "." and found[index - 1].kind is Kind.MARK
-        if token.kind is not Kind.NAME or preceded:
-            continue
+    for index, token in beginnings(found):
         path, at = reference(found, index)
         adjacent = at < len(found) and found[at].text == "(" and found[at].start == found[at - 1].end
         if adjacent and None not in path:
@@ -167,8 +174,3 @@ def imports(found: list[Token]) -> Iterator[tuple[str, tuple[str, ...]]]:
             if names[0] in ("data", "input"):
                 aliased = at + 1 < len(found) and found[at].text == "as"
                 yield (found[at + 1].text if aliased else names[-1]), names
-
-
-def _first(found: Iterator[Token], count: int) -> Iterator[Token]:
-    for _, token in zip(range(count), found, strict=False):
-        yield token

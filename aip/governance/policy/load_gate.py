@@ -398,12 +398,8 @@ class _Order(msgspec.Struct, frozen=True):
 
 
 def _run_child(order: _Order) -> Trial:
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        __spec__.name,
-    ]  # -P: a `types.py` in the current folder is not Python's own.
+    # -P: a `types.py` in the current folder is not Python's own.
+    command = [sys.executable, "-P", "-m", __spec__.name]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(part for part in sys.path if part)}
     try:
         child = subprocess.run(  # noqa: S603 - our own interpreter and module.
@@ -440,7 +436,7 @@ def examine(bundle: Bundle, inputs: int, seed: int, *, share_tests: bool = True)
     try:
         tests = pass_gate(bundle, lambda: reference, tests=share_tests)
     except BundleRejected as error:
-        return Trial(tuple(error.details.get("problems", [error.message])))
+        return Trial(tuple(_problems(error)))
     unshared = 0 if share_tests else len(tests_of(bundle))
     try:
         fast = RegorusEngine(tests=True)

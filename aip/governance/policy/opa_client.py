@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import ipaddress
 import re
 import ssl
 from collections.abc import Callable
@@ -40,6 +39,7 @@ from pydantic import AfterValidator, Field, model_validator
 from ...errors import Refused, Unavailable
 from ...settings import Home
 from ...settings.file import Section, section
+from ..effects.destination import is_this_machine
 from ..effects.vault import check_reference
 from .decision import DECISION_PATH, UNDEFINED, Decision, Reason, encode_input, read_decision
 
@@ -95,18 +95,9 @@ class OpaSettings(Section):
         if self.model_fields_set and not self.url:
             raise ValueError("`url` is missing")
         parts = urlsplit(self.url)
-        if self.token is not None and parts.scheme == "http" and not _is_here(parts.hostname or ""):
+        if self.token is not None and parts.scheme == "http" and not is_this_machine(parts.hostname or ""):
             raise ValueError("a token would be sent unencrypted: use https")
         return self
-
-
-def _is_here(host: str) -> bool:
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def load_settings(home: Home) -> OpaSettings:

@@ -305,18 +305,12 @@ def load_bundle(
     return bundle, _certificate(_certificate_path(folder, version.digest))
 
 
-def remove_unused(folder: Path, versions: Versions) -> list[str]:
-    """Remove bundles that no version names, and no other files. Returns their digests."""
-    kept = {_stem(digest) for digest in versions.named()}
-    gone = [
-        path
-        for path in sorted(folder.glob("sha256-*.tar.gz"))
-        if path.name.removesuffix(".tar.gz") not in kept
-    ]
-    for path in gone:
+def remove_unused(folder: Path, versions: Versions) -> None:
+    """Remove bundles that no version names, and no other files."""
+    kept = {_bundle_path(folder, digest) for digest in versions.named()}
+    for path in set(folder.glob("sha256-*.tar.gz")) - kept:
         path.unlink(missing_ok=True)
         path.with_name(path.name.removesuffix(".tar.gz") + ".json").unlink(missing_ok=True)
-    return [path.name.removesuffix(".tar.gz").replace("-", ":", 1) for path in gone]
 
 
 def _certificate(path: Path) -> Certificate | None:

@@ -212,6 +212,8 @@ def test_tidying_removes_what_no_version_names_and_nothing_else(tmp_path: Path) 
     (tmp_path / "sha256-mine.txt").write_text("mine")
     versions = Versions().stage(kept)
     rollout.save_versions(tmp_path, versions)
-    assert rollout.remove_unused(tmp_path, versions) == [other.digest]
+    rollout.remove_unused(tmp_path, versions)
+    with pytest.raises(NotFound):
+        rollout.load_bundle(tmp_path, other)
     assert rollout.load_bundle(tmp_path, kept)[0] == bundle()
     assert (tmp_path / "sha256-mine.txt").exists()
