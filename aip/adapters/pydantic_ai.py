@@ -69,10 +69,7 @@ class PydanticAIAgent(AdaptedAgent):
     def failures(self) -> Table:
         from pydantic_ai import exceptions
 
-        return {
-            exceptions.UsageLimitExceeded: StepsExhausted,
-            exceptions.UnexpectedModelBehavior: Misbehaved,
-        }
+        return {exceptions.UsageLimitExceeded: StepsExhausted, exceptions.UnexpectedModelBehavior: Misbehaved}
 
     def _run_options(self, turn: TurnLimits) -> dict[str, Any]:
         """The arguments of a run beside its prompt."""

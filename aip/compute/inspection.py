@@ -98,13 +98,8 @@ def _run(folder: Path, entries: Sequence[str]) -> dict[str, dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="aip-inspect-") as scratch:
         answer = Path(scratch) / "manifests.json"
         arguments = [str(folder.resolve()), str(answer), *entries]
-        command = [
-            sys.executable,
-            "-P",  # A `types.py` beside the plan is not Python's own.
-            "-m",
-            "aip.compute.inspection",
-            *arguments,
-        ]
+        # With -P, a `types.py` beside the plan is not Python's own.
+        command = [sys.executable, "-P", "-m", "aip.compute.inspection", *arguments]
         try:
             if (server := SERVER.get()) is not None:
                 server(arguments)

@@ -52,7 +52,7 @@ from .auth import Caller
 from .disconnect import while_connected
 from .messages import CallersMessages
 from .mount import OWN_NAMES, Mount
-from .problem import MediaType, WrongMethod, problem_response
+from .problem import MediaType, WrongMethod, headers_of, problem_response
 from .service import allowed
 
 if TYPE_CHECKING:
@@ -181,8 +181,7 @@ class ErrorResponse(Response):
 
     def __init__(self, error: BaseException, id: str | int | None = None) -> None:
         problem = problem_response(error)
-        headers = {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
-        super().__init__(b"", problem.status_code, headers, JSON)
+        super().__init__(b"", problem.status_code, headers_of(problem), JSON)
         self._error = error
         self._id = id
 
@@ -299,14 +298,12 @@ class AgentApp:
         else:
             found = await self._service.public_types()
         name = kind or next(iter(found), "")
-        if name not in found:
-            raise (
-                unknown(name)
-                if name
-                else NotFound(
-                    "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
-                )
+        if not name:
+            raise NotFound(
+                "no type of agents is public here", hint="name one in gateway.yaml: `public: [greeter]`"
             )
+        if name not in found:
+            raise unknown(name)
         spoken = version_spoken(request) if kind or version_named(request) else VERSION
         card = await card_of(self._service, name, found[name], place, caller, spoken)
         return card_response(request, card, found[name].at)

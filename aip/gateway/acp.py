@@ -35,7 +35,7 @@ from .auth import Caller
 from .disconnect import while_connected
 from .messages import CallersMessages
 from .mount import Mount
-from .problem import problem_response
+from .problem import headers_of, problem_response
 from .service import allowed
 
 if TYPE_CHECKING:
@@ -56,9 +56,8 @@ def error_response(error: BaseException) -> Response:
     elif isinstance(error, InvalidPayload | UsageError):
         code = "invalid_input"
     text = f"{record.message}\n{record.hint}" if record.hint else record.message
-    headers = {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
     body = {"code": code, "message": text, "data": data}
-    return Response(msgspec.json.encode(body), problem.status_code, headers, "application/json")
+    return Response(msgspec.json.encode(body), problem.status_code, headers_of(problem), "application/json")
 
 
 class CallersRuns(CallersMessages):
@@ -75,10 +74,8 @@ class CallersRuns(CallersMessages):
     async def _recipient(self, agent: str, message: Json) -> tuple[str, Json]:
         """The agent that has the conversation of a message, and its manifest. Raises `NotFound`."""
         found = (await self._service.offered(self._caller, agent))[agent]
-        return (
-            f"{found.name}/{conversation_key(self._caller.person, message['conversation'])}",
-            found.manifest,
-        )
+        key = conversation_key(self._caller.person, message["conversation"])
+        return f"{found.name}/{key}", found.manifest
 
     async def call(self, agent: str, message: Json) -> Json:
         recipient, manifest = await self._recipient(agent, message)

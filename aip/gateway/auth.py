@@ -480,7 +480,6 @@ class Refusals:
             self._others[refusal.person if has_room else ""] += 1
 
     def report(self, note: Note) -> None:
-        """Note the refusals since the last report."""
         counts, self._counts = self._counts, Counter()
         others, self._others = self._others, Counter()
         for refusal, count in counts.items():

@@ -45,10 +45,8 @@ async def vote(request: Request) -> Response:
     body, member = await read_body(request, VoteBody), caller.project.name
     if body.member not in ("", member):
         raise Denied(f"a key of {member} cannot vote for {body.member}", hint="use a key of that project")
-    given, clerk = (
-        Vote(approve=body.approve, by=caller.person, comment=body.comment),
-        service.cell.orchestrator,
-    )
+    given = Vote(approve=body.approve, by=caller.person, comment=body.comment)
+    clerk = service.cell.orchestrator
     return json_response(await clerk.council_vote(*_question(request), member, given, caller.project.tenant))
 
 

@@ -44,7 +44,6 @@ _PATTERNS = [(method, compile_path(path)[0]) for method, path in ALLOWED]
 
 
 def is_allowed(method: str, path: str) -> bool:
-    """Whether an end user may send this request."""
     return any(method == known and pattern.fullmatch(path.rstrip("/")) for known, pattern in _PATTERNS)
 
 

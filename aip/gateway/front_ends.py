@@ -22,7 +22,7 @@ from ..protocols.front_ends.host import Json
 from .chat import CallersChat
 from .disconnect import while_connected
 from .mount import Mount
-from .problem import WrongMethod, problem_response
+from .problem import WrongMethod, headers_of, problem_response
 from .requests import PartStream, idempotency_key, json_response
 
 if TYPE_CHECKING:
@@ -62,9 +62,7 @@ def openai_error(error: BaseException, *, of_turn: bool = False) -> Response:
     status = FAILED_TURN if of_turn and problem.status_code >= 500 else problem.status_code
     status, body = completions.error_of(known, status)
     response = json_response(body, status)
-    response.headers.update(
-        {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
-    )
+    response.headers.update(headers_of(problem))
     can_pass = known.retryable and not of_turn and body["error"]["code"] != "insufficient_quota"
     response.headers["X-Should-Retry"] = "true" if can_pass else "false"
     return response

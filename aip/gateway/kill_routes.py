@@ -16,11 +16,10 @@ from starlette.responses import Response
 
 from aip.actors.kill.service import KillService
 
-from ..client.interface import KillSwitch
 from ..governance.kill.reset import DOCUMENT_BYTES_MAX as RESET_BYTES_MAX
 from ..governance.kill.reset import LIFE_DEFAULT_S, LIFE_MAX_S, decode_reset
 from ..projects import DEFAULT, Role
-from .auth import Caller, NotAllowed
+from .auth import NotAllowed
 from .body import read_bytes
 from .openapi import ANY_OBJECT, Operation
 from .requests import RequestBody, caller_of, json_response, read_body, service_of
@@ -56,27 +55,20 @@ class ResetBody(RequestBody):
     rate: Annotated[int, Field(ge=0)] = 0
 
 
-def _check_owner(caller: Caller) -> None:
+def kill_switch_for(request: Request, role: Role = Role.ADMIN) -> KillService:
+    """Gives orders in the caller's name. Raises `Denied`."""
+    caller = caller_of(request, "kill", role)
     if caller.project.name != DEFAULT:
         raise NotAllowed(
             f"only members of the project {DEFAULT} may see or give kill orders",
             hint="to end a run of yours: aip cancel RUN",
         )
-
-
-def kill_switch_for(request: Request) -> KillSwitch:
-    """Gives orders in the caller's name. Raises `Denied`."""
-    caller = caller_of(request, "kill", Role.ADMIN)
-    _check_owner(caller)
     return KillService(service_of(request).home, caller.person)
 
 
 async def standing_orders(request: Request) -> Response:
     """For sites, whose key need not be an admin's."""
-    caller = caller_of(request, "kill", Role.VIEWER)
-    _check_owner(caller)
-    orders = await asyncio.to_thread(KillService(service_of(request).home, caller.person).orders)
-    return json_response({"orders": orders})
+    return json_response({"orders": await asyncio.to_thread(kill_switch_for(request, Role.VIEWER).orders)})
 
 
 async def kill_status(request: Request) -> Response:

@@ -42,7 +42,7 @@ from .auth import Caller
 from .disconnect import while_connected
 from .late_answer import LateAnswer
 from .mount import Mount, again
-from .problem import problem_response
+from .problem import headers_of, problem_response
 from .service import allowed, unnamed_agent
 
 if TYPE_CHECKING:
@@ -309,8 +309,7 @@ def error_response(error: BaseException) -> Response:
         "id": None,
         "error": {"code": INVALID_REQUEST, "message": record.message, "data": data},
     }
-    headers = {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
-    return Response(msgspec.json.encode(body), problem.status_code, headers, "application/json")
+    return Response(msgspec.json.encode(body), problem.status_code, headers_of(problem), "application/json")
 
 
 MCP = Mount(PATH, lifespan, scopes=(SCOPE,), problem=error_response)

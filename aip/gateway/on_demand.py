@@ -57,8 +57,6 @@ class Joined:
 
 
 class OnDemand:
-    """An ASGI app."""
-
     def __init__(self, home: Home) -> None:
         self._home = home
         self._pages: FastAPI = application(home)

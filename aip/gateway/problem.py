@@ -118,6 +118,11 @@ def shown_error(error: Exception) -> AIPError:
     return known if isinstance(known, AIPError) else AIPError("internal error: see the gateway's log")
 
 
+def headers_of(problem: Response) -> dict[str, str]:
+    """The headers of a problem that also hold for the same error in another protocol's form."""
+    return {name: value for name, value in problem.headers.items() if not name.startswith("content-")}
+
+
 def problem_response(error: BaseException) -> Response:
     record = to_record(error)
     status = status_of(record.code)

@@ -207,7 +207,6 @@ class PartStream(Response):
 
 
 async def read_arguments(request: Request) -> dict[str, Any]:
-    """The arguments of a call, which are the body."""
     data = await read_bytes(request, service_of(request).limits.request_bytes)
     try:
         arguments = msgspec.json.decode(data or b"{}")

@@ -52,9 +52,8 @@ class PlanBody(RequestBody):
 class RunBody(PlanBody):
     inputs: dict[str, Any] = Field(default_factory=dict)
     rank_by: Literal["measured", "hops"] = "measured"
-    update: bool = (
-        False  # A service of this plan that runs already gets the plan and the code, and keeps its state.
-    )
+    # A service of this plan that runs already gets the plan and the code, and keeps its state.
+    update: bool = False
 
 
 class RunAction(RequestBody):

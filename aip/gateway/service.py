@@ -453,11 +453,9 @@ class Service:
     ) -> Mapping[str, Any]:
         if not approvals.is_of_message(id):
             await self.owned(caller, id.partition("/")[0])
-        decide = partial(
-            approvals.decide, by=caller.person, role=str(caller.role), project=caller.project.tenant
-        )
+        who = {"by": caller.person, "role": str(caller.role), "project": caller.project.tenant}
         return await self._in_thread(
-            partial(decide, self.platform, id, approve, comment=comment, answer=answer)
+            partial(approvals.decide, self.platform, id, approve, comment=comment, answer=answer, **who)
         )
 
     async def prepared(

@@ -11,14 +11,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    model_validator,
-)
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
 from ..settings import Home
@@ -194,7 +187,6 @@ class GatewaySettings(_Section):
     limits: Limits = Limits()
 
     def with_public(self, types: Sequence[str]) -> GatewaySettings:
-        """The settings with more public types."""
         return self.model_copy(update={"public": tuple(dict.fromkeys((*self.public, *types)))})
 
 

@@ -613,7 +613,6 @@ def extra_call_fields(call: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def has_thinking(extra: Mapping[str, Any], content: Any) -> bool:
-    """Whether the model has shown any thinking."""
     parts = content if isinstance(content, list) else ()
     return any(extra.get(name) for name in THINKING) or any(
         isinstance(part, Mapping) and part.get("type") in THINKING for part in parts

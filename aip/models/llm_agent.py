@@ -316,13 +316,8 @@ class LLMAgent(Agent):
                 break
             checked = limits.check(calls)
             for call in calls:
-                yield {
-                    "call": {
-                        "id": call.id,
-                        "name": call.name,
-                        "arguments": object_in(call.arguments or "{}") or {},
-                    }
-                }
+                arguments = object_in(call.arguments or "{}") or {}
+                yield {"call": {"id": call.id, "name": call.name, "arguments": arguments}}
             results = await self._act(ctx, children, limits, checked, pictures)
             made = list(zip(calls, results, strict=True))
             window.add_round(
@@ -451,12 +446,7 @@ class LLMAgent(Agent):
                 yield part
 
     async def _structured(
-        self,
-        ctx: Context,
-        window: Window,
-        answer: dict[str, Any],
-        spent: _Spent,
-        pictures: Pictures,
+        self, ctx: Context, window: Window, answer: dict[str, Any], spent: _Spent, pictures: Pictures
     ) -> Any:
         """The value in an answer that was written with tools at hand; else ask once more, without them.
 
@@ -481,9 +471,8 @@ class LLMAgent(Agent):
         memory = self.config.memory
         if not memory.recall or not prompt.strip():
             return []
-        hits = await ctx.memory(memory.name).recall(query=prompt[:QUESTION_CHARS_MAX], limit=memory.recall)
-        found: list[dict[str, Any]] = hits
-        return found
+        query = prompt[:QUESTION_CHARS_MAX]
+        return list(await ctx.memory(memory.name).recall(query=query, limit=memory.recall))
 
     async def _keep(self, prompt: str, answer: str, ctx: Context) -> None:
         """Add both sides to its lasting memory. The answer is there and paid for, so a failure only goes to the log."""
@@ -659,8 +648,7 @@ class _Spent:
 def _schema_of(output: Any) -> dict[str, Any] | None:
     if output is None or isinstance(output, dict):
         return output
-    schema: dict[str, Any] = TypeAdapter(output).json_schema()
-    return schema
+    return TypeAdapter(output).json_schema()
 
 
 # Limits of one ask ------------------------------------------------------------------------------------------------------

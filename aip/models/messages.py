@@ -268,8 +268,6 @@ class _PartialBlock:
 
 
 class StreamedMessage(EventStream):
-    """A streamed message."""
-
     def __init__(self) -> None:
         super().__init__()
         self._blocks: dict[int, _PartialBlock] = {}

@@ -204,8 +204,6 @@ def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
 
 
 class StreamedResponse(EventStream):
-    """A streamed response."""
-
     def __init__(self) -> None:
         super().__init__()
         self._items: list[Any] = []

@@ -82,14 +82,7 @@ def parsed(text: str, schema: Mapping[str, Any]) -> tuple[Any, list[str]]:
 def repair(request: Request, answered: Mapping[str, Any], problems: list[str]) -> Request:
     """The request again, with its schema in words, the answer, and the answer's problems."""
     words = "That does not fit. " + "; ".join(problems)
-    again = replace(
-        request,
-        messages=(
-            *request.messages,
-            answered,
-            {"role": "user", "content": words},
-        ),
-    )
+    again = replace(request, messages=(*request.messages, answered, {"role": "user", "content": words}))
     return spelled_out(again)
 
 

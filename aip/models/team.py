@@ -108,8 +108,6 @@ class TooManyChildren(Refused):
 
 
 class Team:
-    """The members of one agent's team."""
-
     def __init__(self, agent: str, members: Mapping[str, Member], depth_max: int, children_max: int) -> None:
         allowed = levels_below(agent)
         self.levels = depth_max if allowed is None else min(depth_max, allowed)

@@ -219,7 +219,6 @@ def identity(spec: LaunchSpec) -> None:
 
 
 def limit(spec: LaunchSpec) -> None:
-    """Set the limits of resources."""
     if sys.platform != "linux":
         raise OSError("Linux only")
     limits = spec.limits

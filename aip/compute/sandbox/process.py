@@ -25,14 +25,7 @@ from .host_features import TRANSIENT, Demand, HostFeatureMissing, HostFeatures
 from .image import monitor
 from .image.podman import IMPORTED, ContainerSpec, ImageUnavailable, environment, require_image, runtime_here
 from .launcher import BOOT, Event
-from .limits import (
-    IMAGE_STOP_S,
-    OUTPUT_BYTES_PER_S,
-    OUTPUT_KEPT_BYTES,
-    START_S,
-    STOP_S,
-    SandboxLimits,
-)
+from .limits import IMAGE_STOP_S, OUTPUT_BYTES_PER_S, OUTPUT_KEPT_BYTES, START_S, STOP_S, SandboxLimits
 from .wire import line
 
 _INNER_UID = 1_000

@@ -162,8 +162,6 @@ def environment(ours: Mapping[str, str] = os.environ) -> dict[str, str]:
 
 
 class Podman(msgspec.Struct, frozen=True):
-    """podman on this machine."""
-
     version: str
     runtime: str
     uncontrolled: tuple[str, ...] = ()  # Controllers of `CONTROLLERS` that its control groups cannot limit.
