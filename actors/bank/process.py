@@ -31,11 +31,9 @@ from aip.errors import AIPError, ErrorRecord, to_record
 from aip.results.bank import BalanceView, BooksCheck, Receipt, Statement, StatementLine
 from aip.runtime import codec
 from aip.runtime.disk_space import with_room
-from aip.runtime.frame_auth import SenderNotAllowed
-from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.state_journal import replay
 
-from ..base.process import Process
+from ..base.process import Process, only_clients
 from ..clients.bank import BankClient, Order, PaidOrder
 from ..ipc.link import Handler
 from ..ipc.request import handlers_of, handles
@@ -151,10 +149,7 @@ class Bank(Process):
 
 
 async def _for_clients(handler: Handler, payload: bytes) -> bytes:
-    """Raise `SenderNotAllowed` for the process of agents."""
-    peer = PEER.get()
-    if peer is not None and peer != VISITOR:
-        raise SenderNotAllowed(f"{peer.name} may not use the bank")
+    only_clients("use the bank")
     return await handler(payload)
 
 

@@ -38,7 +38,6 @@ from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
 from aip.ids import KEY, type_of
 from aip.orchestration.parse import parse
-from aip.runtime.envelope import Envelope
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import EffectGrant
@@ -126,14 +125,8 @@ class OneFence:
     """The kill fence for the gateway."""
 
     def __init__(self, check: KillCheck, page: Any) -> None:
-        self._check = check
-        self._page = page
-
-    def revision(self) -> int:
-        return int(self._page.revision())
-
-    def against(self, envelope: Envelope, now: float) -> AIPError | None:
-        return self._check.effect(envelope, now)
+        self.revision = page.revision
+        self.against = check.effect
 
 
 class EffectGateway(Process):

@@ -23,7 +23,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -35,12 +34,6 @@ from aip.settings import DEFAULT_LIMITS, Home
 from ..records.health import Health, read_all
 from ..records.platform import read_record
 from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_until_gone
-
-
-@dataclass(frozen=True, slots=True)
-class KilledProcesses:
-    killed: tuple[str, ...]
-    left: tuple[str, ...]  # Still alive after `KILL_WAIT_S`.
 
 
 def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
@@ -58,18 +51,18 @@ def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
     return page.turns > 0 or not page.ok or bool(page.blocked_by)
 
 
-def kill_processes(home: Home, target: str) -> KilledProcesses:
-    """Send SIGKILL, and wait until the processes have ended."""
+def kill_processes(home: Home, target: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Send SIGKILL, and wait. Returns the processes that got it, and those still alive after `KILL_WAIT_S`."""
     record = read_record(home)
     if record is None:
-        return KilledProcesses((), ())
+        return (), ()
     ours = {process.pid: process for process in owned_processes(record)}
     runs = set(operations.fence_of(home).children().get(target, ())) if target.startswith(PLAN) else set()
     pages = [page for page in read_all(home.platform / "health") if is_covered(page, target, runs)]
     doomed = {page.name: ours[page.pid] for page in pages if page.pid in ours}
     signal_all(doomed.values(), "kill")
     left = wait_until_gone([*doomed.values()], time.monotonic() + KILL_WAIT_S)
-    return KilledProcesses(tuple(doomed), tuple(name for name, one in doomed.items() if one in left))
+    return tuple(doomed), tuple(name for name, one in doomed.items() if one in left)
 
 
 LOOK_EVERY_S = 1.0

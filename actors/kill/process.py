@@ -46,7 +46,6 @@ from aip.runtime.notifications import (
     Delivery,
     Notification,
     NotificationQueue,
-    Record,
     decode_record,
     encode_record,
 )
@@ -148,7 +147,7 @@ class KillSwitch(Process):
         return Delivery(
             self._progress.outbox,
             senders(self._receivers.value, lambda name: secret.resolve(name, home), time.time, Proxy(home)),
-            keep=self._journal_notifications,
+            keep=lambda records: self._keep(*((_PARCEL, encode_record(one)) for one in records)),
             note=self.feed.note,
             clock=time.time,
             rng=self.rng,
@@ -228,9 +227,6 @@ class KillSwitch(Process):
             self._keep((_NOTICED, self._progress.noticed.to_bytes(8, "big")))
         async with self._orders_changed:
             self._orders_changed.notify_all()
-
-    def _journal_notifications(self, records: list[Record]) -> None:
-        self._keep(*((_PARCEL, encode_record(record)) for record in records))
 
     def _keep(self, *records: tuple[int, bytes]) -> None:
         """Journal records now, or when there is room. After a crash before that, receivers are notified again."""

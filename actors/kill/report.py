@@ -34,7 +34,7 @@ from aip.stored_runs import VIEW_FILE
 from ..records.deployed_types import deployed_types
 from ..records.health import read_all
 from ..records.platform import read_record
-from ..records.run_spec import RunSpec, plan_name, read_spec
+from ..records.run_spec import plan_name, read_spec
 
 
 def standing(home: Home) -> KillStatus:
@@ -153,7 +153,8 @@ def _names(home: Home, at: float) -> Iterator[Collection[str] | None]:
     for folder in runs[:RUNS_MAX]:
         if not _had_ended(folder, at):
             with contextlib.suppress(NotFound):  # It is being made.
-                yield _of_run(read_spec(home, folder.name))
+                spec = read_spec(home, folder.name)
+                yield [f"run/{spec.run}", f"plan:{plan_name(spec)}", *spec.types]
     if len(runs) > RUNS_MAX:
         yield None
 
@@ -176,7 +177,3 @@ def _had_ended(folder: Path, at: float) -> bool:
         return _view.decode(read_file(view)).state in ENDED and view.stat().st_mtime <= at
     except FileNotFoundError:
         return False  # Written at its end.
-
-
-def _of_run(spec: RunSpec) -> list[str]:
-    return [f"run/{spec.run}", f"plan:{plan_name(spec)}", *spec.types]

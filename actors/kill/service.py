@@ -43,8 +43,7 @@ class KillService:
         from .report import behind
 
         if local:
-            ended = kill_processes(home, meant)
-            enforced["killed"], enforced["left"] = ended.killed, ended.left
+            enforced["killed"], enforced["left"] = kill_processes(home, meant)
         reach = behind(home, meant, enforced.get("killed", ()), now)
         if home.is_replicated:
             from ..clients.replicas import is_confirmed

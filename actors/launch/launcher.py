@@ -297,12 +297,12 @@ def add_nodes(home: Home, count: int = 1, options: LaunchOptions | None = None) 
         return local_nodes.start(running, options or LaunchOptions(), count)
 
 
-def main(arguments: list[str] | None = None) -> int:
+def main() -> int:
     """`python -m aip.actors.launch.launcher --stop HOME` ends a platform from outside, for `stop_from_inside`."""
     parser = argparse.ArgumentParser(prog="python -m aip.actors.launch.launcher")
     parser.add_argument("--stop", metavar="HOME", required=True, type=Path)
     parser.add_argument("--grace", metavar="SECONDS", type=float, default=10.0)
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     if os.fork():
         return 0
     os.setsid()

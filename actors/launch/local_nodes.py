@@ -229,14 +229,14 @@ UNUSED_AUTOSCALER_SETTINGS = {  # For machines that are set up by ssh; required 
 AUTOSCALER_LOOK_EVERY_S = 1  # Ray's default of 5 s is for machines that take minutes.
 
 
-def autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> dict[str, Any]:
-    """The configuration with which Ray's autoscaler starts and ends nodes as processes of this machine (`aip up --nodes 0..5`).
+def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> None:
+    """Configure Ray's autoscaler to start and end nodes as processes of this machine (`aip up --nodes 0..5`).
 
     Ray sees the demand, which are cells that wait for `agent_slots`, and drains idle nodes. `node_provider.py` starts and ends
     them. Sources: autoscaler v2 of Ray 2.61 (config.py, reconciler.py); ray-schema.json.
     """
     most = options.nodes_max
-    return {
+    config = {
         "cluster_name": f"aip-{platform.platform_id[:8]}",
         "max_workers": most,
         "upscaling_speed": options.upscaling_speed,
@@ -260,10 +260,7 @@ def autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> dict[
             },
         },
     }
-
-
-def write_autoscaler_config(platform: PlatformRecord, options: LaunchOptions) -> None:
-    Path(autoscaler_file(platform)).write_text(json.dumps(autoscaler_config(platform, options), indent=1))
+    Path(autoscaler_file(platform)).write_text(json.dumps(config, indent=1))
 
 
 def autoscaled_head_settings() -> Mapping[str, str]:

@@ -47,7 +47,7 @@ class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no ty
         self._options = LaunchOptions(**provider_config["options"])
 
     def non_terminated_nodes(self, tag_filters: dict[str, str]) -> list[str]:
-        tags = {HEAD: HEAD_TAGS, **{name: _tags(node) for name, node in self._living().items()}}
+        tags = {HEAD: HEAD_TAGS, **{name: _notes(node)["tags"] for name, node in self._living().items()}}
         return [name for name, has in tags.items() if tag_filters.items() <= has.items()]
 
     def is_running(self, node_id: str) -> bool:
@@ -58,7 +58,7 @@ class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no ty
 
     def node_tags(self, node_id: str) -> dict[str, str]:
         node = self._living().get(node_id)
-        return HEAD_TAGS if node is None else _tags(node)
+        return HEAD_TAGS if node is None else dict(_notes(node)["tags"])
 
     def internal_ip(self, node_id: str) -> str:
         return LOOPBACK
@@ -112,8 +112,3 @@ class ProcessNodes(NodeProvider):  # type: ignore[misc]  # Ray's class has no ty
 def _notes(node: LocalNode) -> dict[str, Any]:
     notes: dict[str, Any] = json.loads((Path(node.folder) / local_nodes.NOTES).read_text())
     return notes
-
-
-def _tags(node: LocalNode) -> dict[str, str]:
-    tags: dict[str, str] = _notes(node)["tags"]
-    return tags

@@ -88,9 +88,8 @@ class LaunchOptions:
     replicas: int = 0  # 0: as aip.yaml says, or as last time.
     restore: bool = False  # Take the state of the replicas first.
     restore_if_lost: bool = False  # Do so only if this home is empty and the nodes have replicas.
-    take_over: bool = (
-        False  # Restore as soon as a majority of the replicas has joined; without any, found a group.
-    )
+    # Restore as soon as a majority of the replicas has joined; without any, found a group.
+    take_over: bool = False
 
     @property
     def has_other_machines(self) -> bool:
@@ -287,8 +286,7 @@ def prepare_node(ray_params: Any) -> None:
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind((LOOPBACK, 0))
-        port: int = probe.getsockname()[1]
-        return port
+        return int(probe.getsockname()[1])
 
 
 def wait_until_ready(

@@ -335,20 +335,22 @@ class LeaseRenewer:
         self._ask = ask
         self._note = note
         self._count = count
-        self._is_connected = True
 
     async def run(self) -> None:
+        was_failing = False
         while True:
             # Read before the request: a lease counts from then.
-            asked_ns = boot_ns()
+            asked_ns, why = boot_ns(), ""
             try:
                 await self._renew(asked_ns)
             except (TimeoutError, AIPError, NotSent, CellLost, OSError) as error:
-                self._report_connection(False, f"{type(error).__name__}: {error}"[:500])
+                why = f"{type(error).__name__}: {error}"[:500]
+            if bool(why) != was_failing:  # Reported once, since the request is repeated ten times a second.
+                was_failing = bool(why)
+                self._note("lease.not_renewed" if why else "lease.renewed", self._node, {"error": why})
+            if why:
                 self._holder.way_s = lease.ASK_TIMEOUT_S  # The next request must be answered at once.
                 await asyncio.sleep(RENEW_AGAIN_S)
-            else:
-                self._report_connection(True, "")
 
     async def _renew(self, asked_ns: int) -> None:
         renewal = await asyncio.to_thread(self._holder.renewal)
@@ -357,12 +359,6 @@ class LeaseRenewer:
             grant = await self._ask(renewal)
         self._holder.way_s = (boot_ns() - asked_ns) / 1e9 - grant.waited_s
         await asyncio.to_thread(self._holder.accept, grant, renewal, asked_ns)
-
-    def _report_connection(self, is_connected: bool, why: str) -> None:
-        """Report each loss and each return once, since the request is repeated ten times a second."""
-        if is_connected != self._is_connected:
-            self._is_connected = is_connected
-            self._note("lease.renewed" if is_connected else "lease.not_renewed", self._node, {"error": why})
 
 
 SILENT_NAMED_MAX = 100  # More names are not read by people.

@@ -87,7 +87,8 @@ class NodeSyncServer:
     def _new_spawns(self, node: str, known: Mapping[str, int]) -> Iterable[Piece]:
         """New spawns of all nodes but this one. Files of the control node get its name here."""
         folder = lineage_of(self._home)
-        names = {path.name: _of_node(path.name) for path in _files(folder)}
+        found = (path.name for path in _files(folder))
+        names = {name: name if is_others(name) else f"{CONTROL}.{name}" for name in found}
         there = {
             name: known.get(shown, 0) for name, shown in names.items() if not shown.startswith(f"{node}.")
         }
@@ -132,10 +133,6 @@ def lineage_of(home: Home) -> Path:
 
 def _files(folder: Path) -> list[Path]:
     return [path for path in folder.iterdir() if path.is_file()] if folder.is_dir() else []
-
-
-def _of_node(name: str) -> str:
-    return name if is_others(name) else f"{CONTROL}.{name}"
 
 
 def is_others(name: str) -> bool:
@@ -203,17 +200,17 @@ class NodeSyncClient:
         self._sent = _SentSizes(home.state / "carried")
         self._fetching: dict[str, asyncio.Future[None]] = {}
         self._lock = asyncio.Lock()
-        self._is_connected = True
 
     async def run(self) -> None:
+        was_failing = False
         while True:
             try:
-                busy = await self.sync()
+                busy, why = await self.sync(), ""
             except (TimeoutError, AIPError, NotSent, CellLost, OSError) as error:
-                self._report_connection(False, f"{type(error).__name__}: {error}"[:500])
-                busy = False
-            else:
-                self._report_connection(True, "")
+                busy, why = False, f"{type(error).__name__}: {error}"[:500]
+            if bool(why) != was_failing:  # Each loss and each return is reported once.
+                was_failing = bool(why)
+                self._note("node.cannot_visit" if why else "node.visits_again", self._node, {"error": why})
             await asyncio.sleep(0 if busy else SYNC_EVERY_S)
 
     async def sync(self) -> bool:
@@ -223,7 +220,8 @@ class NodeSyncClient:
 
     async def _sync(self) -> bool:
         lineage, runs = lineage_of(self._home), self._home.runs
-        spawns = appended(lineage, self._sent.of("births", _own_spawns(lineage)))
+        own = [path.name for path in _files(lineage) if not is_others(path.name)]
+        spawns = appended(lineage, self._sent.of("births", own))
         sent = self._sent.of("logs", [f"{p.parent.name}/{p.name}" for p in runs.glob("*/log.jsonl")])
         logs = appended(runs, {name: size for name, size in sent.items() if not self._remove_log(name, size)})
         known = {path.name: path.stat().st_size for path in lineage.glob("node-*.*")}
@@ -294,14 +292,6 @@ class NodeSyncClient:
     async def _fetch(self, digest: str, place: Path) -> None:
         await asyncio.to_thread(_unpack, await self._control.code.once(digest), place)
 
-    def _report_connection(self, is_connected: bool, why: str) -> None:
-        """Report each loss and each return of the connection once."""
-        if is_connected != self._is_connected:
-            self._is_connected = is_connected
-            self._note(
-                "node.visits_again" if is_connected else "node.cannot_visit", self._node, {"error": why}
-            )
-
 
 class _SentSizes:
     """How much of each file was sent, kept over a restart of the agent."""
@@ -331,10 +321,6 @@ class _SentSizes:
 
     def _write(self) -> None:
         write_private(self._path, msgspec.json.encode(self._sizes), replace=True, sync=False)
-
-
-def _own_spawns(lineage: Path) -> list[str]:
-    return [path.name for path in lineage.iterdir() if not is_others(path.name)] if lineage.is_dir() else []
 
 
 def _unpack(packed: bytes, place: Path) -> None:

@@ -48,9 +48,8 @@ def resolve_type(name: str, types: Sequence[Type], project: str) -> str:
     meant = [one for one in newest if base_type(one["type"]) == name]
     meant = meant or [one for one in newest if name in _names(one)]
     if not meant and len(newest) > 1:
-        some = ", ".join(_description(one) for one in newest[:SHOWN_MAX]) + (
-            ", …" if len(newest) > SHOWN_MAX else ""
-        )
+        shown = (" or ".join([*_names(one)[-1:], base_type(one["type"])]) for one in newest[:SHOWN_MAX])
+        some = ", ".join(shown) + (", …" if len(newest) > SHOWN_MAX else "")
         raise UsageError(
             f"{len(newest)} agents are of the class {name}: {some}", hint="call one by its own name"
         )
@@ -78,9 +77,4 @@ def _version(one: Type) -> str:
 
 def _names(one: Type) -> Sequence[str]:
     """The names that plans give agents of this type."""
-    names: Sequence[str] = one.get("names") or ()
-    return names
-
-
-def _description(one: Type) -> str:
-    return " or ".join([*_names(one)[-1:], base_type(one["type"])])
+    return one.get("names") or ()

@@ -149,10 +149,7 @@ def of_node(record: PlatformRecord, node: LocalNode) -> list[psutil.Process]:
     return list(_with_children(theirs, every).values())
 
 
-def _with_children(
-    ours: dict[int, psutil.Process], every: Iterable[psutil.Process]
-) -> dict[int, psutil.Process]:
-    every = list(every)
+def _with_children(ours: dict[int, psutil.Process], every: list[psutil.Process]) -> dict[int, psutil.Process]:
     parents = {process.pid: _parent_pid(process) for process in every}
     grown = True
     while grown:
@@ -246,7 +243,8 @@ def end(home: Home, record: PlatformRecord, grace_s: float) -> Stopped:
     began_s = time.monotonic()
     names: dict[int, str] = {}
     killed: dict[int, str] = {}
-    shared = _shared_memory(owned_processes(record))
+    # Ray unlinks its store at once, so that even kill -9 leaves none of it.
+    shared = {path for process in owned_processes(record) for path in shared_memory_files(process)}
     for sweep in range(SWEEPS_MAX):
         ours = owned_processes(record)
         if not ours:
@@ -294,11 +292,6 @@ def wait_until_gone(targets: list[psutil.Process], deadline_s: float) -> list[ps
     while (alive := [process for process in targets if is_alive(process)]) and time.monotonic() < deadline_s:
         time.sleep(POLL_S)
     return alive
-
-
-def _shared_memory(ours: Iterable[psutil.Process]) -> set[str]:
-    """Named shared memory of our processes. Ray unlinks its store at once, so that even kill -9 leaves none."""
-    return {path for process in ours for path in shared_memory_files(process)}
 
 
 def _remove_files(home: Home, record: PlatformRecord) -> None:

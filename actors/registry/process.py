@@ -133,13 +133,13 @@ class Registry(Process):
             if address.partition("/")[0] in kinds
         )[:FOUND_MAX]
         running = {base_type(address) for address in live}
-        newest = {base_type(name): name for name in sorted(kinds, key=lambda name: _age(self._types[name]))}
+        newest = {base_type(name): name for name in sorted(kinds, key=lambda name: self._types[name].at)}
         resting = [
             f"{name}/{ANY}"
             for base, name in newest.items()
             if base not in running and not self._types[name].in_plans_only
         ]
-        last = f"{max(kinds, key=lambda name: _age(self._types[name]))}/{ANY}"
+        last = f"{max(kinds, key=lambda name: self._types[name].at)}/{ANY}"
         found = [*live, *resting[:FOUND_MAX]] or [last]
         person = self._person(person, project)
         records = {name: self._records.weakest(name, person) for name in {*map(record_name, found)}}
@@ -212,8 +212,8 @@ class Registry(Process):
     @handles(RegistryClient.reputations)
     async def _reputations(self, project: str = "", person: str = "") -> list[ReputationRow]:
         person = self._person(person, project)
-        types = sorted((one for one in self._types.values() if project_of(one.name) == project), key=_age)
-        newest = {base_type(one.name): one.name for one in types}
+        types = (one for one in self._types.values() if project_of(one.name) == project)
+        newest = {base_type(one.name): one.name for one in sorted(types, key=lambda one: one.at)}
         standing = {
             f"{newest[base_type(agent)]}/{agent.partition('/')[2]}"
             for agent in self._records.agents(project)
@@ -328,8 +328,3 @@ class Registry(Process):
         await self._journal.close()
         await self._records.close()
         await self._directory.close()
-
-
-def _age(known: TypeRecord) -> float:
-    """For the order of versions: when the type was declared."""
-    return known.at

@@ -10,7 +10,7 @@ The platform's owner is a person like any other here, under their name.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any
 from zlib import crc32
 
@@ -50,9 +50,8 @@ class ReputationRecords:
         self._changed: set[str] = set()  # Agents whose reputation the bounds do not have yet.
         self._changed_at_s = self._faded_at_s = 0.0
 
-    def report(self, evidence: Iterable[Evidence]) -> None:
+    def report(self, reports: Collection[Evidence]) -> None:
         """Journal what runs say of agents."""
-        reports = list(evidence)
         self._journal.append(*((REPORTED, _encode(one)) for one in reports))
         for one in reports:
             self.known.add(one)

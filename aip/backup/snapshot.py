@@ -50,7 +50,6 @@ _FOLDER = 0  # In place of a stamp.
 class Sink(Protocol):
     def add_file(self, path: str, size_bytes: int, changed_s: float, chunks: Iterator[bytes]) -> None:
         """Take a file, in place of an earlier one of this path. `chunks` have exactly `size_bytes`."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -244,6 +244,9 @@ def _groups(spec: ClusterSpec) -> list[Json]:
 
 def _container(spec: ClusterSpec, name: str, *, cpu: str, memory: str) -> Json:
     size = {"cpu": cpu, "memory": memory}
+    profile = (
+        {"type": "Localhost", "localhostProfile": spec.seccomp} if spec.seccomp else {"type": "Unconfined"}
+    )
     environment = {
         "AIP_HOME": HOME,
         "RAY_USAGE_STATS_ENABLED": "0",
@@ -263,13 +266,7 @@ def _container(spec: ClusterSpec, name: str, *, cpu: str, memory: str) -> Json:
             "allowPrivilegeEscalation": False,
             "capabilities": {"drop": ["ALL"]},
             # Sandboxes for untrusted code need system calls that `RuntimeDefault` forbids.
-            "seccompProfile": _profile(spec),
+            "seccompProfile": profile,
             "appArmorProfile": {"type": "Unconfined"},
         },
     }
-
-
-def _profile(spec: ClusterSpec) -> Json:
-    if spec.seccomp:
-        return {"type": "Localhost", "localhostProfile": spec.seccomp}
-    return {"type": "Unconfined"}

@@ -184,7 +184,7 @@ def _worker(worker: Json, spec: Json, *, v2: bool, where: str) -> Iterator[str]:
         elif not v2:
             yield f"{where}.idleTimeoutSeconds: needs autoscalerOptions.version v2"
     if _number(worker, "priority"):
-        if (_version(spec) or (0, 0)) < (2, 56):
+        if _version(spec) < (2, 56):
             yield f"{where}.priority: needs a rayVersion of 2.56.0 or later"
         elif not v2:
             yield f"{where}.priority: needs autoscalerOptions.version v2"
@@ -241,7 +241,7 @@ def _autoscaler(spec: Json, *, scales: bool, v2: bool, where: str) -> Iterator[s
         groups = [("headGroupSpec", head)]
         groups += [(f"workerGroupSpecs.{n}", one) for n, one in enumerate(_items(spec, "workerGroupSpecs"))]
         for name, group in groups:
-            if _part(group, "template", "spec").get("restartPolicy") not in (None, "", "Never"):
+            if _restarts(group):
                 yield f"{where}.{name}.template.spec.restartPolicy: only Never with version v2 of the autoscaler"
     if _number(options, "idleTimeoutSeconds") < 0:
         yield f"{where}.autoscalerOptions.idleTimeoutSeconds: less than 0"
@@ -305,7 +305,7 @@ def _auth(spec: Json, where: str) -> Iterator[str]:
             yield f"{where}.authOptions: enableK8sTokenAuth needs mode token"
         return
     least = (2, 55) if by_kubernetes else (2, 52)
-    if (_version(spec) or (0, 0)) < least:
+    if _version(spec) < least:
         yield f"{where}.rayVersion: it must be said, and be {least[0]}.{least[1]}.0 or later for these authOptions"
     if by_kubernetes and options.get("secretName"):
         yield f"{where}.authOptions: enableK8sTokenAuth, and secretName as well"
@@ -376,11 +376,7 @@ def _job_spec(spec: Json, annotations: Json, gates: Gates, where: str) -> Iterat
         for name in ("submitterPodTemplate", "submitterConfig"):
             if name in spec:
                 yield f"{where}.{name}: not with submissionMode SidecarMode"
-        if _part(cluster, "headGroupSpec", "template", "spec").get("restartPolicy") not in (
-            None,
-            "",
-            "Never",
-        ):
+        if _restarts(_part(cluster, "headGroupSpec")):
             yield f"{where}.rayClusterSpec.headGroupSpec: its restartPolicy is Never in SidecarMode"
     if cluster:
         if _part(cluster, "authOptions").get("enableK8sTokenAuth"):
@@ -397,10 +393,8 @@ def _job_spec(spec: Json, annotations: Json, gates: Gates, where: str) -> Iterat
 def _deletion(spec: Json, gates: Gates, where: str) -> Iterator[str]:
     strategy, place = _part(spec, "deletionStrategy"), f"{where}.deletionStrategy"
     rules, outcomes = _items(strategy, "deletionRules"), ("onSuccess", "onFailure")
-    ends, scales = (
-        bool(spec.get("shutdownAfterJobFinishes")),
-        _part(spec, "rayClusterSpec").get("enableInTreeAutoscaling"),
-    )
+    ends = bool(spec.get("shutdownAfterJobFinishes"))
+    scales = _part(spec, "rayClusterSpec").get("enableInTreeAutoscaling")
     if "RayJobDeletionPolicy" not in gates:
         yield f"{place}: {_needs('RayJobDeletionPolicy')}"
     if rules and (ends or any(name in strategy for name in outcomes)):
@@ -482,13 +476,17 @@ def _owned(cluster: Json, where: str, owner: str) -> Iterator[str]:
         yield f"{where}.upgradeStrategy: not in a cluster of a {owner}"
 
 
+def _restarts(group: Json) -> bool:
+    return _part(group, "template", "spec").get("restartPolicy") not in (None, "", "Never")
+
+
 def _needs(gate: str) -> str:
     return f"needs the operator's feature gate {gate} (--feature-gates={gate}=true)"
 
 
-def _version(spec: Json) -> tuple[int, int] | None:
+def _version(spec: Json) -> tuple[int, int]:
     found = _VERSION.match(str(spec.get("rayVersion", "")))
-    return (int(found[1]), int(found[2])) if found else None
+    return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
 def _is_positive_duration(text: str) -> bool:

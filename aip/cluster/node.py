@@ -35,6 +35,8 @@ ENDED_KEPT = {
     "RAY_maximum_gcs_destroyed_actor_cached_count": "100",
     "RAY_maximum_gcs_dead_worker_cached_count": "100",
 }
+_LISTENS = f"(exec 3<>/dev/tcp/127.0.0.1/{PORT}) 2>/dev/null"
+_FILES = f"ulimit -n {OPEN_FILES} || true"  # Refused where the hard limit is lower; Ray starts all the same.
 SECRETS = "~/.aip/ray"  # On the nodes: token and certificates, brought by rsync over ssh.
 REDIS_PASSWORD = "redis_password"  # noqa: S105  # A file among them, where Redis asks for one.
 
@@ -87,18 +89,18 @@ def head_start(spec: ClusterSpec) -> str:
         *([f'--redis-password="$(cat {SECRETS}/{REDIS_PASSWORD} 2>/dev/null)"'] if spec.redis else []),
     ]
     if spec.hosts is None:
-        return f"{_listens()} || {{ {_files()}; ray start --head {' '.join(flags)}; }}"
+        return f"{_LISTENS} || {{ {_FILES}; ray start --head {' '.join(flags)}; }}"
     # Autoscaler v2 of Ray 2.61 never sees the head of given hosts, and so starts no worker on them.
     address = f"--node-ip-address={spec.hosts.head}"
     resources = f"--resources='{json.dumps(head_resources())}'"
-    begin = f"export RAY_enable_autoscaler_v2=0; {_files()}; ray start --head --num-cpus=0"
-    return f"{_listens()} || {{ {begin} {address} {resources} {' '.join(flags)}; }}"
+    begin = f"export RAY_enable_autoscaler_v2=0; {_FILES}; ray start --head --num-cpus=0"
+    return f"{_LISTENS} || {{ {begin} {address} {resources} {' '.join(flags)}; }}"
 
 
 def worker_start(spec: ClusterSpec) -> str:
     flags = [f"--address=$RAY_HEAD_IP:{PORT}", f"--object-store-memory={OBJECT_STORE_BYTES}"]
     if spec.hosts is None:
-        return f"{_files()}; ray start {' '.join(flags)}"
+        return f"{_FILES}; ray start {' '.join(flags)}"
     # sshd sets SSH_CONNECTION: client, its port, this host, its port.
     resources = f"export resources='{json.dumps(worker_resources(spec.workers.slots))}' address=$3"
     if spec.hosts.edge:
@@ -107,16 +109,7 @@ def worker_start(spec: ClusterSpec) -> str:
     # `ray down` never comes to a given host: when the head is gone, Ray there ends, and then all that it started.
     start = f'ray start --block --node-ip-address=$address --resources="$resources" {" ".join(flags)}'
     alone = f"setsid bash -c '{start}; kill -KILL 0' </dev/null >~/.aip/ray.log 2>&1 &"
-    return f"{_files()}; set -- $SSH_CONNECTION; {resources}; {alone}"
-
-
-def _listens() -> str:
-    return f"(exec 3<>/dev/tcp/127.0.0.1/{PORT}) 2>/dev/null"
-
-
-def _files() -> str:
-    # Refused where the hard limit is lower; Ray starts all the same.
-    return f"ulimit -n {OPEN_FILES} || true"
+    return f"{_FILES}; set -- $SSH_CONNECTION; {resources}; {alone}"
 
 
 def head_resources() -> Mapping[str, int]:

@@ -28,9 +28,8 @@ from .requests import (
 )
 
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
-ROUNDS_PER_STEP = (
-    8  # Rounds through all members before a pause doubles: an election takes tens of milliseconds.
-)
+# Rounds through all members before a pause doubles: an election takes tens of milliseconds.
+ROUNDS_PER_STEP = 8
 LEFT_OUT_S = 0.5  # A call to a member that is being restarted would take longer than the election.
 LEARN_COMMIT_S = 0.5  # Two heartbeats: then followers can stand in for a leader whose copy is damaged.
 READ_WITHIN_S = 30.0  # The table of a large home has tens of megabytes.

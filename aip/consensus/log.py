@@ -39,7 +39,6 @@ class Storage(Protocol):
     @property
     def first(self) -> int:
         """The index behind the newest compacted entry, whose term is still known."""
-        ...
 
     @property
     def last(self) -> int: ...
@@ -48,15 +47,12 @@ class Storage(Protocol):
 
     def term(self, index: int) -> int:
         """Raises `Compacted`."""
-        ...
 
     def entries(self, begin: int, end: int) -> Sequence[Entry]:
         """Raises `Compacted`."""
-        ...
 
     def snapshot(self) -> Snapshot | None:
         """The newest one; None as long as it is being made."""
-        ...
 
 
 def size_bytes(entries: Sequence[Entry]) -> int:

@@ -39,15 +39,12 @@ class Blobs(Protocol):
 
     def read(self, blob: int, offset: int, size_bytes: int) -> bytes:
         """Fewer bytes where the blob is shorter or missing."""
-        ...
 
     def sync(self, blobs: Iterable[int]) -> None:
         """May run in another thread."""
-        ...
 
     def remove(self, is_unused: Callable[[int], bool]) -> None:
         """May run in another thread."""
-        ...
 
 
 class BlobFolder:

@@ -68,12 +68,10 @@ class Options(msgspec.Struct, frozen=True):
 
     election_ticks: int = 10
     heartbeat_ticks: int = 1
-    pre_vote: bool = (
-        True  # Ask before an election: a member that was cut off disturbs nobody when it returns.
-    )
-    check_quorum: bool = (
-        True  # A leader that hears of no majority steps down, and a heard one cannot be voted out.
-    )
+    # Ask before an election: a member that was cut off disturbs nobody when it returns.
+    pre_vote: bool = True
+    # A leader that hears of no majority steps down, and a heard one cannot be voted out.
+    check_quorum: bool = True
     reads_by_lease: bool = False  # Read without asking the others, trusting that all clocks run alike.
     writes_later: bool = False
     forwards_proposals: bool = True

@@ -16,9 +16,8 @@ from .messages import Certificate, Message, NewView, Stable, decode, encode
 from .proofs import Equivocation
 
 FORM = FIRST  # The format of the journal, by version.
-CHECKPOINT_EVERY = (
-    8  # Requests; a question takes five to nine. A view change carries all since the last checkpoint.
-)
+# Requests; a question takes five to nine. A view change carries all since the last checkpoint.
+CHECKPOINT_EVERY = 8
 WINDOW = 2 * CHECKPOINT_EVERY  # Between the low and the high water mark.
 
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -197,12 +197,13 @@ class Books:
     def __init__(self) -> None:
         self._balances: dict[str, int] = {}
         self._credit: dict[str, int] = {}
-        self._held: dict[str, Entry] = {}  # By id, in the order in which they began.
+        self.held: dict[str, Entry] = {}  # By id, in the order in which they began.
         self._held_of: Counter[str] = Counter()
         # The oldest first. A dict would search for its first entry behind all those that were removed.
         self._ended: OrderedDict[str, Ended] = OrderedDict()
         self._days: dict[int, dict[Pair, tuple[int, int]]] = {}  # Number and sum of payments.
-        self._settlements: dict[str, Settlement] = {}  # By the id of their hold, the oldest first.
+        # Those in doubt, and those whose payers have paid and have no answer yet. By their hold's id, the oldest first.
+        self.settlements: dict[str, Settlement] = {}
 
     # Known amounts --------------------------------------------------------------------------------------------------
 
@@ -232,16 +233,6 @@ class Books:
                     if source == account:
                         yield Line(day, target, purpose, count, -usd_micro)
 
-    @property
-    def held(self) -> Mapping[str, Entry]:
-        """What is held, by its id."""
-        return self._held
-
-    @property
-    def settlements(self) -> Mapping[str, Settlement]:
-        """Those in doubt, and those that are paid and not closed: their payers have no answer yet."""
-        return self._settlements
-
     def paid(self, id: str) -> int | None:
         """The amount that an ended operation has paid; None for one that is not known, or is held."""
         known = self._ended.get(id)
@@ -267,7 +258,7 @@ class Books:
         """Set money aside until `entry.until`. Nothing for a repeat. Raises as `transfer`."""
         if not entry.until > entry.at:
             raise UsageError(f"the hold {entry.id!r} ends before it begins")
-        if len(self._held) >= HOLDS_MAX and entry.id not in self._held:
+        if len(self.held) >= HOLDS_MAX and entry.id not in self.held:
             raise BankFull(f"limit of {HOLDS_MAX} reservations reached", hint="try again in a moment")
         return self._begin(entry, _HELD, _NOTHING_AHEAD)
 
@@ -278,7 +269,7 @@ class Books:
             if known.paid != usd_micro:
                 raise UsageError(f"the hold {id!r} has ended: {known.paid} micro-dollars were paid")
             return []
-        held = self._held.get(id)
+        held = self.held.get(id)
         if held is None:
             raise NotFound(f"there is no reservation {id!r}")
         if usd_micro > held.usd_micro:
@@ -293,9 +284,9 @@ class Books:
 
     def settle(self, settlement: Settlement) -> list[Written]:
         """Note that somebody outside is asked to pay what is held. Only `post` and `void` end such a hold, and no time."""
-        if settlement.id not in self._held:
+        if settlement.id not in self.held:
             raise NotFound(f"there is no reservation {settlement.id!r}")
-        if len(self._settlements) >= SETTLEMENTS_MAX:
+        if len(self.settlements) >= SETTLEMENTS_MAX:
             raise BankFull(
                 f"{SETTLEMENTS_MAX} settlements are in progress or in doubt, the limit",
                 hint="see `aip bank doubts`",
@@ -304,17 +295,17 @@ class Books:
 
     def close(self, id: str) -> list[Written]:
         """Forget a settlement whose payer has his answer, or his money."""
-        return [(_CLOSED, _encode(id))] if id in self._settlements else []
+        return [(_CLOSED, _encode(id))] if id in self.settlements else []
 
     def outdated(self, now: float) -> list[Written]:
         """Free what is held for too long, and close settlements whose answers nobody has fetched."""
         freed = [
             (_SETTLED, _encode((id, 0, now)))
-            for id, held in self._held.items()
-            if held.until <= now and id not in self._settlements
+            for id, held in self.held.items()
+            if held.until <= now and id not in self.settlements
         ]
         left = (
-            id for id, one in self._settlements.items() if id not in self._held and one.at <= now - COLLECT_S
+            id for id, one in self.settlements.items() if id not in self.held and one.at <= now - COLLECT_S
         )
         return freed + [(_CLOSED, _encode(id)) for id in left]
 
@@ -331,7 +322,7 @@ class Books:
                 f"invalid id or purpose: the limit is {TEXT_CHARS_MAX} characters, and an id cannot be empty"
             )
         ended = self._ended.get(entry.id)
-        known = ended.entry if ended else self._held.get(entry.id) or ahead.entries.get(entry.id)
+        known = ended.entry if ended else self.held.get(entry.id) or ahead.entries.get(entry.id)
         if known is not None:
             if not entry.repeats(known):
                 raise UsageError(f"the id {entry.id!r} belongs to another payment", hint="use a new one")
@@ -374,11 +365,11 @@ class Books:
             self._pay(entry, entry.usd_micro, entry.at)
         elif kind == _HELD:
             entry = _entry.decode(payload)
-            self._held[entry.id] = entry
+            self.held[entry.id] = entry
             self._held_of[entry.source] += entry.usd_micro
         elif kind == _SETTLED:
             id, paid, at = _settled.decode(payload)
-            entry = self._held.pop(id)
+            entry = self.held.pop(id)
             self._held_of[entry.source] -= entry.usd_micro
             self._pay(entry, paid, at)
         elif kind == _CREDIT:
@@ -386,9 +377,9 @@ class Books:
             self._credit[account] = usd_micro
         elif kind == _ASKED:
             settlement = _asked.decode(payload)
-            self._settlements[settlement.id] = settlement
+            self.settlements[settlement.id] = settlement
         elif kind == _CLOSED:
-            del self._settlements[_closed.decode(payload)]
+            del self.settlements[_closed.decode(payload)]
 
     def _pay(self, entry: Entry, usd_micro: int, at: float) -> None:
         self._ended[entry.id] = Ended(entry, usd_micro)
@@ -415,18 +406,18 @@ class Books:
             day: [(pair, count, total) for pair, (count, total) in lines.items()]
             for day, lines in self._days.items()
         }
-        held, ended = list(self._held.values()), list(self._ended.values())
-        settlements = list(self._settlements.values())
+        held, ended = list(self.held.values()), list(self._ended.values())
+        settlements = list(self.settlements.values())
         return _encode(_Snapshot(self._balances, self._credit, held, ended, days, settlements))
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshot.decode(snapshot)
         self._balances, self._credit = found.balances, found.credit
-        self._held = {entry.id: entry for entry in found.held}
+        self.held = {entry.id: entry for entry in found.held}
         for entry in found.held:
             self._held_of[entry.source] += entry.usd_micro
         self._ended = OrderedDict((one.entry.id, one) for one in found.ended)
-        self._settlements = {one.id: one for one in found.settlements}
+        self.settlements = {one.id: one for one in found.settlements}
         self._days = {
             day: {pair: (count, total) for pair, count, total in lines} for day, lines in found.days.items()
         }

@@ -53,9 +53,8 @@ from .records import (
 from .requests import Entry, LogProof, Presence, Request
 
 NONCES_MAX = 16  # Signatures are made one at a time. Older nonces are of those that did not need this holder.
-KEYS_MAX = (
-    100  # A home has two. Each interrupted first dealing, and each earlier home at its path, may leave one.
-)
+# A home has two. Each interrupted first dealing, and each earlier home at its path, may leave one.
+KEYS_MAX = 100
 _DAMAGED = "remove this node's folder `shares`, and run `aip keys refresh`"
 
 _requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)

@@ -41,4 +41,4 @@ def test_a_page_that_outlived_its_platform_names_nobody(tmp_path):
     """This very process, under the name of a cell: without a platform of ours there is no proof, and nothing is signalled."""
     home = Home(tmp_path)
     HealthPage(home.platform / "health", "cell-a-0").write(1, 1, 1, 0, 0)
-    assert kill_enforcement.kill_processes(home, "platform") == kill_enforcement.KilledProcesses((), ())
+    assert kill_enforcement.kill_processes(home, "platform") == ((), ())
