@@ -145,7 +145,8 @@ def list_messages(session: Session, state: str | None) -> None:
 def show(session: Session, message: str) -> None:
     """Show a message with its arguments, and the agent's answer, question or error."""
     with session.platform() as platform:
-        _show(session, platform.message(message))
+        shown = platform.message(message)
+    show_value(session, shown, lambda: session.write("\n".join(_lines(shown))))
 
 
 @messages.command("cancel", examples="aip messages cancel m-01jd3q8k2m5n7p9r0s")
@@ -259,7 +260,8 @@ def answer(session: Session, message: str, answer: str | None) -> None:
     from .framework.question import can_ask, fill_in, typed_answer
 
     with session.platform() as platform:
-        asked = _questions(platform.message(message))
+        known: Json = platform.message(message)
+        asked = known["error"]["details"]["questions"] if known["state"] == "asking" else []
         if not asked:
             raise UsageError(
                 f"message {message} has no open question", hint=f"see aip messages show {message}"
@@ -275,15 +277,6 @@ def answer(session: Session, message: str, answer: str | None) -> None:
             given[question["id"]] = fill_in(schema) if answer is None else typed_answer(answer, schema)
         shown = platform.answer_message(message, given)
     show_value(session, shown, lambda: session.say(f"{message} continues"))
-
-
-def _questions(shown: Json) -> list[Json]:
-    found: list[Json] = shown["error"]["details"]["questions"] if shown["state"] == "asking" else []
-    return found
-
-
-def _show(session: Session, shown: Json) -> None:
-    show_value(session, shown, lambda: session.write("\n".join(_lines(shown))))
 
 
 def _lines(shown: Json) -> Iterator[str]:

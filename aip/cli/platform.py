@@ -373,13 +373,9 @@ def _node_state(row: Mapping[str, Any]) -> str:
     return str(row["state"])
 
 
-def _node_style(state: str) -> str:
-    return {"answers": "green", "empty": ""}.get(state, "red")
-
-
 NODE_COLUMNS = (
     Column("NODE", lambda row: row["node"]),
-    Column("STATE", _node_state, style=_node_style),
+    Column("STATE", _node_state, style=lambda state: {"answers": "green", "empty": ""}.get(state, "red")),
     Column("LEASE", lambda row: row.get("lease", "")),
     Column("ORDERS", lambda row: row.get("epoch", ""), right=True),
     Column("PROCESSES", lambda row: row.get("processes", ""), right=True),

@@ -16,7 +16,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, person
 
 if TYPE_CHECKING:
-    pass
+    from ..projects import Project
 
 KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
 
@@ -439,9 +439,6 @@ def offer(
         )
 
 
-def _plain(found: object) -> dict[str, Any]:
-    from ..projects import Project
-
-    assert isinstance(found, Project)
+def _plain(found: Project) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.to_builtins(found)
     return plain | {"members": {who: str(role) for who, role in found.members.items()}}

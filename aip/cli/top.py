@@ -262,10 +262,6 @@ def _rate(row: Row) -> str:
     return "" if percent is None else f"{percent:.0f} %"
 
 
-def _due(row: Row) -> str:
-    return "" if row.get("due_in_s") is None else text.duration(row["due_in_s"])
-
-
 RUN_COLUMNS = (
     Column("RUN", lambda row: row["run"]),
     Column("PLAN", lambda row: row["plan"]),
@@ -282,7 +278,7 @@ BREAKER_COLUMNS = (
     Column("CELL", lambda row: row.get("cell", "")),
     Column("FAILED", _rate, right=True),
     Column("REFUSED", lambda row: row.get("refused", ""), right=True),
-    Column("RETRY IN", _due, right=True),
+    Column("RETRY IN", lambda row: text.duration(row.get("due_in_s")), right=True),
 )
 CELL_COLUMNS = (
     Column("CELL", lambda row: row["cell"]),

@@ -26,7 +26,6 @@ class ChatAPI(Protocol):
 
     def agents(self) -> list[ChatAgent]:
         """The agents that can be chatted with."""
-        ...
 
     def send(
         self,
@@ -43,37 +42,30 @@ class ChatAPI(Protocol):
         Without a `conversation`, a `history` goes on with the conversation that has it, or else begins one. The same `key` is the
         same turn.
         """
-        ...
 
     def events(
         self, conversation: str, turn: str, *, after: str = "", wait: bool = False
     ) -> Generator[TurnEvent, None, None]:
         """The events of a turn behind a cursor, until it has ended or, without `wait`, waits for a person."""
-        ...
 
     def resume(self, conversation: str, answers: Maps) -> TurnView:
         """Answer interrupts, each with `id`, `approve`, and perhaps `answer` and `comment`. It is safe to repeat."""
-        ...
 
     def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         """Cancel one turn, or all that have not ended."""
-        ...
 
     def conversations(
         self, *, agent: str = "", limit: int = LISTED, before: str = ""
     ) -> list[ConversationRow]:
         """The conversation that was used last first. `before` is the last one of the page before."""
-        ...
 
     def conversation(self, conversation: str, *, last: int = TURNS) -> ConversationView:
         """A conversation with its last turns."""
-        ...
 
     def rename(self, conversation: str, title: str) -> ConversationRow: ...
 
     def delete(self, conversation: str) -> None:
         """Remove a conversation from the disk, with its transcripts and its agent's state."""
-        ...
 
 
 def error_of(event: Mapping[str, Any]) -> AIPError | None:

@@ -138,6 +138,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """A queue is one line, from which consumers take what they can handle."""
         return _line(self.sender, self.recipient)
 
+    @property
+    def content(self) -> tuple[str, str, bytes]:
+        return unversioned(self.recipient), self.capability, self.payload
+
 
 @lru_cache(10_000)
 def _line(sender: str, recipient: str) -> Line:
@@ -306,11 +310,7 @@ class Messages:
             if not id or (ahead and id in ahead.forgotten):
                 return ""
             first = self._messages[id]
-        if (unversioned(first.recipient), first.capability, first.payload) != (
-            unversioned(message.recipient),
-            message.capability,
-            message.payload,
-        ):
+        if first.content != message.content:
             raise UsageError(
                 f"this idempotency key belongs to another message, {first.id}", hint="send with a new key"
             )

@@ -16,7 +16,6 @@ import msgspec
 
 from ..errors import ErrorRecord, Sleeping, UsageError
 from ..ids import new_id
-from .addresses import unversioned
 from .messages import ENDED, RETRY_AFTER_S, Message, Messages, QueueFull, State, Timer, Written
 
 TIMERS_MAX = 10_000  # That one agent has set. All of a project count towards its `SIZE_BYTES_MAX`.
@@ -55,7 +54,7 @@ def accept(messages: Messages, message: Message) -> tuple[str, list[Written]]:
         return message.id, messages.accept(message)
     old, progress = last
     assert old.timer is not None
-    is_alike = old.timer == timer and _content(old) == _content(message)
+    is_alike = old.timer == timer and old.content == message.content
     if not messages.is_set(old.id):
         if is_alike and timer.at and not timer.every_s:
             return old.id, []  # It has gone off, and its agent sets it at each start.
@@ -85,10 +84,6 @@ def go_off(messages: Messages, id: str, now: float, rng: random.Random) -> list[
             last = ""  # This time is missed.
     due_at = progress.due_at + every_s * ((now - progress.due_at) // every_s + 1)
     return [*written, messages.move(id, State.SCHEDULED, now, due_at=due_at, last=last)]
-
-
-def _content(message: Message) -> tuple[str, str, bytes]:
-    return unversioned(message.recipient), message.capability, message.payload
 
 
 def _check(timer: Timer, now: float) -> None:

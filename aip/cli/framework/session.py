@@ -44,19 +44,15 @@ class Client(Protocol):
 
     def connect(self, home: Home, **options: Any) -> PlatformAPI:
         """Connect to a platform; options as for `aip.connect`."""
-        ...
 
     def stored_runs(self, home: Home) -> TaskReader:
         """The runs that are known without a running platform."""
-        ...
 
     def inspect_code(self, folder: Path, entries: Sequence[str]) -> Mapping[str, Json]:
         """The manifest of each entry (`module:Class`), read in a process of its own."""
-        ...
 
     def inspect_contained(self, folder: Path, entries: Sequence[str], image: str = "") -> Mapping[str, Json]:
         """The same, read in a sandbox."""
-        ...
 
 
 class Session:

@@ -14,6 +14,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -48,16 +49,10 @@ def differences(a: Any, b: Any, path: str = "$", depth: int = 0) -> Iterator[dic
         for key in [*a, *(key for key in b if key not in a)]:
             yield from differences(a.get(key, MISSING), b.get(key, MISSING), f"{path}.{key}", depth + 1)
     elif depth < DEPTH_MAX and isinstance(a, list) and isinstance(b, list):
-        for index in range(max(len(a), len(b))):
-            left = a[index] if index < len(a) else MISSING
-            right = b[index] if index < len(b) else MISSING
+        for index, (left, right) in enumerate(zip_longest(a, b, fillvalue=MISSING)):
             yield from differences(left, right, f"{path}[{index}]", depth + 1)
     elif digest(a) != digest(b):
-        yield {"path": path, **_side("a", a), **_side("b", b)}
-
-
-def _side(name: str, value: Any) -> dict[str, Any]:
-    return {} if value is MISSING else {name: value}
+        yield {name: one for name, one in (("path", path), ("a", a), ("b", b)) if one is not MISSING}
 
 
 def digest(value: Any) -> str:
@@ -218,11 +213,8 @@ def compare(a: RunRecord, b: RunRecord, opened: Open = lambda value: value) -> d
 
 def _values(a: Any, b: Any, opened: Open) -> dict[str, Any]:
     same = digest(a) == digest(b)
-    return {"same": same, "differences": [] if same else _some(opened(a), opened(b))}
-
-
-def _some(a: Any, b: Any) -> list[dict[str, Any]]:
-    return [one for one, _ in zip(differences(a, b), range(DIFFERENCES_MAX), strict=False)]
+    some = [] if same else list(islice(differences(opened(a), opened(b)), DIFFERENCES_MAX))
+    return {"same": same, "differences": some}
 
 
 def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -> dict[str, Any]:
@@ -315,13 +307,10 @@ def opener(home: Home) -> Open:
 
 
 def show(session: Session, found: Json) -> None:
-    a, b = found["a"], found["b"]
-    session.write(
-        text.line(f"a  {a['run']}  {a['state']}  {text.duration(a['took_s'])}  {_spent(a['spent'])}")
-    )
-    session.write(
-        text.line(f"b  {b['run']}  {b['state']}  {text.duration(b['took_s'])}  {_spent(b['spent'])}")
-    )
+    for side in "ab":
+        run = found[side]
+        took = text.duration(run["took_s"])
+        session.write(text.line(f"{side}  {run['run']}  {run['state']}  {took}  {_spent(run['spent'])}"))
     session.write(f"plan     {'same' if found['same_plan'] else 'DIFFERS'}")
     for name in ("inputs", "outputs"):
         session.write(f"{name:<8} {'same' if found[name]['same'] else 'DIFFER'}")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import threading
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -58,26 +58,12 @@ def follow(session: Session, platform: RunWatcher, run_id: str) -> ExitCode:
 
 
 def _watch(session: Session, platform: RunWatcher, run_id: str) -> None:
-    last: RunView | None = None
-    with _display(session) as display:
+    with _display(session) as show:
         for json in platform.watch(run_id):
             new = read(json)
-            display.show(last, new)
-            last = new
+            show(new)
             if new.at_rest:
                 break
-
-
-class _ChangeLines:
-    """Prints a line for each change, with the time of day."""
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-
-    def show(self, old: RunView | None, new: RunView) -> None:
-        now = text.clock_time(self._session.clock())
-        for line in changes(old, new):
-            self._session.say(f"{now} {line}")
 
 
 def changes(old: RunView | None, new: RunView) -> list[str]:
@@ -123,38 +109,31 @@ def _state_change(task: TaskView) -> str:
     )
 
 
-class _LiveView:
-    """Keeps the latest view, which another thread draws several times a second, so that clocks tick between changes."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._view: RunView | None = None
-
-    def show(self, _: RunView | None, new: RunView) -> None:
-        with self._lock:
-            self._view = new
-
-    @property
-    def view(self) -> RunView | None:
-        with self._lock:
-            return self._view
-
-
 @contextmanager
-def _display(session: Session) -> Iterator[_ChangeLines | _LiveView]:
-    if not session.live:
-        yield _ChangeLines(session)
+def _display(session: Session) -> Iterator[Callable[[RunView], None]]:
+    """A function that shows the next view: as a line for each change, or live."""
+    latest: RunView | None = None
+    is_live = session.live
+
+    def show(new: RunView) -> None:
+        nonlocal latest
+        if not is_live:
+            now = text.clock_time(session.clock())
+            for line in changes(latest, new):
+                session.say(f"{now} {line}")
+        latest = new
+
+    if not is_live:
+        yield show
         return
     from rich.live import Live
     from rich.text import Text
 
     from .screen import RunScreen
 
-    latest = _LiveView()
-
     def frame() -> RunScreen | Text:
-        view = latest.view
-        return RunScreen(view, session.clock()) if view else Text("waiting for the run", "dim")
+        """Another thread draws several times a second, so that clocks tick between changes."""
+        return RunScreen(latest, session.clock()) if latest else Text("waiting for the run", "dim")
 
     with Live(
         get_renderable=frame,
@@ -164,7 +143,7 @@ def _display(session: Session) -> Iterator[_ChangeLines | _LiveView]:
         redirect_stdout=False,
         redirect_stderr=False,
     ) as live:
-        yield latest
+        yield show
         live.refresh()  # Draws the last view, which may be newer than the last frame.
 
 
@@ -316,12 +295,10 @@ class StartFailureWatch:
         self._stopped.set()
         self._thread.join()
 
-    def _pools(self) -> Sequence[str]:
-        return [use.spec.pool for use in read_spec(self._session.home, self._run).pools]
-
     def _watch(self) -> None:
         try:
-            failures = StartFailures(self._run, self._pools())
+            pools = [use.spec.pool for use in read_spec(self._session.home, self._run).pools]
+            failures = StartFailures(self._run, pools)
             while not self._stopped.wait(POLL_EVERY_S):
                 for line in failures.warnings(self._log.new()):
                     self._session.say(line)

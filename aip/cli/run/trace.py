@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from ...errors import UsageError
+from ...settings import VERSION
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
 from ..framework.command import Command, chosen_output
@@ -62,9 +63,7 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
     elif is_otlp:
         from ...telemetry.otel import otlp_document
 
-        session.write(
-            text.pretty_json(otlp_document(_spans(session, found, content), resource(), _version()))
-        )
+        session.write(text.pretty_json(otlp_document(_spans(session, found, content), resource(), VERSION)))
     else:
         _show(session, found)
 
@@ -80,13 +79,7 @@ def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]
 
 def resource() -> dict[str, str | bool | int | float]:
     """The OpenTelemetry resource of the spans. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES add to it."""
-    return {"service.name": "aip", "service.version": _version()}
-
-
-def _version() -> str:
-    from ... import __version__
-
-    return __version__
+    return {"service.name": "aip", "service.version": VERSION}
 
 
 def _spans(session: Session, found: Trace, content: bool) -> Iterator[Span]:

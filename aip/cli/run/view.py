@@ -6,7 +6,6 @@ field is empty and an unknown one is ignored.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -197,7 +196,7 @@ def _task_text(task: Json, progress: Json) -> str:
         gate = task["gate"]
         return f"{_DECIDED.get(gate.get('decision'), gate.get('decision'))} by {gate.get('by')}"
     if task.get("sleeps_until_s") and not progress:
-        return f"sleeps until {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(task['sleeps_until_s']))}"
+        return f"sleeps until {text.moment(task['sleeps_until_s'])}"
     if task.get("vote"):
         counts = task["vote"].get("counts") or {}
         return f"{task['vote'].get('decision')} ({', '.join(f'{count} {answer}' for answer, count in counts.items())})"
@@ -209,10 +208,7 @@ def _task_text(task: Json, progress: Json) -> str:
 def _ballots(votes: Json) -> str:
     """The decisions of a vote on many items, the most frequent first."""
     counts = dict(votes.get("decisions") or {})
-    if votes.get("others"):
-        counts["others"] = votes["others"]
-    if votes.get("undecided"):
-        counts["undecided"] = votes["undecided"]
+    counts |= {name: votes[name] for name in ("others", "undecided") if votes.get(name)}
     return ", ".join(f"{count} {decision}" for decision, count in counts.items())
 
 

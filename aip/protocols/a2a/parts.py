@@ -21,7 +21,6 @@ has `UNCHUNKED`. Artifacts are never joined, nor are the parts of a message.
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Any, TypeVar
@@ -186,7 +185,7 @@ def _bytes(data: str | bytes) -> bytes | None:
         return data
     try:
         return base64.b64decode(data, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         return None
 
 

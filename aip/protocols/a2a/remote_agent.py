@@ -234,9 +234,10 @@ class RemoteAgent(Agent):
         try:
             return read(result)
         except Unreadable as error:
-            raise RemoteAgentFailed(
-                f"{self.config.name} does not answer as A2A says: {clean(error, 300)}", agent=self.config.name
-            ) from None
+            raise self._failed(f"does not answer as A2A says: {clean(error, 300)}") from None
+
+    def _failed(self, what: str) -> RemoteAgentFailed:
+        return RemoteAgentFailed(f"{self.config.name} {what}", agent=self.config.name)
 
     async def _request(self, request: Request) -> Any:
         """The result of a request, in JSON. Raises `RemoteAgentFailed`, `RemoteAgentRefused`."""
@@ -258,19 +259,14 @@ class RemoteAgent(Agent):
             finally:
                 await exchange.discard()
         except (EffectFailed, OSError, ValueError) as error:
-            raise RemoteAgentFailed(
-                f"{self.config.name} gave no answer: {clean(error, 300)}", agent=self.config.name
-            ) from None
+            raise self._failed(f"gave no answer: {clean(error, 300)}") from None
         if not answer["complete"]:
             raise RemoteAgentFailed(f"{self.config.name}: {answer['problem']}")
         found = _object_in(answer["body"])
         if answer["status"] >= 300 or (found or {}).get("error") is not None:
             raise self._refused(found or {}, answer["status"], answer["headers"], url)
         if found is None:
-            raise RemoteAgentFailed(
-                f"{self.config.name} gave no answer in JSON (HTTP {answer['status']} from {url.shown})",
-                agent=self.config.name,
-            )
+            raise self._failed(f"gave no answer in JSON (HTTP {answer['status']} from {url.shown})")
         return found
 
     def _refused(
@@ -359,9 +355,7 @@ def _object_in(body: str) -> dict[str, Any] | None:
 def _parts(arguments: Mapping[str, Any]) -> list[Part]:
     """The arguments of a call as parts: `text`, and the others as data."""
     text, rest = arguments.get("text"), dict(arguments)
-    if isinstance(text, str):
-        del rest["text"]
-    parts = parts_of(text) if isinstance(text, str) else []
+    parts = parts_of(rest.pop("text")) if isinstance(text, str) else []
     return [*parts, *parts_of({"type": "data", "data": rest})] if rest or not parts else parts
 
 

@@ -88,13 +88,11 @@ class Recipient(Protocol):
         self, message: Json, capability: str, *, wait: bool, webhook: WebhookView | None = None
     ) -> Json:
         """A new message; with `wait` when it has ended or asks, or after a while."""
-        ...
 
     async def answer(self, id: str, answers: Json, said: Sequence[Json], *, wait: bool) -> Json: ...
 
     async def settled(self, id: str) -> Json:
         """A message when it has ended or asks, or after a while."""
-        ...
 
     async def show(self, id: str) -> Json: ...
 
@@ -109,7 +107,6 @@ class Recipient(Protocol):
         limit: int,
     ) -> Json:
         """A page of the client's messages, as the broker's `sent`."""
-        ...
 
     async def watch(self, id: str) -> Json: ...
 

@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import anyio
@@ -98,11 +99,8 @@ class Connection:
 
     @property
     def alive(self) -> bool:
-        return self._open and not self.forgotten
-
-    @property
-    def _open(self) -> bool:
-        return self._owner is not None and not self._owner.done() and not self._transport.ended.is_set()
+        is_open = self._owner is not None and not self._owner.done() and not self._transport.ended.is_set()
+        return is_open and not self.forgotten
 
     @property
     def protocol(self) -> str:
@@ -355,21 +353,18 @@ class Connection:
         if self._client is None or not self.alive:
             raise self._lost(kind=ToolServerUnasked)
         session = self._client.session
-        for again in (True, False):
-            try:
-                # Not the SDK's `call_tool`: it would run the server's output schema, patterns and all, over the server's answer.
-                return await session.send_request(
-                    request,
-                    answer,
-                    request_read_timeout_seconds=REQUEST_S,
-                    progress_callback=call.report,
-                )
-            except MCPError as error:
-                if error.code != types.HEADER_MISMATCH or not again:
-                    raise
-                # The tool's schema says which headers to send, and has changed.
-                self.catalogue = await self._list_tools(self._client)
-        raise AssertionError("unreachable")
+        # Not the SDK's `call_tool`: it would run the server's output schema, patterns and all, over the server's answer.
+        send = partial(
+            session.send_request, request_read_timeout_seconds=REQUEST_S, progress_callback=call.report
+        )
+        try:
+            return await send(request, answer)
+        except MCPError as error:
+            if error.code != types.HEADER_MISMATCH:
+                raise
+        # The tool's schema says which headers to send, and has changed.
+        self.catalogue = await self._list_tools(self._client)
+        return await send(request, answer)
 
     def _forget(self) -> None:
         """Take no new calls, and end once none is under way."""

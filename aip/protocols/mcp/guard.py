@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -180,9 +181,8 @@ class Conversation:
     def from_client(self, line: bytes | LongLine) -> Iterator[Action]:
         try:
             if isinstance(line, LongLine):
-                raise _Invalid(
-                    INVALID_REQUEST, f"a message of {line.size_bytes} bytes is too large", _id_of(line)
-                )
+                id = answered_id(line.head, line.tail)
+                raise _Invalid(INVALID_REQUEST, f"a message of {line.size_bytes} bytes is too large", id)
             if not line.strip():
                 return
             if line.lstrip().startswith(b"["):  # A batch, which the version 2025-03-26 has.
@@ -307,16 +307,12 @@ class Conversation:
             return
         if not line.strip():
             return
+        items: list[bytes] = []
         if line.lstrip().startswith(b"["):
-            try:
+            with suppress(_Invalid):
                 items = _items_of(line)
-            except _Invalid:
-                items = []
-            if items:
-                for item in items:
-                    yield from self._from_server(item)
-                return
-        yield from self._from_server(line)
+        for item in items or [line]:
+            yield from self._from_server(item)
 
     def _from_server(self, line: bytes) -> Iterator[Action]:
         messages = find_messages(line, _read_message, lambda message: message.method and message.has_id)
@@ -410,10 +406,6 @@ def _read_id(fields: Fields) -> RequestId | None:
         return _request_id.decode(fields["id"]) if "id" in fields else None
     except ValueError:
         return None
-
-
-def _id_of(line: LongLine) -> RequestId | None:
-    return answered_id(line.head, line.tail)
 
 
 def _read_text(data: msgspec.Raw, name: str, id: RequestId | None) -> str:

@@ -319,9 +319,6 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
             writer.write(f"{head}{text}\n".encode())
             await writer.drain()
 
-    async def redirected() -> AuthorizationCodeResult:
-        return await came
-
     try:
         server = await asyncio.start_server(answer, "127.0.0.1", port)
     except OSError as error:
@@ -329,7 +326,7 @@ async def awaiting_redirect(port: int) -> AsyncIterator[tuple[str, Redirected]]:
             f"port {port} of this machine cannot be used: {error.strerror}", hint="choose another: --port"
         ) from None
     async with server:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", redirected
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", lambda: came
 
 
 class _Beginning(httpx2.Auth):

@@ -22,9 +22,8 @@ from mcp.shared.dispatcher import ProgressFnT
 
 from ...errors import InputNeeded
 
-FOLLOWED_WITHIN_S = (
-    600.0  # A person who needs longer has the call made again. Until then the server holds it open.
-)
+# A person who needs longer has the call made again. Until then the server holds it open.
+FOLLOWED_WITHIN_S = 600.0
 
 Respond = Callable[[types.InputRequest], Awaitable[types.InputResponse]]
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import shutil
 import signal
@@ -36,9 +35,8 @@ from .lines import LineSplitter, LongLine
 CHUNK_BYTES = 64 * 2**10  # As much as a pipe of Linux holds.
 STOP_WAIT_S = 1.0  # Between two steps that end the server. Clients give 2 s for each of theirs.
 CONFIRM_S = 2.0  # To answer the cancellation of a stopped call. A server that does not may still be at work.
-LAST_WORDS_S = (
-    0.5  # For the output of a server that has ended. A process that it left may hold the pipe open.
-)
+# For the output of a server that has ended. A process that it left may hold the pipe open.
+LAST_WORDS_S = 0.5
 
 Dispatch = Callable[[Call], Awaitable[None]]
 
@@ -154,7 +152,7 @@ class Relay:
                 return self._client_out.write(line + b"\n")
             case Ask(call):
                 task = self._tasks[call] = asyncio.create_task(self._ask(call))
-                task.add_done_callback(functools.partial(self._forget, call))
+                task.add_done_callback(lambda _: self._tasks.pop(call))
             case Over(call, is_cancelled):
                 self._end(call, is_cancelled)
             case Report(text):
@@ -177,9 +175,6 @@ class Relay:
                 task = asyncio.create_task(self._end_unless_confirmed(call))
                 self._others.add(task)
                 task.add_done_callback(self._others.discard)
-
-    def _forget(self, call: Call, task: asyncio.Task[None]) -> None:
-        del self._tasks[call]
 
     def _end(self, call: Call, is_cancelled: bool) -> None:
         over = self._over.get(call)

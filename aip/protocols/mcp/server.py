@@ -21,13 +21,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import mcp_types as types
 from mcp.server import NotificationOptions, Server, ServerRequestContext
-from mcp.server.caching import CacheHint
+from mcp.server.caching import CacheableMethod, CacheHint
 from mcp.server.models import InitializationOptions
 from mcp.server.request_state import RequestStateBoundary, RequestStateSecurity
 from mcp.server.stdio import stdio_server
@@ -52,9 +53,15 @@ SCOPES_MAX = 256  # Callers' lists of tools that are kept ready; each may have s
 SESSIONS_MAX = 2_000  # As many as the gateway opens for older clients in one replica.
 SUBSCRIBED_MAX = 1_000  # Resources in one session; their URIs are kept.
 
+LISTS: tuple[CacheableMethod, ...] = (
+    "tools/list",
+    "resources/list",
+    "resources/templates/list",
+    "prompts/list",
+)
 FRESH = CacheHint(ttl_ms=round(LOOK_EVERY_S * 1_000), scope="private")
 
-Item = TypeVar("Item")
+Paged = types.PaginatedRequestParams | None
 Request = ServerRequestContext[Any, Any]
 OnProgress = Callable[[float | None, str], None]
 
@@ -102,17 +109,11 @@ class _Session:
     resources: set[str] = field(default_factory=set)
 
 
-@dataclass(frozen=True, slots=True)
 class Offers:
-    """What some agents offer."""
-
-    tools: AgentTools
-    resources: AgentResources
-    prompts: AgentPrompts
-
-    @classmethod
-    def of(cls, manifests: Mapping[str, Manifest], wait_s: float = WAIT_S) -> Offers:
-        return cls(AgentTools(manifests, wait_s), AgentResources(manifests), AgentPrompts(manifests))
+    def __init__(self, manifests: Mapping[str, Manifest], wait_s: float) -> None:
+        self.tools = AgentTools(manifests, wait_s)
+        self.resources = AgentResources(manifests)
+        self.prompts = AgentPrompts(manifests)
 
 
 class _Announcing(Server[Any]):
@@ -146,12 +147,7 @@ class AgentServer:
             "aip",
             version=version,
             title="Agent Infrastructure Platform",
-            cache_hints={
-                "tools/list": FRESH,
-                "resources/list": FRESH,
-                "resources/templates/list": FRESH,
-                "prompts/list": FRESH,
-            },
+            cache_hints=dict.fromkeys(LISTS, FRESH),
             on_list_tools=self._list_tools,
             on_call_tool=self._call_tool,
             on_list_resources=self._list_resources,
@@ -177,52 +173,34 @@ class AgentServer:
         revision = await agents.revision()
         known = self._offers.get(agents.scope)
         if known is None or known[0] != revision:
-            known = self._offers[agents.scope] = (revision, Offers.of(await agents.manifests(), self._wait_s))
+            known = self._offers[agents.scope] = (revision, Offers(await agents.manifests(), self._wait_s))
             while len(self._offers) > SCOPES_MAX:
                 self._offers.popitem(last=False)
         self._offers.move_to_end(agents.scope)
         return known[1]
 
-    async def _page(
-        self,
-        request: Request,
-        params: types.PaginatedRequestParams | None,
-        page_of: Callable[[Offers, str | None], tuple[list[Item], str | None]],
-    ) -> tuple[list[Item], str | None]:
-        try:
+    async def _list_tools(self, request: Request, params: Paged) -> types.ListToolsResult:
+        with _as_protocol_error():
             offers = await self._offers_for(self._agents_of(request))
-            return page_of(offers, params.cursor if params else None)
-        except AIPError as error:
-            raise protocol_error(error) from None
-
-    async def _list_tools(
-        self, request: Request, params: types.PaginatedRequestParams | None
-    ) -> types.ListToolsResult:
-        page, following = await self._page(request, params, lambda offers, cursor: offers.tools.page(cursor))
+            page, following = offers.tools.page(params.cursor if params else None)
         return types.ListToolsResult(tools=page, next_cursor=following)
 
-    async def _list_resources(
-        self, request: Request, params: types.PaginatedRequestParams | None
-    ) -> types.ListResourcesResult:
-        page, following = await self._page(
-            request, params, lambda offers, cursor: offers.resources.page(cursor)
-        )
+    async def _list_resources(self, request: Request, params: Paged) -> types.ListResourcesResult:
+        with _as_protocol_error():
+            offers = await self._offers_for(self._agents_of(request))
+            page, following = offers.resources.page(params.cursor if params else None)
         return types.ListResourcesResult(resources=page, next_cursor=following)
 
-    async def _list_templates(
-        self, request: Request, params: types.PaginatedRequestParams | None
-    ) -> types.ListResourceTemplatesResult:
-        page, following = await self._page(
-            request, params, lambda offers, cursor: offers.resources.templates_page(cursor)
-        )
+    async def _list_templates(self, request: Request, params: Paged) -> types.ListResourceTemplatesResult:
+        with _as_protocol_error():
+            offers = await self._offers_for(self._agents_of(request))
+            page, following = offers.resources.templates_page(params.cursor if params else None)
         return types.ListResourceTemplatesResult(resource_templates=page, next_cursor=following)
 
-    async def _list_prompts(
-        self, request: Request, params: types.PaginatedRequestParams | None
-    ) -> types.ListPromptsResult:
-        page, following = await self._page(
-            request, params, lambda offers, cursor: offers.prompts.page(cursor)
-        )
+    async def _list_prompts(self, request: Request, params: Paged) -> types.ListPromptsResult:
+        with _as_protocol_error():
+            offers = await self._offers_for(self._agents_of(request))
+            page, following = offers.prompts.page(params.cursor if params else None)
         return types.ListPromptsResult(prompts=page, next_cursor=following)
 
     async def _call_tool(
@@ -249,11 +227,9 @@ class AgentServer:
         self, request: Request, params: types.ReadResourceRequestParams
     ) -> types.ReadResourceResult | types.InputRequiredResult:
         agents = self._agents_of(request)
-        try:
+        with _as_protocol_error(uri=params.uri):
             call = (await self._offers_for(agents)).resources.understand(params.uri)
             result = await _call_agent(request, agents, call, params, self._log_level(request))
-        except AIPError as error:
-            raise protocol_error(error, uri=params.uri) from None
         if isinstance(result, types.InputRequiredResult):
             return result
         return types.ReadResourceResult(contents=contents(params.uri, result))
@@ -262,24 +238,20 @@ class AgentServer:
         self, request: Request, params: types.GetPromptRequestParams
     ) -> types.GetPromptResult | types.InputRequiredResult:
         agents = self._agents_of(request)
-        try:
+        with _as_protocol_error():
             call = (await self._offers_for(agents)).prompts.understand(params.name, params.arguments or {})
             result = await _call_agent(request, agents, call, params, self._log_level(request))
             if isinstance(result, types.InputRequiredResult):
                 return result
             return types.GetPromptResult(messages=messages(result))
-        except AIPError as error:
-            raise protocol_error(error) from None
 
     async def _complete(self, request: Request, params: types.CompleteRequestParams) -> types.CompleteResult:
-        try:
+        with _as_protocol_error():
             offers = await self._offers_for(self._agents_of(request))
             if isinstance(params.ref, types.PromptReference):
                 takes = offers.prompts.takes(params.ref.name)
             else:
                 takes = offers.resources.takes(params.ref.uri)
-        except AIPError as error:
-            raise protocol_error(error) from None
         return types.CompleteResult(completion=completion(takes, params.argument.name, params.argument.value))
 
     async def _listen(
@@ -357,11 +329,7 @@ def _session_id(request: Request) -> str:
 
 
 async def _call_agent(
-    request: Request,
-    agents: Agents,
-    call: Call,
-    params: types.InputResponseRequestParams,
-    log_level: int,
+    request: Request, agents: Agents, call: Call, params: types.InputResponseRequestParams, log_level: int
 ) -> Any:
     """The agent's answer, after its reports have reached the client, or the agent's questions."""
     reports = Reports(request, call.agent.partition("/")[0], log_level)
@@ -382,12 +350,16 @@ async def _call_agent(
         reports.close()
 
 
-def protocol_error(error: AIPError, **data: Any) -> MCPError:
-    """An error of the platform where the protocol has no result that could tell it."""
-    text = f"{error.message} ({error.hint})" if error.hint else error.message
-    is_clients = isinstance(error, InvalidPayload | NotFound | UnknownCapability)
-    code = types.INVALID_PARAMS if is_clients else types.INTERNAL_ERROR
-    return MCPError(code, text, {"code": error.code, "retryable": error.retryable, **data})
+@contextmanager
+def _as_protocol_error(**data: Any) -> Iterator[None]:
+    """For errors of the platform where the protocol has no result that could tell them."""
+    try:
+        yield
+    except AIPError as error:
+        text = f"{error.message} ({error.hint})" if error.hint else error.message
+        is_clients = isinstance(error, InvalidPayload | NotFound | UnknownCapability)
+        code = types.INVALID_PARAMS if is_clients else types.INTERNAL_ERROR
+        raise MCPError(code, text, {"code": error.code, "retryable": error.retryable, **data}) from None
 
 
 async def serve_stdio(agents: StdioAgents, version: str, wait_s: float = WAIT_S) -> None:

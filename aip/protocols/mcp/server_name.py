@@ -32,7 +32,7 @@ _OF_ALL = re.compile(r"\A(mcp-server-|server-|mcp-)|(-mcp-server|-server|-mcp)\Z
 def server_name(command: Sequence[str]) -> str:
     program, words = _stem(command[0]), list(command[1:])
     if program in _RUNNERS:
-        found = _first(words, _PACKAGE)
+        found = _first(words)
     elif program in _CONTAINERS:
         found = next((word for word in words if _IMAGE.match(word)), "")
         found = found.partition("@")[0].rpartition("/")[2].partition(":")[0]
@@ -45,15 +45,13 @@ def server_name(command: Sequence[str]) -> str:
     return _short(found) or _short(program) or "server"
 
 
-def _first(words: Sequence[str], form: re.Pattern[str]) -> str:
+def _first(words: Sequence[str]) -> str:
     """The package that a runner starts, without its scope and version."""
     before = ""
     for word in words:
         if not word.startswith("-") and before not in _WITH_VALUE and word not in _RUNNER_WORDS:
-            package = (
-                _stem(word) if _ENDING.search(word) else word.rpartition("/")[2] if form.match(word) else ""
-            )
-            return re.split(r"[@=\[]", package)[0]
+            package = _stem(word) if _ENDING.search(word) else word if _PACKAGE.match(word) else ""
+            return re.split(r"[@=\[]", package.rpartition("/")[2])[0]
         before = word
     return ""
 

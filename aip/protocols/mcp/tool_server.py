@@ -165,16 +165,14 @@ class ToolServer(Agent):
         """The result of a call, which is made if it is not under way. It stays open while a person is asked."""
         call = call or connection.open_call(tool, arguments)
         respond = Respondent(ctx, self.config.name, self.config.sampling).answer
+        timeout_s = max(0.0, min(self.config.timeout_s, ctx.remaining_s - REASON_S))
         try:
-            return await connection.follow(call, tool, self._timeout_s(ctx), _progress_of(ctx), respond)
+            return await connection.follow(call, tool, timeout_s, _progress_of(ctx), respond)
         except InputNeeded:
             while len(self._asking) >= ASKING_MAX:
                 self._asking.pop(next(iter(self._asking))).cancel()
             self._asking[ctx.idempotency_key, digest(tool.name, arguments)] = call
             raise
-
-    def _timeout_s(self, ctx: Context) -> float:
-        return max(0.0, min(self.config.timeout_s, ctx.remaining_s - REASON_S))
 
     def _effect(
         self, connection: Connection, tool: Tool, arguments: dict[str, Any], ctx: Context

@@ -297,8 +297,7 @@ def failure(error: AIPError) -> CallToolResult:
 def content(result: Any) -> list[ContentBlock]:
     parts = result if isinstance(result, list) else [result]
     if 0 < len(parts) <= RESULT_PARTS_MAX:
-        blocks = [_block(part) for part in parts]
-        known = [block for block in blocks if block is not None]
+        known = [block for part in parts if (block := _block(part)) is not None]
         if len(known) == len(parts):
             return known
     pictures: dict[str, str] = {}

@@ -2,7 +2,7 @@
 
 The SDK speaks the protocol through either of them. They bound what a server may send: the size of a message, text that is no
 message, and requests of its own. The SDK answers each of those in a task, so a server that asks without end and never reads would
-fill our memory with answers; `OpenRequests` counts what is unanswered.
+fill our memory with answers; `Transport` counts what is unanswered.
 
 **A child process** speaks JSON-RPC lines on its stdin and stdout. The SDK's own stdio transport reads lines of any length, hands
 down our environment, and leaves a server's children alone when it ends well.
@@ -71,30 +71,11 @@ _OF_THE_SESSION = re.compile(rb"session[ _-]?id|session not found|not initialize
 Incoming = SessionMessage | Exception
 
 
-class OpenRequests:
-    """The server's requests that we have not answered."""
-
-    __slots__ = ("_count",)
-
-    def __init__(self) -> None:
-        self._count = 0
-
-    def received(self, message: types.JSONRPCMessage) -> bool:
-        """Whether this message of the server is still within bounds."""
-        if isinstance(message, types.JSONRPCRequest):
-            self._count += 1
-        return self._count <= REQUESTS_OPEN_MAX
-
-    def sent(self, message: types.JSONRPCMessage) -> None:
-        if isinstance(message, types.JSONRPCResponse | types.JSONRPCError):
-            self._count -= 1
-
-
 class Transport:
     """The state of one connection that both transports have."""
 
     def __init__(self) -> None:
-        self.requests = OpenRequests()
+        self._unanswered = 0  # Requests of the server.
         self.listings = Listings()
         self.ended = asyncio.Event()
         self.fault = ""  # Why it ended.
@@ -121,14 +102,17 @@ class Transport:
 
     def accept(self, message: types.JSONRPCMessage) -> bool:
         """Count a message of the server. False: it sent too many requests, and the connection has ended."""
-        if self.requests.received(message):
+        if isinstance(message, types.JSONRPCRequest):
+            self._unanswered += 1
+        if self._unanswered <= REQUESTS_OPEN_MAX:
             return True
         self.lose("it sent requests faster than it read the answers")
         return False
 
     def sent(self, message: types.JSONRPCMessage) -> None:
         """Note a message of ours."""
-        self.requests.sent(message)
+        if isinstance(message, types.JSONRPCResponse | types.JSONRPCError):
+            self._unanswered -= 1
         self.listings.sent(message)
 
 
@@ -141,9 +125,7 @@ class _Stream:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
 
@@ -204,9 +186,7 @@ class ChildTransport(Transport):
         self._stderr_reader = asyncio.create_task(self._read_stderr(process.stderr))
         return ChildReader(self, process.stdout), ChildWriter(self, process.stdin)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         # A cancellation must not leave the process behind; every wait inside is bounded.
         with anyio.CancelScope(shield=True):
             await self._stop()

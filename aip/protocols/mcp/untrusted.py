@@ -281,8 +281,7 @@ class Catalogue:
     def find(self, name: str) -> Tool:
         """The tool of this name in any spelling. Raises `UnknownCapability` that lists the tools there are."""
         name = self.own_name(name)
-        tool = self.tools.get(name)
-        if tool is not None:
+        if (tool := self.tools.get(name)) is not None:
             return tool
         if name in self.unusable:
             raise UnknownCapability(
@@ -437,14 +436,12 @@ def _text(content: list[ContentBlock]) -> str:
 
 def _size(block: ContentBlock) -> int:
     match block:
-        case TextContent(text=text):
+        case TextContent(text=text) | EmbeddedResource(resource=TextResourceContents(text=text)):
             return len(text.encode(errors="replace"))
         case ImageContent(data=data) | AudioContent(data=data):
             return len(data)
         case EmbeddedResource(resource=BlobResourceContents(blob=blob)):
             return len(blob)
-        case EmbeddedResource(resource=TextResourceContents(text=text)):
-            return len(text.encode(errors="replace"))
         case ResourceLink(uri=uri, name=name):
             return len(uri) + len(name)
     raise TypeError(f"no content of a tool: {type(block).__name__}")
@@ -455,10 +452,8 @@ def part(block: ContentBlock) -> dict[str, Any]:
     match block:
         case TextContent(text=text):
             return {"type": "text", "text": text}
-        case ImageContent(data=data, mime_type=mime):
-            return {"type": "image", "mime": mime, "data": data}
-        case AudioContent(data=data, mime_type=mime):
-            return {"type": "audio", "mime": mime, "data": data}
+        case ImageContent(data=data, mime_type=mime) | AudioContent(data=data, mime_type=mime):
+            return {"type": block.type, "mime": mime, "data": data}
         case EmbeddedResource(resource=BlobResourceContents(uri=uri, mime_type=mime, blob=data)):
             return {"type": "blob", "uri": uri, "mime": mime, "data": data}
         case EmbeddedResource(resource=TextResourceContents(uri=uri, mime_type=mime, text=text)):
