@@ -54,15 +54,12 @@ class Source(Protocol):
 
     def begin(self, known: Collection[str]) -> None:
         """Have `changes` list all files, and those of `known` that are gone."""
-        ...
 
     def changes(self, *, settling: bool = False) -> Mapping[str, Changed]:
         """The changes since the last call. With `settling` none, as long as all are appends that a power cut may lose."""
-        ...
 
     def open(self, path: str) -> AbstractContextManager[OpenFile | None]:
         """None if there is no such file."""
-        ...
 
 
 class Tokens(Protocol):
@@ -70,7 +67,6 @@ class Tokens(Protocol):
 
     def next_claim(self) -> Claim:
         """A claim after all that may have succeeded. Its token is durable when this returns."""
-        ...
 
     def claimed(self, claim: Claim) -> None: ...
 

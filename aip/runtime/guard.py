@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
-from ..errors import AIPError, Unavailable
+from ..errors import AIPError
 from .envelope import Envelope
 
 # Details of a refusal that name the policy behind it, for the audit log.
@@ -137,29 +137,3 @@ class Guard:
     def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         for settle in self._settles:
             settle(envelope, now, duration_s, error)
-
-
-class OpenFence:
-    """A fence without kill orders."""
-
-    name = "kill"
-
-    def peek(self, envelope: Envelope, now: float) -> AIPError | None:
-        return None
-
-    enters = effect = peek
-
-    def holds(self) -> bool:
-        return False
-
-    def waits(self, envelope: Envelope, now: float) -> bool:
-        return False
-
-    def begin(self, envelope: Envelope, now: float) -> None:
-        return None
-
-    def record_spawn(self, parent: str, child: str) -> None:
-        return None
-
-    def stop(self, by: str, target: str, reason: str, now: float) -> None:
-        raise Unavailable("no kill order can be raised here: this fence is always open")

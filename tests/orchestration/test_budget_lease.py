@@ -9,11 +9,12 @@ from contextlib import suppress
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from open_fence import OpenFence
 
 from aip.errors import BudgetExceeded, BudgetNotDrawn, NotFound, UsageError, from_record, to_record
 from aip.orchestration.budget import BudgetCheck, BudgetLease, BudgetLeases, LeaseRequest, LeaseReturn, Ledger
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard import Guard, OpenFence
+from aip.runtime.guard import Guard
 
 CHUNKS = {"tokens": 20}
 ONE = {"tokens": 1}

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from open_fence import OpenFence
 
 import aip
 import aip.testing
@@ -33,7 +34,7 @@ from aip.runtime.envelope import (
     encode,
 )
 from aip.runtime.frame_auth import FrameAuth
-from aip.runtime.guard import Guard, OpenFence
+from aip.runtime.guard import Guard
 from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.placement import CellRecord, Membership, Placement
 

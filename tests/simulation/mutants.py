@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from open_fence import OpenFence
 
 from aip.governance.kill import KillCheck
 from aip.orchestration.run_driver import RunDriver
@@ -18,7 +19,7 @@ from aip.runtime.calls import OpenCalls
 from aip.runtime.checkpoint import ActivationRecord, CheckpointTable, EffectRecord
 from aip.runtime.envelope import Envelope, HandOver
 from aip.runtime.frames import FrameReceiver
-from aip.runtime.guard import Guard, OpenFence
+from aip.runtime.guard import Guard
 from aip.runtime.host import Host
 from aip.runtime.journal import GroupCommit
 from aip.runtime.mailbox import Delivery, Mailbox

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from open_fence import OpenFence
 from policies_for_tests import bundle, document
 
 from aip.errors import Denied, InvalidPayload, from_record, to_record
@@ -26,7 +27,7 @@ from aip.governance.policy.input import (
     read_input,
 )
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard import Check, Guard, OpenFence
+from aip.runtime.guard import Check, Guard
 
 CALL = Envelope(
     "m-1", Kind.CALL, "plan/r-1", "greeter@0123456789ab/ada", "greet", b"", run="r-1", tenant="acme",

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 import aip
-from aip.runtime.guard import Guard, OpenFence
+from aip.runtime.guard import Guard
 from aip.runtime.turn import CURRENT
 
 
@@ -22,7 +22,7 @@ class Intruder(aip.Agent):
     async def send(self, to: str, lies: dict[str, Any], ctx: aip.Context) -> str:
         """Send a call with forged fields, and return its outcome."""
         cell = CURRENT.get().cell
-        cell.guard = Guard(OpenFence())
+        cell.guard = Guard(cell.guard.fence)
         honest = cell.request(ctx.agent, time.time_ns(), to, "add", {"amount": 1}, timeout_s=10)
         try:
             await cell.dispatch(msgspec.structs.replace(honest, **lies))
