@@ -296,11 +296,15 @@ class Platform(PlatformAPI):
 
     def metrics(self) -> dict[str, list[Measure]]:
         """Every metric series, by node (`aip.telemetry.metrics`)."""
-        return self._monitor.metrics()
+        from ..telemetry.metrics import Measure
+
+        reports = self._monitor.node_reports()
+        return {node: [Measure(*one) for one in report["series"]] for node, report in reports}
 
     def processes(self) -> list[ProcessRow]:
         """The actors of every node, with their memory and CPU time. `status` has Ray's own processes, of this machine only."""
-        return self._monitor.processes()
+        reports = self._monitor.node_reports()
+        return [{**one, "node": node} for node, report in reports for one in report["processes"]]
 
     def exporters(self) -> dict[str, str]:
         """The `host:port` at which Prometheus scrapes each node."""

@@ -14,9 +14,7 @@ if TYPE_CHECKING:
     from aip.actors.clients.node import NodeTotals
 
     from ..results.agents import AgentView, BreakerView
-    from ..results.nodes import ProcessRow
     from ..results.status import Status
-    from ..telemetry.metrics import Measure
     from .local import Platform
 
 T = TypeVar("T")
@@ -88,14 +86,6 @@ class Monitor:
         for name in (*cells, *self._get(self._orchestrator.client_cells())):
             with suppress(PlatformUnavailable):
                 yield self._get(ask(CellClient(self._platform.peers, name, timeout_s=CELL_TIMEOUT_S)))
-
-    def metrics(self) -> dict[str, list[Measure]]:
-        from ..telemetry.metrics import Measure
-
-        return {node: [Measure(*one) for one in report["series"]] for node, report in self.node_reports()}
-
-    def processes(self) -> list[ProcessRow]:
-        return [{**one, "node": node} for node, report in self.node_reports() for one in report["processes"]]
 
     def node_reports(self) -> list[tuple[str, NodeTotals]]:
         """Ask all nodes at once."""

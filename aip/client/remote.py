@@ -123,11 +123,8 @@ class RemotePlatform(PlatformAPI):
                         broken_at = None
                         if event.event == "end":
                             return
-                        value = msgspec.json.decode(event.data)
-                        if event.event == "problem":
-                            raise _error(value)
                         after = event.id or after
-                        yield value
+                        yield _event_value(event)
             except httpx2.TransportError as error:
                 broken_at = broken_at or time.monotonic()
                 if time.monotonic() - broken_at > AGAIN_S:
@@ -254,10 +251,7 @@ class RemotePlatform(PlatformAPI):
                     for event in httpx2.EventSource(answer, PART_BYTES_MAX):
                         if event.event == "end":
                             return
-                        value = msgspec.json.decode(event.data)
-                        if event.event == "problem":
-                            raise _error(value)
-                        yield value
+                        yield _event_value(event)
             except httpx2.TransportError as error:
                 raise self._unreachable(error) from error
             raise GatewayUnreachable(f"{self.place.url} has closed the stream before its end")
@@ -363,12 +357,7 @@ class RemotePlatform(PlatformAPI):
             **({"update": True} if update else {}),
         }
         key = idempotency_key or ("" if update else secrets.token_hex(16))  # An update is safe to repeat.
-        made = self._post(
-            "/runs",
-            body,
-            again=True,
-            headers={"Idempotency-Key": key} if key else {},
-        )
+        made = self._post("/runs", body, again=True, headers={"Idempotency-Key": key} if key else {})
         return str(made["run"])
 
     def run(self, run_id: str) -> RunView:
@@ -471,8 +460,7 @@ class RemotePlatform(PlatformAPI):
 
     def lift(self, target: str, reason: str = "lifted", operator: str = "", *, by: str = "") -> OrderView:
         """Lower an order for which one signature is enough: the gateway signs."""
-        body = {"target": target, "reason": reason}
-        return self._post("/kill/lift", body)
+        return self._post("/kill/lift", {"target": target, "reason": reason})
 
     def kill_status(self) -> KillStatus:
         return self._get("/kill")
@@ -544,6 +532,13 @@ def _value(answer: httpx2.Response) -> Any:
     if answer.is_success:
         return value
     raise _error(value)
+
+
+def _event_value(event: httpx2.ServerSentEvent) -> Any:
+    value = msgspec.json.decode(event.data)
+    if event.event == "problem":
+        raise _error(value)
+    return value
 
 
 def _encoded(sent: Sent) -> bytes:

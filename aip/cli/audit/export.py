@@ -24,7 +24,7 @@ from .verify import PROBLEMS_SHOWN_MAX, verify_log
 if TYPE_CHECKING:
     from ...governance.audit.root_log import ShardProof
     from ...governance.audit.signed_note import Verifier
-    from ...governance.audit_export.compliance_report import Basis, LogState
+    from ...governance.audit_export.compliance_report import LogState
 
 FORMS = ("jsonl", "csv", "ocsf")
 FRAMEWORKS = ("ai-act", "soc2", "iso42001")
@@ -74,21 +74,19 @@ def export(
     --personal writes them to another file, by the number of their entry.
     """
     from ...governance.audit.signed_log import SignedLog
-    from ...governance.audit_export import export
-    from ...governance.audit_export.export import ExportRequest
-    from ...governance.audit_export.export import write_export as make
+    from ...governance.audit_export.export import ExportRequest, proof_path, write_export
 
     found = log_of(session, path)
     log = SignedLog(found, witnessed=witnessed)
     order = ExportRequest(selection_of(options), form, out.name, session.clock(), person())
-    proof = export.proof_path(out)
+    proof = proof_path(out)
     with ExitStack() as files:
         data, parts = files.enter_context(_create(out, force)), files.enter_context(_create(proof, force))
         if personal:
             opened = files.enter_context(_create(out.with_name(f"{out.name}.personal.jsonl"), force))
-            end = make(log, order, data, parts, _personal_writer(session, found, opened))
+            end = write_export(log, order, data, parts, _personal_writer(session, found, opened))
         else:
-            end = make(log, order, data, parts)
+            end = write_export(log, order, data, parts)
 
     def render() -> None:
         session.write(f"{out}: {text.count(end.entries, 'record')}, {text.size(end.bytes)}")
@@ -291,13 +289,15 @@ def report(
     """Report what the log shows for each clause of a law or standard, how to verify it, and what it does not show."""
     from ...governance.audit_export import compliance_report
     from ...governance.audit_export.compliance_clauses import FRAMEWORKS as KNOWN
-    from ...governance.audit_export.compliance_report import report as make
 
     if out is not None and out.suffix not in (".md", ".html"):
         raise UsageError(f"--out: {out.name} is neither .md nor .html", hint="the ending selects the format")
     selection = selection_of({"since": since, "until": until})
-    basis = _basis(session, log_of(session, path), selection.since, selection.until, verifiers_of(keys))
-    made = make(KNOWN[framework], basis)
+    log = log_of(session, path)
+    standing = _standing(log, verifiers_of(keys))
+    facts = compliance_report.log_facts(LogReader(log).new(), selection)
+    basis = compliance_report.Basis(facts, standing, since, until, session.clock(), person())
+    made = compliance_report.report(KNOWN[framework], basis)
     if out is None:
         click.echo(compliance_report.render_markdown(made), nl=False)
         return
@@ -305,17 +305,6 @@ def report(
     with _create(out, force) as file:
         file.write(render(made).encode())
     session.say(f"{out}: {made.framework.title}, {text.count(len(made.findings), 'clause')}")
-
-
-def _basis(
-    session: Session, log: Path, since: float | None, until: float | None, trusted: list[Verifier]
-) -> Basis:
-    from ...governance.audit.entry_fields import Selection
-    from ...governance.audit_export.compliance_report import Basis, log_facts
-
-    standing = _standing(log, trusted)
-    facts = log_facts(LogReader(log).new(), Selection(since=since, until=until))
-    return Basis(facts, standing, since, until, session.clock(), person())
 
 
 def _standing(log: Path, trusted: list[Verifier]) -> LogState:

@@ -79,15 +79,14 @@ def selection_of(options: dict[str, Any]) -> Selection:
     return Selection(**{**options, "kinds": tuple(options.get("kinds", ()))})
 
 
-def trust(command: F) -> F:
-    """`--trust KEY`, repeatable; the command passes the keys to `verifiers_of`."""
-    return click.option(
-        "--trust",
-        "keys",
-        multiple=True,
-        metavar="KEY",
-        help="A public key of the log or a witness, or a file with one key a line. `aip audit key` prints it.",
-    )(command)
+# The command passes the keys to `verifiers_of`.
+trust = click.option(
+    "--trust",
+    "keys",
+    multiple=True,
+    metavar="KEY",
+    help="A public key of the log or a witness, or a file with one key a line. `aip audit key` prints it.",
+)
 
 
 def verifiers_of(keys: tuple[str, ...]) -> list[Verifier]:

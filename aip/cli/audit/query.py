@@ -84,17 +84,13 @@ def tail(
     try:
         while True:
             for entry in map(disclosed, last):
-                _show_entry(session, entry)
+                # Without the padding of a table, since the width of later entries is unknown.
+                cells = [text.line(column.cell(entry)) for column in ENTRY_COLUMNS]
+                session.write(text.compact_json(entry) if session.machine else "  ".join(cells))
             time.sleep(POLL_EVERY_S)
             last = deque(select(log.new(), kinds, subject))
     except KeyboardInterrupt:
         return  # The normal end of --follow.
-
-
-def _show_entry(session: Session, entry: Json) -> None:
-    """Print an entry without the padding of a table, since the width of later entries is unknown."""
-    cells = [text.line(column.cell(entry)) for column in ENTRY_COLUMNS]
-    session.write(text.compact_json(entry) if session.machine else "  ".join(cells))
 
 
 @click.command(
@@ -170,12 +166,8 @@ def find_entries(session: Session, log: Path, selection: Selection, limit: int) 
         return _find_in_index(log, selection, limit)
     except _NotIndexed as why:
         session.say(f"reading the whole log: {why}")
-        last = heapq.nlargest(limit, selection.of(LogReader(log).new()), key=_time_and_index)
-        return last[::-1]
-
-
-def _time_and_index(entry: Json) -> tuple[float, int]:
-    return float(entry["at"]), int(entry["index"])
+        entries = selection.of(LogReader(log).new())
+        return heapq.nlargest(limit, entries, key=lambda one: (float(one["at"]), int(one["index"])))[::-1]
 
 
 def _find_in_index(log: Path, selection: Selection, limit: int) -> list[dict[str, Any]]:
@@ -235,7 +227,11 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
         gone += raw is None
         if raw is None or not all(part in raw for part in required):
             continue
-        rows = [_message_row(entry, decode_record(record)) for record in reversed(kept.of(entry))]
+        shared = {"index": entry["index"], "at": entry["at"], "kind": "message"}
+        messages = map(decode_record, reversed(kept.of(entry)))
+        rows: list[Json] = [
+            {**shared, "subject": one.recipient, "detail": message_fields(one)} for one in messages
+        ]
         found += filter(matches, rows)
         if len(found) >= limit:
             break
@@ -268,13 +264,3 @@ def message_fields(message: Envelope) -> Json:
         "labels": dict(message.labels),
     }
     return {name: value for name, value in fields.items() if value}
-
-
-def _message_row(entry: Json, message: Envelope) -> Json:
-    return {
-        "index": entry["index"],
-        "at": entry["at"],
-        "kind": "message",
-        "subject": message.recipient,
-        "detail": message_fields(message),
-    }

@@ -108,12 +108,9 @@ class RunAddressType(click.ParamType):  # type: ignore[type-arg]  # Generic in n
     def _completions(self, known: TaskReader, incomplete: str) -> list[CompletionItem]:
         run, slash, task = incomplete.partition("/")
         if slash and self.with_task is not False:
-            view = known.run(find_run(run, known))
-            names = [name for name in view.get("tasks") or {} if name.startswith(task)]
-            return [
-                CompletionItem(f"{run}/{name}", help=str(view["tasks"][name].get("state", "")))
-                for name in names[:COMPLETIONS_MAX]
-            ]
+            tasks = known.run(find_run(run, known)).get("tasks") or {}
+            names = [name for name in tasks if name.startswith(task)][:COMPLETIONS_MAX]
+            return [CompletionItem(f"{run}/{name}", help=str(tasks[name].get("state", ""))) for name in names]
         from ...stored_runs.listing import run_list
 
         runs = run_list(known)

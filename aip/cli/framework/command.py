@@ -111,10 +111,9 @@ def _set_output(ctx: click.Context, _: click.Parameter, value: str | None) -> No
         ctx.ensure_object(Session).format = Format.JSON
 
 
-def chosen_output(ctx: click.Context) -> str | None:
+def chosen_output() -> str | None:
     """The value of `-o`, if it is one of the command's own outputs and not a format."""
-    found: str | None = ctx.meta.get(CHOSEN_OUTPUT)
-    return found
+    return click.get_current_context().meta.get(CHOSEN_OUTPUT)
 
 
 class OutputType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
@@ -219,20 +218,17 @@ class Command(click.Command):
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        own = [record for param in self.params if (record := _own_help(param, ctx))]
+        # Of the shared options only `-o` is shown; `aip --help` has the others.
+        shown = [one for one in self.params if one.name not in ("json", "home", "context", "no_color")]
+        own = [
+            record for one in shown if isinstance(one, click.Option) and (record := one.get_help_record(ctx))
+        ]
         if own:
             with formatter.section("Options"):
                 formatter.write_dl(own)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         write_examples(formatter, self.examples)
-
-
-def _own_help(param: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
-    """The help of an option. Of the shared options only `-o` is shown; `aip --help` has the others."""
-    if not isinstance(param, click.Option) or param.name in ("json", "home", "context", "no_color"):
-        return None
-    return param.get_help_record(ctx)
 
 
 def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> None:

@@ -152,10 +152,8 @@ def error_as_text(error: AIPError | ErrorRecord) -> Text:
     """The message with its code, then problems, the place in the code and the hint."""
     from rich.text import Text
 
-    lines = Text()
-    lines.append("error: ", "bold red").append(text.block(error.message)).append(
-        f"  [{text.line(error.code)}]", "dim"
-    )
+    lines = Text().append("error: ", "bold red").append(text.block(error.message))
+    lines.append(f"  [{text.line(error.code)}]", "dim")
     problems = error.details.get("problems")
     if isinstance(problems, list):
         for problem in problems[:PROBLEMS_SHOWN_MAX]:

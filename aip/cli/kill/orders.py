@@ -5,7 +5,7 @@ On this machine all of them work on files alone, even if no process of the platf
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -18,11 +18,10 @@ from ..framework.command import Command
 from ..framework.output import Column, show_rows, show_value
 from ..framework.session import Json, Session, person
 from ..platform import show_nodes
+from . import COMMANDS
 
 LEVELS = ("throttle", "pause", "quarantine", "drain", "terminate", "revoke", "lockdown")
 GENTLE_LEVELS = LEVELS[: LEVELS.index("terminate")]  # These let running turns finish.
-# Of `aip kill`, which take precedence over targets.
-COMMANDS = ("raise", "status", "drill", "reset", "watch")
 LISTED_MAX = 20
 
 ORDER_COLUMNS = (
@@ -87,22 +86,17 @@ def raise_order(
     full_target = target_of(target, everything)
     if lift:
         with session.kill_switch() as switch:
-            order = switch.lift(full_target, reason or "lifted", operator())
-        show_value(
-            session, order, lambda: session.say(text.line(f"{order['target']}: the kill order is revoked"))
-        )
-    else:
-        _raise(session, full_target, level, rate, reason, local=local)
-
-
-def _raise(session: Session, target: str, level: str, rate: float, reason: str, *, local: bool) -> None:
+            lifted = switch.lift(full_target, reason or "lifted", operator())
+        revoked = text.line(f"{lifted['target']}: the kill order is revoked")
+        show_value(session, lifted, lambda: session.say(revoked))
+        return
     if local and level in GENTLE_LEVELS:
         raise UsageError(
             f"--local ends processes, but {level} lets them continue",
             hint="use --level terminate, or leave out --local",
         )
     with session.kill_switch() as switch:
-        order = switch.kill(target, reason, level, rate, local=local)
+        order = switch.kill(full_target, reason, level, rate, local=local)
     target = order["target"]
     state = "killed" if level == "terminate" else f"under {_level_of(order)}"
     if order["near"] is not None and target.startswith("capability:"):
@@ -164,8 +158,7 @@ def _problem_lines(found: Json) -> Iterator[str]:
         yield text.line(f"cannot check whether this name exists: {found['names_unread']}")
 
 
-def _limited(title: str, lines: Iterable[str]) -> Iterator[str]:
-    lines = list(lines)
+def _limited(title: str, lines: Sequence[str]) -> Iterator[str]:
     for line in lines[:LISTED_MAX]:
         yield text.line(f"{title}  {line}")
     if len(lines) > LISTED_MAX:

@@ -12,13 +12,17 @@ from ..framework import text
 from ..framework.command import CommandGroup
 from ..framework.output import Column, show_rows, show_value
 from ..framework.session import Json, Session, current_session
-from .orders import operator, target_of
+from .orders import LEVELS, operator, target_of
 
 if TYPE_CHECKING:
     from ...governance.kill.reset import SignedReset
 
 FILE = click.Path(path_type=Path, dir_okay=False)
-LOWER_LEVELS = ("throttle", "pause", "quarantine", "drain", "terminate", "revoke")
+LOWER_LEVELS = LEVELS[:-1]
+SIGNER = click.option("--as", "name", metavar="NAME", help="Who signs (default: your account's name).")
+KEY = click.option(
+    "--key", "key_path", type=FILE, help="The private key (default: the one in AIP_HOME/operators)."
+)
 OPERATOR_COLUMNS = (
     Column("OPERATOR", lambda row: row["operator"]),
     Column("PUBLIC KEY", lambda row: row["public_key"]),
@@ -102,10 +106,8 @@ def list_operators(session: Session) -> None:
 )
 @click.option("--out", type=FILE, required=True, help="The file to write.")
 @click.option("--unsigned", is_flag=True, help="Do not sign it yourself.")
-@click.option("--as", "name", default=None, metavar="NAME", help="Who signs (default: your account's name).")
-@click.option(
-    "--key", "key_path", type=FILE, help="The private key (default: the one in AIP_HOME/operators)."
-)
+@SIGNER
+@KEY
 def make(
     session: Session,
     target: str | None,
@@ -146,10 +148,8 @@ def make(
     """,
 )
 @click.argument("file", type=FILE)
-@click.option("--as", "name", default=None, metavar="NAME", help="Who signs (default: your account's name).")
-@click.option(
-    "--key", "key_path", type=FILE, help="The private key (default: the one in AIP_HOME/operators)."
-)
+@SIGNER
+@KEY
 def sign(session: Session, file: Path, name: str | None, key_path: Path | None) -> None:
     """Add your signature to a reset, and show it. Check it with `show` first."""
     from ...governance.kill import reset

@@ -202,7 +202,7 @@ def graph(session: Session, path: Path, form: str) -> None:
         "mermaid": graphs.as_mermaid,
         "dot": graphs.as_dot,
     }
-    draw = drawings[chosen_output(click.get_current_context()) or form]
+    draw = drawings[chosen_output() or form]
     plan = parse_file(path)
     longest, _ = graphs.critical_path(plan)
     result = {

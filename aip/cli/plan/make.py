@@ -128,7 +128,7 @@ def _takes_text(offers: Capabilities, name: str) -> bool:
 
 def _write_plan(session: Session, made: MadePlan, force: bool) -> None:
     """Write the plan to the file or to stdout, and notes about it to stderr."""
-    path = chosen_output(click.get_current_context())
+    path = chosen_output()
     for note in made.notes:
         session.say(note)
     for name in made.unused:

@@ -39,13 +39,9 @@ def publish(session: Session, path: Path) -> None:
     """
     with session.started_local_platform(lambda: check_file(path, session.client)) as platform:
         made = platform.publish_plan(path.absolute(), by=person())
-    show_value(
-        session,
-        made,
-        lambda: session.say(
-            f"{made['plan']} is the tool {made['tool']} of `aip mcp`; withdraw it: aip plan unpublish {made['plan']}"
-        ),
-    )
+    withdraw = f"withdraw it: aip plan unpublish {made['plan']}"
+    line = f"{made['plan']} is the tool {made['tool']} of `aip mcp`; {withdraw}"
+    show_value(session, made, lambda: session.say(line))
 
 
 @click.command(

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice, zip_longest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -27,9 +27,6 @@ from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import Column, Row, show_rows, show_value
 from ..framework.session import Json, Session
-
-if TYPE_CHECKING:
-    from ...client.interface import TaskReader
 
 DIFFERENCES_MAX = 20  # Of one value.
 DEPTH_MAX = 64  # The limit of a payload (`Limits.payload_depth_max`).
@@ -88,14 +85,13 @@ class TaskRecord:
         return [self.state, decided, [[unit, self.values[unit]] for unit in sorted(self.values)]]
 
     def to_json(self) -> dict[str, Any]:
+        values = [[unit, self.values[unit]] for unit in sorted(self.values)]
         return {
             "state": self.state,
             "attempts": self.attempts,
             "took_s": self.took_s,
             "spent": self.spent,
-            "output_sha256": digest([[unit, self.values[unit]] for unit in sorted(self.values)])
-            if self.values
-            else None,
+            "output_sha256": digest(values) if values else None,
         }
 
 
@@ -143,7 +139,10 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "task_ready" | "map_expanded":
                 found.tasks[event["task"]] = TaskRecord("ready")  # Replaces an earlier generation.
             case "run_retried" if event.get("only_failed"):
-                found.tasks[event["task"]] = _next_generation(found.tasks[event["task"]])
+                # Finished items are kept; results of the others are overwritten.
+                old = found.tasks[event["task"]]
+                new = TaskRecord("ready", arguments=old.arguments, values=old.values, tallies=old.tallies)
+                found.tasks[event["task"]] = new
             case "attempt_started":
                 task = found.tasks.setdefault(event["task"], TaskRecord())
                 running[event["lease"]] = (event["task"], event["unit"])
@@ -170,7 +169,9 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
             case "gate_decided":
                 found.tasks[event["task"]].decision = event["decision"]
             case "vote_tallied":
-                found.tasks[event["task"]].tallies[event["item"]] = _plain(event["tally"])
+                tally = event["tally"]  # It has to be comparable, even if another version of AIP wrote it.
+                plain = tally if isinstance(tally, Mapping | list) else repr(tally)
+                found.tasks[event["task"]].tallies[event["item"]] = plain
             case "task_ended" | "task_skipped":
                 task = found.tasks.pop(event["task"], TaskRecord())
                 task.state, task.ended_s = event.get("state", "skipped"), event["at_s"]
@@ -178,20 +179,10 @@ def fold(run_id: str, events: Iterable[Json]) -> RunRecord:
     return found
 
 
-def _next_generation(task: TaskRecord) -> TaskRecord:
-    """A retry that keeps finished items: results of the others are overwritten."""
-    return TaskRecord("ready", arguments=task.arguments, values=task.values, tallies=task.tallies)
-
-
 def _add_spending(found: RunRecord, task: TaskRecord, spent: dict[str, int]) -> None:
     for name, amount in spent.items():
         task.spent[name] = task.spent.get(name, 0) + amount
         found.spent[name] = found.spent.get(name, 0) + amount
-
-
-def _plain(tally: Any) -> Any:
-    """A tally that can be compared, even if another version of AIP wrote it."""
-    return tally if isinstance(tally, Mapping | list) else repr(tally)
 
 
 def compare(a: RunRecord, b: RunRecord, opened: Open = lambda value: value) -> dict[str, Any]:
@@ -226,13 +217,9 @@ def _task(name: str, a: TaskRecord | None, b: TaskRecord | None, opened: Open) -
             left, right = a.values.get(unit, MISSING), b.values.get(unit, MISSING)
             if digest(left) != digest(right):
                 root = "$" if len(a.values) <= 1 and len(b.values) <= 1 else f"$[{unit}]"
-                row["differences"] += differences(_opened(left, opened), _opened(right, opened), root)
+                row["differences"] += differences(opened(left), opened(right), root)
         row["differences"] = row["differences"][:DIFFERENCES_MAX]
     return row
-
-
-def _opened(value: Any, opened: Open) -> Any:
-    return value if value is MISSING else opened(value)
 
 
 def _first_divergence(a: RunRecord, b: RunRecord, tasks: list[dict[str, Any]]) -> dict[str, Any] | None:
@@ -274,15 +261,11 @@ def diff(session: Session, a: RunAddress, b: RunAddress) -> None:
     Exit code 0 if the outcomes are the same, else 1. Attempts, durations and spending are shown but do not count.
     """
     with session.runs() as known:
-        found = compare(_read(known, a), _read(known, b), opener(session.home))
+        left, right = (fold(run, known.events(run)) for run in (one.find(known) for one in (a, b)))
+        found = compare(left, right, opener(session.home))
     show_value(session, found, lambda: show(session, found))
     if not found["same_outcome"]:
         click.get_current_context().exit(ExitCode.FAILED)
-
-
-def _read(known: TaskReader, address: RunAddress) -> RunRecord:
-    run_id = address.find(known)
-    return fold(run_id, known.events(run_id))
 
 
 def opener(home: Home) -> Open:

@@ -95,11 +95,8 @@ def _tenth(task: TaskView) -> int:
 
 def _state_change(task: TaskView) -> str:
     why = task.error.get("message", "") if task.error else task.text if task.terminal else ""
-    took = (
-        text.duration(task.took_s(task.finished_at_s or 0.0))
-        if task.terminal and task.state != "skipped"
-        else ""
-    )
+    has_run = task.terminal and task.state != "skipped"
+    took = text.duration(task.took_s(task.finished_at_s or 0.0)) if has_run else ""
     counted = f"{task.done}/{task.total}" if task.total is not None else ""
     summary = " ".join(part for part in (counted if task.terminal else "", took) if part)
     return (
@@ -157,9 +154,9 @@ def show_outcome(session: Session, runs: RunReader, json: Json) -> ExitCode:
         view = replace(view, moved_by=last_moved_by(runs.events(view.run_id)))
     if session.machine:
         write_json(session, json)
-    elif view.outputs:
-        session.write(text.pretty_json(view.outputs))
-    if not session.machine:
+    else:
+        if view.outputs:
+            session.write(text.pretty_json(view.outputs))
         explain(session, runs, view)
     return of_run(view.state, view.cause)
 
@@ -168,7 +165,8 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
     """Print why a run failed or waits, and the next command to type."""
     failed = view.failed_tasks[:FAILED_TASKS_SHOWN_MAX]
     for task in failed:
-        session.say(_failed_task(session, view, task, log_tail(runs.logs(view.run_id, task.name))))
+        tail = deque(runs.logs(view.run_id, task.name), TAIL_LINES)
+        session.say(_failed_task(session, view, task, [log_line(one, with_source=False) for one in tail]))
     run_id = view.run_id
     if len(view.failed_tasks) > len(failed):
         rest = len(view.failed_tasks) - len(failed)
@@ -241,11 +239,6 @@ def _attempts(task: TaskView, details: Mapping[str, Any]) -> str:
         if unit is not None:
             line += f", first item {unit}"
     return line
-
-
-def log_tail(entries: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The last lines of a log, as text."""
-    return [log_line(entry, with_source=False) for entry in deque(entries, TAIL_LINES)]
 
 
 # Processes that do not start ------------------------------------------------------------------------------------------

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import click
 
 from ...errors import InvalidPayload, UsageError
+from ...orchestration.run_lifecycle import RunState
 from ..framework import text
 from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -17,19 +18,7 @@ from ..framework.session import Format, Session
 from .view import check_task, log_line
 
 VALUE_CHARS_MAX = 4_000  # Of an input or output on a terminal; `-o json` has more.
-STATES = (
-    "accepted",
-    "running",
-    "paused",
-    "held",
-    "serving",
-    "compensating",
-    "closing",
-    "succeeded",
-    "failed",
-    "cancelled",
-    "killed",
-)
+STATES = tuple(state.value for state in RunState)
 
 
 def state_style(state: str) -> str:
@@ -151,12 +140,15 @@ def task_lines(task: Mapping[str, Any]) -> Iterator[str]:
 def events(session: Session, address: RunAddress, follow: bool, after: int) -> None:
     """Print the journal of a run, one event a line."""
     with session.runs() as known:
-        found = known.events(address.find(known), after, follow=follow)
-        if session.format is Format.JSON and not follow:
-            session.write(text.pretty_json(list(found)))
-            return
-        for event in found:
-            session.write(text.compact_json(event) if session.machine else event_line(event))
+        _show_lines(session, known.events(address.find(known), after, follow=follow), event_line, follow)
+
+
+def _show_lines(session: Session, rows: Iterable[Row], line: Callable[[Row], str], follow: bool) -> None:
+    if session.format is Format.JSON and not follow:
+        session.write(text.pretty_json(list(rows)))
+        return
+    for row in rows:
+        session.write(text.compact_json(row) if session.machine else line(row))
 
 
 def event_line(event: Mapping[str, Any]) -> str:
@@ -186,12 +178,7 @@ def logs(session: Session, address: RunAddress, follow: bool) -> None:
         run_id = address.find(known)
         if address.task is not None:
             check_task(known.run(run_id), address.task)
-        entries = known.logs(run_id, address.task, follow=follow)
-        if session.format is Format.JSON and not follow:
-            session.write(text.pretty_json(list(entries)))
-            return
-        for entry in entries:
-            session.write(text.compact_json(entry) if session.machine else log_line(entry))
+        _show_lines(session, known.logs(run_id, address.task, follow=follow), log_line, follow)
 
 
 FILE_COLUMNS = (
@@ -226,12 +213,8 @@ def files(session: Session, address: RunAddress, folder: Path | None) -> None:
         save_files(session, found, folder)
         return
     rows = [{"name": name, "size_bytes": len(content.encode())} for name, content in found.items()]
-    show_rows(
-        session,
-        rows,
-        FILE_COLUMNS,
-        nothing="no task of this run has returned files; see output.files in a plan",
-    )
+    nothing = "no task of this run has returned files; see output.files in a plan"
+    show_rows(session, rows, FILE_COLUMNS, nothing=nothing)
 
 
 def save_files(session: Session, found: Mapping[str, str], folder: Path) -> None:

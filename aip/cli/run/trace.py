@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 OTLP = "otlp-json"
 NO_MESSAGES = "single messages are missing: the audit log has no `messages` entries of this run"
+# Of the spans. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES add to it.
+RESOURCE: dict[str, str | bool | int | float] = {"service.name": "aip", "service.version": VERSION}
 
 
 @click.command(
@@ -49,7 +51,7 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
     ids are derived from the run's id, so exporting them twice creates no duplicates. Steps of durable work come from its
     transcripts.
     """
-    is_otlp = chosen_output(click.get_current_context()) == OTLP
+    is_otlp = chosen_output() == OTLP
     if content and not (send or is_otlp):
         raise UsageError(
             "--content only applies to spans",
@@ -63,7 +65,7 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
     elif is_otlp:
         from ...telemetry.otel import otlp_document
 
-        session.write(text.pretty_json(otlp_document(_spans(session, found, content), resource(), VERSION)))
+        session.write(text.pretty_json(otlp_document(_spans(session, found, content), RESOURCE, VERSION)))
     else:
         _show(session, found)
 
@@ -75,11 +77,6 @@ def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]
     from ...telemetry.trace import trace_of
 
     return trace_of(run_id, view, events, about_run(log_path(session.home.audit), run_id))
-
-
-def resource() -> dict[str, str | bool | int | float]:
-    """The OpenTelemetry resource of the spans. OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES add to it."""
-    return {"service.name": "aip", "service.version": VERSION}
 
 
 def _spans(session: Session, found: Trace, content: bool) -> Iterator[Span]:
@@ -94,7 +91,7 @@ def _export(session: Session, found: Trace, content: bool) -> None:
     from ...telemetry.otel import collector_endpoint, export_spans, trace_id
 
     url = collector_endpoint(os.environ)
-    sent = export_spans(_spans(session, found, content), resource(), os.environ)
+    sent = export_spans(_spans(session, found, content), RESOURCE, os.environ)
     trace = f"{trace_id(found.run):032x}"
     result = {"run": found.run, "trace_id": trace, "spans": sent, "endpoint": url}
     show_value(session, result, lambda: session.write(f"{trace}  {text.count(sent, 'span')}"))
@@ -104,7 +101,6 @@ def _export(session: Session, found: Trace, content: bool) -> None:
 
 
 def _show(session: Session, found: Trace) -> None:
-
     plain = {
         "run": found.run,
         "plan": found.plan,

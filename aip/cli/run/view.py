@@ -56,7 +56,6 @@ class GateView:
     task: str
     question: str
     approvers: tuple[str, ...] = ()
-    expires_at_s: float | None = None
     takes_answer: bool = False  # It is the question of an agent.
 
     @property
@@ -243,6 +242,5 @@ def _gate(gate: Json) -> GateView:
         str(gate.get("task", "")),
         str(gate.get("question", "")),
         tuple(map(str, gate.get("approvers") or ())),
-        gate.get("expires_at_s"),
         "schema" in gate,
     )

@@ -20,8 +20,8 @@ from ..diff import DIFFERENCES_MAX, difference_lines, differences, digest
 from ..view import check_task
 
 if TYPE_CHECKING:
-    from .attempt import Attempt, Debugger, Replayed
-    from .journal import JournalReplay, StoredRun
+    from .attempt import Attempt, Replayed
+    from .journal import JournalReplay
 
 
 @click.command(
@@ -60,15 +60,24 @@ def replay(session: Session, address: RunAddress, debug: bool, number: int | Non
         raise UsageError("--pdb is interactive and cannot print JSON", hint="leave out -o")
     if unit and not unit.isdecimal():
         raise UsageError(f"{unit!r} is not a unit", hint=f"units are numbered from 0: {run_id}/{task}/0")
-    from .attempt import find_attempt
+    import asyncio
+
+    from .attempt import Debugger, find_attempt, importable, replay_attempt
     from .journal import StoredRun
 
     stored = StoredRun.read(session.home, run_id)
     attempt = find_attempt(stored, task, int(unit) if unit else None, number)
-    debugger = _debugger(session, attempt) if debug else None
+    debugger = None
+    if debug:
+        where = "at its first line" if attempt.error is None else "where it raises"
+        session.say(f"{attempt.address} {attempt.capability}, attempt {attempt.number}: pdb stops {where}")
+        debugger = Debugger(at_entry=attempt.error is None)
     # Output of the agent goes to stderr, to keep stdout for the result. The debugger needs both.
-    with contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr):
-        replayed = _replay_attempt(stored, attempt, debugger)
+    output = contextlib.nullcontext() if debug else contextlib.redirect_stdout(sys.stderr)
+    with output, importable(attempt.code):
+        replayed = asyncio.run(replay_attempt(stored, attempt, debugger))
+    if debugger is not None and debugger.left:
+        raise click.Abort
     if debugger is not None and not debugger.stopped:
         session.say("no exception was raised this time")
     same = digest(attempt.outcome) == digest(replayed.outcome)
@@ -115,26 +124,6 @@ def _show_run(session: Session, found: JournalReplay) -> None:
         )
     for line in found.would_do:
         session.say(f"if it is resumed now, it starts with {line}")
-
-
-def _debugger(session: Session, attempt: Attempt) -> Debugger:
-    from .attempt import Debugger
-
-    where = "at its first line" if attempt.error is None else "where it raises"
-    session.say(f"{attempt.address} {attempt.capability}, attempt {attempt.number}: pdb stops {where}")
-    return Debugger(at_entry=attempt.error is None)
-
-
-def _replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger | None) -> Replayed:
-    import asyncio
-
-    from .attempt import importable, replay_attempt
-
-    with importable(attempt.code):
-        replayed = asyncio.run(replay_attempt(stored, attempt, debugger))
-    if debugger is not None and debugger.left:
-        raise click.Abort
-    return replayed
 
 
 def _as_json(run: str, attempt: Attempt, replayed: Replayed, same: bool) -> dict[str, Any]:
