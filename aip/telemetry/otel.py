@@ -59,6 +59,9 @@ class SpanKind(IntEnum):
     CLIENT = 3
 
 
+Shape = tuple[str, SpanKind, dict[str, Value]]  # Name, kind and attributes of a span.
+
+
 @dataclass(frozen=True, slots=True)
 class SpanEvent:
     name: str
@@ -126,7 +129,7 @@ def _span(trace: Trace, node: Node, own_id: int, parent_id: int | None, ended_at
     )
 
 
-def _workflow(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _workflow(trace: Trace, node: Node) -> Shape:
     attributes: dict[str, Value] = {
         "gen_ai.operation.name": "invoke_workflow",
         "gen_ai.workflow.name": trace.plan,
@@ -138,17 +141,17 @@ def _workflow(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]
     return f"invoke_workflow {trace.plan}".rstrip(), SpanKind.INTERNAL, attributes
 
 
-def _task(_: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _task(_: Trace, node: Node) -> Shape:
     facts = {key: node.facts.get(key) for key in ("generation", "units", "capability", "reason")}
     return f"task {node.name}", SpanKind.INTERNAL, {"aip.task": node.name, **_named(facts)}
 
 
-def _gate(_: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _gate(_: Trace, node: Node) -> Shape:
     facts = {key: node.facts.get(key) for key in ("question", "by", "note")}
     return f"gate {node.name}", SpanKind.INTERNAL, {"aip.task": node.name, **_named(facts)}
 
 
-def _attempt(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _attempt(trace: Trace, node: Node) -> Shape:
     facts = node.facts
     agent = str(facts["agent"] or node.name)
     name, kind, attributes = shape_of_call(
@@ -158,16 +161,14 @@ def _attempt(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]
     return name, kind, attributes | _named(named)
 
 
-def _message(trace: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _message(trace: Trace, node: Node) -> Shape:
     recipient = str(node.facts["recipient"])
     agent = plan_agent(recipient, trace.run)[0]
     name, kind, attributes = shape_of_call(agent, recipient, node.name, node.id)
     return name, kind, {**attributes, "aip.sender": str(node.facts["sender"])}
 
 
-def shape_of_call(
-    agent: str, address: str, capability: object, call: str
-) -> tuple[str, SpanKind, dict[str, Value]]:
+def shape_of_call(agent: str, address: str, capability: object, call: str) -> Shape:
     """The span of a call: of a model, a tool, or another agent."""
     attributes: dict[str, Value] = {"aip.capability": str(capability or "")}
     if agent.startswith(MODELS):
@@ -184,15 +185,13 @@ def shape_of_call(
     return f"invoke_agent {agent}", SpanKind.INTERNAL, attributes
 
 
-def _effect(_: Trace, node: Node) -> tuple[str, SpanKind, dict[str, Value]]:
+def _effect(_: Trace, node: Node) -> Shape:
     return shape_of_tool(
         node.name, "function", str(node.facts["key"]), {"aip.agent": str(node.facts["agent"])}
     )
 
 
-def shape_of_tool(
-    name: str, kind: str, call: str, more: Mapping[str, Value]
-) -> tuple[str, SpanKind, dict[str, Value]]:
+def shape_of_tool(name: str, kind: str, call: str, more: Mapping[str, Value]) -> Shape:
     attributes: dict[str, Value] = {
         "gen_ai.operation.name": "execute_tool",
         "gen_ai.tool.name": name,

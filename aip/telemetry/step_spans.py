@@ -112,11 +112,8 @@ class _Steps:
                 more["gen_ai.tool.call.arguments"] = _json(step["request"])
                 more["gen_ai.tool.call.result"] = _json(step["result"])
         else:
-            name, kind, attributes = (
-                f"{step['kind']} {step['capability'] or step['name']}",
-                SpanKind.INTERNAL,
-                {},
-            )
+            name = f"{step['kind']} {step['capability'] or step['name']}"
+            kind, attributes = SpanKind.INTERNAL, {}
         same = next((one for one in parent.children if self._is_same(one, step)), None)
         if same is None:
             self._span(id, parent, name, kind, attributes | more, step)
@@ -176,20 +173,8 @@ class _Steps:
                 error = cut(one["error"]["message"])
         start_ns = nanoseconds(one["started_at_s"])
         end_ns = max(start_ns, nanoseconds(one["ended_at_s"] or 0.0))
-        self.spans.append(
-            Span(
-                trace_id(run),
-                self._id(id),
-                self._id(parent.id),
-                name,
-                kind,
-                start_ns,
-                end_ns,
-                attributes,
-                (),
-                error,
-            )
-        )
+        ids = trace_id(run), self._id(id), self._id(parent.id)
+        self.spans.append(Span(*ids, name, kind, start_ns, end_ns, attributes, (), error))
 
     def _id(self, node: str) -> int:
         return span_id(self._trace.run, node)

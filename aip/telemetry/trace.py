@@ -32,6 +32,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 Json = Mapping[str, Any]
@@ -244,9 +245,6 @@ class Tracer:
         voters = (seen.get("vote") or seen.get("votes") or {}).get("voters") or ()
         return str(voters[unit % len(voters)]).partition("/")[0] if voters else None
 
-    def _succeeded(self, event: Json) -> None:
-        self._report(event, "succeeded")
-
     def _failed(self, event: Json) -> None:
         error = event.get("error")
         if event.get("counted") is False and error and error.get("code") in WAITS:
@@ -256,9 +254,6 @@ class Tracer:
             node = self._report(event, "failed", error)
         if event.get("again_at_s") is not None:
             node.facts["again_at_s"] = event["again_at_s"]
-
-    def _fenced(self, event: Json) -> None:
-        self._report(event, "fenced")
 
     def _report(self, event: Json, outcome: str, error: Json | None = None) -> Node:
         node = self._attempts[event["lease"]]
@@ -438,8 +433,8 @@ _EVENTS: dict[str, Any] = {
     "gate_opened": Tracer._gate_opened,
     "gate_decided": Tracer._gate_decided,
     "attempt_started": Tracer._started,
-    "attempt_succeeded": Tracer._succeeded,
+    "attempt_succeeded": partial(Tracer._report, outcome="succeeded"),
     "attempt_failed": Tracer._failed,
-    "attempt_fenced": Tracer._fenced,
+    "attempt_fenced": partial(Tracer._report, outcome="fenced"),
 }
 """The handler of each event. Other events become notes."""

@@ -34,56 +34,10 @@ from ...ids import OWN_CODE
 from ..cel import ExpressionInvalid
 from ..expression import Expression
 from ..plan import AgentSpec, Isolation, Restart
+from . import vocabulary as v
 from .document import Node
 from .problem import quoted
 from .reader import Reader, Section
-from .vocabulary import (
-    A2A,
-    A2A_FORM,
-    API_VERSION_FORM,
-    APPROVERS_MAX,
-    CALL_RETRIES_MAX,
-    CALL_S_MAX,
-    CALLS_MAX,
-    CLOUD_KEYS,
-    CONNECTOR_FORM,
-    CONNECTORS_MAX,
-    EFFORT_FORM,
-    FALLBACKS_MAX,
-    HEADER_FORM,
-    IMAGE_FORM,
-    ISOLATIONS,
-    MCP,
-    MCP_COMMAND_FORM,
-    MCP_HOST_FORM,
-    MODEL_APIS,
-    MODEL_FORM,
-    MODEL_URL_FORM,
-    NO_KEY,
-    NODE_FORM,
-    NOT_YET_USES,
-    OUTPUT_LIMIT_FIELDS,
-    PART_FORM,
-    PERSON_OR_ROLE_FORM,
-    PRICE_USD_MAX,
-    PROTOCOLS,
-    RATES,
-    SANDBOX_MEMORY_BYTES_MIN,
-    SEED_MAX,
-    STRATEGIES,
-    STRUCTURED_OUTPUTS,
-    TIERS_MAX,
-    TOKENS_MAX,
-    TOOL_CALLS_MAX,
-    TOOL_FORM,
-    TOOL_OR_ANY_FORM,
-    TOOL_RESULT_BYTES_MAX,
-    TOOL_START_S_MAX,
-    TOOL_URL_FORM,
-    USE_FORM,
-    VARIABLE_FORM,
-    WORDS_MAX,
-)
 
 MODEL_AGENT = "aip.models.agent:ModelAgent"
 # The names by which `agents:` may use the class.
@@ -97,31 +51,31 @@ ANY_TOOL = "*"
 
 _NODE_HINT = "name a kind of node in lower case, such as edge or gpu, or leave it out for ordinary nodes"
 _ALLOW_HINT = "name the tools that may be called, or write ['*'] for all"
-_STDIO = f"{MCP}stdio/"
+_STDIO = f"{v.MCP}stdio/"
 _THIS_MACHINE = re.compile(r"(localhost|127\.[0-9.]+)(:[0-9]+)?/", re.IGNORECASE)
 _SECRET_BY_NAME = re.compile(r"(^|[-_])(authorization|cookie|token|secret|password|api[-_]?key)\Z", re.I)
 _LIKE_A_REFERENCE = re.compile(r"secret:\w")
-_TOOL = re.compile(TOOL_FORM.removeprefix("^").removesuffix("$"))
+_TOOL = re.compile(v.TOOL_FORM.removeprefix("^").removesuffix("$"))
 
 
 def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> AgentSpec:
     """An entry of `agents:`."""
     use = node.value.get("use") if isinstance(node.value, dict) else None
     if use is not None and isinstance(use.value, str):
-        if use.value.startswith(MCP):
+        if use.value.startswith(v.MCP):
             return _tool_server_by_address(reader, name, node, place)
-        if use.value.startswith(A2A):
+        if use.value.startswith(v.A2A):
             return _remote_agent(reader, name, node, place)
     found = reader.section(node, "agent", f"agents.{name}")
-    isolation = found.choice("isolation", ISOLATIONS) or "cell"
+    isolation = found.choice("isolation", v.ISOLATIONS) or "cell"
     low, high = _replicas(found)
     resources = found.section("resources", "resources")
     memory_bytes = resources.size_bytes("memory") if resources else None
     if isolation == Isolation.CONTAINER:
         _refuse_in_container(found)
-        if resources and memory_bytes is not None and memory_bytes < SANDBOX_MEMORY_BYTES_MIN:
+        if resources and memory_bytes is not None and memory_bytes < v.SANDBOX_MEMORY_BYTES_MIN:
             message = f"{resources.path('memory')} is less than the Python interpreter of a sandbox needs"
-            hint = f"give it {SANDBOX_MEMORY_BYTES_MIN >> 20}Mi or more, or leave it out for 1Gi"
+            hint = f"give it {v.SANDBOX_MEMORY_BYTES_MIN >> 20}Mi or more, or leave it out for 1Gi"
             reader.problem("plan.value", resources["memory"], message, hint)
     return AgentSpec(
         name=name,
@@ -138,7 +92,7 @@ def agent(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         config=_agent_config(found),
         effects=_connectors(found),
         image=_image(found, isolation),
-        node=found.text("node", NODE_FORM, _NODE_HINT) or "",
+        node=found.text("node", v.NODE_FORM, _NODE_HINT) or "",
     )
 
 
@@ -147,10 +101,10 @@ def _use(found: Section) -> str:
     if "use" not in found:
         return ""
     use = found["use"]
-    if isinstance(use.value, str) and use.value.startswith(NOT_YET_USES):
+    if isinstance(use.value, str) and use.value.startswith(v.NOT_YET_USES):
         found.reader.not_yet(use, f"{found.path('use')}: {quoted(use.value)}")
         return ""
-    return found.text("use", USE_FORM, "write module:Name, such as my_agents:Researcher") or ""
+    return found.text("use", v.USE_FORM, "write module:Name, such as my_agents:Researcher") or ""
 
 
 def _replicas(found: Section) -> tuple[int, int]:
@@ -176,19 +130,16 @@ def _restart(found: Section) -> Restart:
         return Restart()
     most = rule.integer("max", 0, 1_000)
     return Restart(
-        rule.choice("strategy", STRATEGIES) or Restart().strategy,
+        rule.choice("strategy", v.STRATEGIES) or Restart().strategy,
         Restart().max if most is None else most,
         rule.duration_s("within") or Restart().within_s,
     )
 
 
 def _runtime_env(found: Section) -> Mapping[str, Any]:
-    if "runtime_env" not in found:
-        return {}
-    node = found["runtime_env"]
-    is_map = found.reader.is_kind(node, dict, found.path("runtime_env"), "a map")
-    environment: Mapping[str, Any] = node.plain() if is_map else {}
-    return environment
+    key = "runtime_env"
+    is_map = key in found and found.reader.is_kind(found[key], dict, found.path(key), "a map")
+    return dict(found[key].plain()) if is_map else {}
 
 
 def _constants(found: Section, key: str) -> Mapping[str, Any]:
@@ -200,10 +151,10 @@ def _constants(found: Section, key: str) -> Mapping[str, Any]:
 
 def _connectors(found: Section) -> tuple[str, ...]:
     names = found.texts(
-        "effects", CONNECTOR_FORM, "write connectors as the platform's effects.yaml names them"
+        "effects", v.CONNECTOR_FORM, "write connectors as the platform's effects.yaml names them"
     )
-    if len(names) > CONNECTORS_MAX:
-        message = f"{found.path('effects')} names {len(names)} connectors; the limit is {CONNECTORS_MAX}"
+    if len(names) > v.CONNECTORS_MAX:
+        message = f"{found.path('effects')} names {len(names)} connectors; the limit is {v.CONNECTORS_MAX}"
         found.reader.problem("plan.value", found["effects"], message, "split the work among several agents")
         return ()
     return tuple(name for name, _ in names)
@@ -220,7 +171,7 @@ def _image(found: Section, isolation: str) -> str:
         "write NAME@sha256:DIGEST, because a tag can be moved to another image;"
         " `podman image inspect --format '{{.Digest}}' NAME` prints the digest"
     )
-    return found.text("image", IMAGE_FORM, hint) or ""
+    return found.text("image", v.IMAGE_FORM, hint) or ""
 
 
 def _refuse_in_container(found: Section) -> None:
@@ -250,49 +201,51 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
     for key in found.entries:
         match key:
             case "base_url":
-                config[key] = _url(found, key, MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1")
+                config[key] = _url(
+                    found, key, v.MODEL_URL_FORM, "write http://HOST:PORT/v1 or https://HOST/v1"
+                )
             case "model":
-                config[key] = found.text(key, MODEL_FORM, "write its name at the endpoint")
+                config[key] = found.text(key, v.MODEL_FORM, "write its name at the endpoint")
             case "api_key" if str(found[key].value).startswith("cloud:"):
-                config[key] = found.choice(key, CLOUD_KEYS)
-            case "api_key" if found[key].value == NO_KEY:
+                config[key] = found.choice(key, v.CLOUD_KEYS)
+            case "api_key" if found[key].value == v.NO_KEY:
                 config[key] = ""
             case "api_version":
-                config[key] = found.text(key, API_VERSION_FORM, "write a version such as 2024-10-21")
+                config[key] = found.text(key, v.API_VERSION_FORM, "write a version such as 2024-10-21")
             case "api_key":
                 config[key] = reader.secret(found[key], found.path(key))
             case "prices":
                 config[key] = _prices(found)
             case "timeout" | "idle_timeout":
-                config[f"{key}_s"] = found.duration_s(key, CALL_S_MAX)
+                config[f"{key}_s"] = found.duration_s(key, v.CALL_S_MAX)
             case "output_limit_field":
-                config[key] = found.choice(key, OUTPUT_LIMIT_FIELDS)
+                config[key] = found.choice(key, v.OUTPUT_LIMIT_FIELDS)
             case "structured_output":
-                config[key] = found.choice(key, STRUCTURED_OUTPUTS)
+                config[key] = found.choice(key, v.STRUCTURED_OUTPUTS)
             case "retries":
-                config[key] = found.integer(key, 0, CALL_RETRIES_MAX)
+                config[key] = found.integer(key, 0, v.CALL_RETRIES_MAX)
             case "concurrency":
-                config[key] = found.integer(key, 1, CALLS_MAX)
+                config[key] = found.integer(key, 1, v.CALLS_MAX)
             case "provider":
                 config[key] = found.choice(key, tuple(PROVIDERS))
             case "api":
-                config[key] = found.choice(key, MODEL_APIS)
+                config[key] = found.choice(key, v.MODEL_APIS)
             case "reasoning" if isinstance(found[key].value, str):
                 config[key] = found.text(
-                    key, EFFORT_FORM, "write an effort such as low, or a number of tokens"
+                    key, v.EFFORT_FORM, "write an effort such as low, or a number of tokens"
                 )
             case "seed":
-                config[key] = found.integer(key, 0, SEED_MAX)
+                config[key] = found.integer(key, 0, v.SEED_MAX)
             case "top_p":
                 config[key] = found.number(key, 0, 1)
             case "headers":
-                config[key] = _variables(found, key, HEADER_FORM)
+                config[key] = _variables(found, key, v.HEADER_FORM)
             case "extra_body":
                 config[key] = _constants(found, key)
             case "fallback":
                 config[key] = _fallback(found)
             case _:
-                config[key] = found.integer(key, 1, TOKENS_MAX)
+                config[key] = found.integer(key, 1, v.TOKENS_MAX)
     config = with_defaults({key: value for key, value in config.items() if value is not None})
     if "provider" not in config:
         prefix, _, rest = config.get("model", "").partition(":")
@@ -306,9 +259,9 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
 
 
 def _fallback(found: Section) -> list[str]:
-    names = found.texts("fallback", PART_FORM, "name a model of the plan's `models`, without `models.`")
-    if len(names) > FALLBACKS_MAX:
-        message = f"{found.path('fallback')} names {len(names)} models; the limit is {FALLBACKS_MAX}"
+    names = found.texts("fallback", v.PART_FORM, "name a model of the plan's `models`, without `models.`")
+    if len(names) > v.FALLBACKS_MAX:
+        message = f"{found.path('fallback')} names {len(names)} models; the limit is {v.FALLBACKS_MAX}"
         found.reader.problem("plan.value", found["fallback"], message)
     return [name for name, _ in names]
 
@@ -323,8 +276,8 @@ def _prices(found: Section) -> dict[str, Any]:
 def _rates(found: Section) -> dict[str, int]:
     for key in ("input", "output"):
         found.require(key, "write USD per million tokens, or 0 if it costs nothing")
-    given = [key for key in found.entries if key in RATES]
-    read = {key: found.reader.usd_micro(found[key], found.path(key), PRICE_USD_MAX) for key in given}
+    given = [key for key in found.entries if key in v.RATES]
+    read = {key: found.reader.usd_micro(found[key], found.path(key), v.PRICE_USD_MAX) for key in given}
     return {key: amount for key, amount in read.items() if amount is not None}
 
 
@@ -332,8 +285,8 @@ def _tiers(prices: Section, usual: Mapping[str, int]) -> list[dict[str, int]]:
     reader, node, what = prices.reader, prices["tiers"], prices.path("tiers")
     if not reader.is_kind(node, list, what, "a list"):
         return []
-    if len(node.value) > TIERS_MAX:
-        reader.problem("plan.value", node, f"{what} has {len(node.value)} tiers; the limit is {TIERS_MAX}")
+    if len(node.value) > v.TIERS_MAX:
+        reader.problem("plan.value", node, f"{what} has {len(node.value)} tiers; the limit is {v.TIERS_MAX}")
         return []
     tiers: list[dict[str, int]] = []
     for index, item in enumerate(node.value):
@@ -342,7 +295,7 @@ def _tiers(prices: Section, usual: Mapping[str, int]) -> list[dict[str, int]]:
         rates = _rates(tier)
         for key in sorted(usual.keys() - {"input", "output"}):
             tier.require(key, f"a tier has each price that {prices.what} has")
-        above = tier.integer("above", 1, TOKENS_MAX)
+        above = tier.integer("above", 1, v.TOKENS_MAX)
         if above is not None and tiers and above <= tiers[-1]["above"]:
             message = f"{tier.path('above')} is not more than that of the tier before it"
             reader.problem("plan.value", tier["above"], message, "write tiers in rising order")
@@ -376,7 +329,7 @@ def refuse_unpriced(
         if "prices" not in one.config and "provider" not in one.config:
             reader.problem(
                 "plan.price",
-                (one.position.line, one.position.column),
+                one.position,
                 f"{one.name} has no prices, but {limited} limits money",
                 "add prices: {input: USD, output: USD} per million tokens, or 0 if it costs nothing",
             )
@@ -468,18 +421,12 @@ def _remote_agent(reader: Reader, name: str, node: Node, place: tuple[int, int])
     config: dict[str, Any] = {"name": name}
     if "@" in str(found["use"].value):
         reader.secret(found["use"], found.path("use"))
-    elif (address := found.text("use", A2A_FORM, f"write {A2A}HOST/PATH")) is not None:
-        host = address.removeprefix(A2A)
+    elif (address := found.text("use", v.A2A_FORM, f"write {v.A2A}HOST/PATH")) is not None:
+        host = address.removeprefix(v.A2A)
         config["url"] = f"{'http' if _THIS_MACHINE.match(f'{host}/') else 'https'}://{host}"
     settings = found.section("config", "a2a_config")
-    return _own_agent(
-        reader,
-        name,
-        REMOTE_AGENT,
-        Isolation.CELL,
-        place,
-        config | (_server_config(settings) if settings else {}),
-    )
+    config |= _server_config(settings) if settings else {}
+    return _own_agent(reader, name, REMOTE_AGENT, Isolation.CELL, place, config)
 
 
 def _address(found: Section) -> dict[str, Any]:
@@ -487,9 +434,9 @@ def _address(found: Section) -> dict[str, Any]:
     address = str(found["use"].value)
     if address.startswith(_STDIO):
         hint = f"write {_STDIO}PROGRAM WORD WORD, or tools: {{NAME: {{command: [PROGRAM, WORD]}}}} for other words"
-        command = found.text("use", MCP_COMMAND_FORM, hint)
+        command = found.text("use", v.MCP_COMMAND_FORM, hint)
         return {} if command is None else {"command": command.removeprefix(_STDIO).split(" ")}
-    host = address.removeprefix(MCP)
+    host = address.removeprefix(v.MCP)
     if "@" in host:
         found.reader.secret(found["use"], found.path("use"))
         return {}
@@ -498,9 +445,9 @@ def _address(found: Section) -> dict[str, Any]:
         hint = 'write it under tools: {NAME: {url: "http://…"}}'
         found.reader.problem("plan.value", found["use"], message, hint)
         return {}
-    hint = f'write {MCP}HOST/PATH or {_STDIO}PROGRAM, or tools: {{NAME: {{url: "…"}}}} for other addresses'
-    url = found.text("use", MCP_HOST_FORM, hint)
-    return {} if url is None else {"url": "https://" + url.removeprefix(MCP)}
+    hint = f'write {v.MCP}HOST/PATH or {_STDIO}PROGRAM, or tools: {{NAME: {{url: "…"}}}} for other addresses'
+    url = found.text("use", v.MCP_HOST_FORM, hint)
+    return {} if url is None else {"url": "https://" + url.removeprefix(v.MCP)}
 
 
 def _refuse_other_transport(found: Section, transport: str) -> None:
@@ -523,29 +470,29 @@ def _server_config(found: Section) -> dict[str, Any]:
             case "command":
                 config[key] = _words(found)
             case "url":
-                config[key] = _url(found, key, TOOL_URL_FORM, "write https://HOST/PATH")
+                config[key] = _url(found, key, v.TOOL_URL_FORM, "write https://HOST/PATH")
             case "env":
-                config[key] = _variables(found, key, VARIABLE_FORM)
+                config[key] = _variables(found, key, v.VARIABLE_FORM)
             case "headers":
-                config[key] = _variables(found, key, HEADER_FORM)
+                config[key] = _variables(found, key, v.HEADER_FORM)
             case "allow" | "effects":
                 config[key] = _tools(found, key)
             case "timeout":
-                config["timeout_s"] = found.duration_s(key, CALL_S_MAX)
+                config["timeout_s"] = found.duration_s(key, v.CALL_S_MAX)
             case "start_timeout":
-                config["start_timeout_s"] = found.duration_s(key, TOOL_START_S_MAX)
+                config["start_timeout_s"] = found.duration_s(key, v.TOOL_START_S_MAX)
             case "result_bytes_max":
-                config[key] = found.size_bytes(key, TOOL_RESULT_BYTES_MAX)
+                config[key] = found.size_bytes(key, v.TOOL_RESULT_BYTES_MAX)
             case "concurrency":
-                config[key] = found.integer(key, 1, TOOL_CALLS_MAX)
+                config[key] = found.integer(key, 1, v.TOOL_CALLS_MAX)
             case "login":
                 config[key] = found.reader.secret(found[key], found.path(key))
             case "sampling":
                 config[key] = found.text(
-                    key, PART_FORM, "name a model of the plan's `models`, without `models.`"
+                    key, v.PART_FORM, "name a model of the plan's `models`, without `models.`"
                 )
             case "protocol":
-                config[key] = found.choice(key, PROTOCOLS)
+                config[key] = found.choice(key, v.PROTOCOLS)
             case "cwd":
                 config[key] = found.text(key)
     _refuse_effects_not_allowed(found, config.get("allow") or [ANY_TOOL])
@@ -558,10 +505,10 @@ def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
     """By tool, what `aip.Approval.from_json` reads. A misspelled tool would be called without an approval."""
     reader, node, what = found.reader, found["approval"], found.path("approval")
     hint = "write tools as their server names them, or '*' for all"
-    entries = reader.entries(node, what, TOOL_OR_ANY_FORM, hint)
-    if len(entries) > WORDS_MAX:
+    entries = reader.entries(node, what, v.TOOL_OR_ANY_FORM, hint)
+    if len(entries) > v.WORDS_MAX:
         reader.problem(
-            "plan.value", node, f"{what} names {len(entries)} tools; the limit is {WORDS_MAX}", "write '*'"
+            "plan.value", node, f"{what} names {len(entries)} tools; the limit is {v.WORDS_MAX}", "write '*'"
         )
     allowed, seen = set(map(normal_name, allow)), dict[str, str]()
     for name in entries:
@@ -579,9 +526,9 @@ def _approvals(found: Section, allow: list[str]) -> dict[str, dict[str, Any]]:
 def _approval(found: Section) -> dict[str, Any]:
     reader, hint = found.reader, "such as approvers: [role:editor, user:ada]"
     found.require("approvers", hint)
-    approvers = [name for name, _ in found.texts("approvers", PERSON_OR_ROLE_FORM, hint)]
-    if "approvers" in found and (found["approvers"].value == [] or len(approvers) > APPROVERS_MAX):
-        message = f"{found.path('approvers')} must name 1 to {APPROVERS_MAX} persons or roles"
+    approvers = [name for name, _ in found.texts("approvers", v.PERSON_OR_ROLE_FORM, hint)]
+    if "approvers" in found and (found["approvers"].value == [] or len(approvers) > v.APPROVERS_MAX):
+        message = f"{found.path('approvers')} must name 1 to {v.APPROVERS_MAX} persons or roles"
         reader.problem("plan.value", found["approvers"], message, hint)
     when = found.text("when")
     if when is not None:
@@ -607,8 +554,8 @@ def _words(found: Section) -> list[str] | None:
         return None
     if not reader.is_kind(node, list, what, "a list of words"):
         return None
-    if not 1 <= len(node.value) <= WORDS_MAX:
-        reader.problem("plan.value", node, f"{what} must have 1 to {WORDS_MAX} words")
+    if not 1 <= len(node.value) <= v.WORDS_MAX:
+        reader.problem("plan.value", node, f"{what} must have 1 to {v.WORDS_MAX} words")
         return None
     read = [reader.text(word, f"a word of {what}") for word in node.value]
     return [word for word in read if word is not None]
@@ -618,9 +565,9 @@ def _variables(found: Section, key: str, form: str) -> dict[str, str]:
     """Texts by name. A value whose name says that it is a secret must be a reference to one."""
     reader, what = found.reader, found.path(key)
     entries = reader.entries(found[key], what, form, "use letters, digits and _")
-    if len(entries) > WORDS_MAX:
+    if len(entries) > v.WORDS_MAX:
         reader.problem(
-            "plan.value", found[key], f"{what} has {len(entries)} entries; the limit is {WORDS_MAX}"
+            "plan.value", found[key], f"{what} has {len(entries)} entries; the limit is {v.WORDS_MAX}"
         )
         return {}
     read: dict[str, str | None] = {}
@@ -634,9 +581,9 @@ def _variables(found: Section, key: str, form: str) -> dict[str, str]:
 def _tools(found: Section, key: str) -> list[str]:
     reader, node, what = found.reader, found[key], found.path(key)
     names = found.texts(key)
-    if node.value == [] or len(names) > WORDS_MAX:
+    if node.value == [] or len(names) > v.WORDS_MAX:
         reader.problem(
-            "plan.value", node, f"{what} must name 1 to {WORDS_MAX} tools", "write ['*'] for all of them"
+            "plan.value", node, f"{what} must name 1 to {v.WORDS_MAX} tools", "write ['*'] for all of them"
         )
     for name, item in names:
         if name != ANY_TOOL and not _TOOL.fullmatch(name):

@@ -253,13 +253,10 @@ class _Check:
 
     def _list(self, task: TaskSpec) -> Iterator[Problem]:
         """`for_each` over the result of a task, which must be a list."""
-        if task.for_each is None or not task.for_each.is_whole or not task.for_each.expressions[0].is_path:
-            return
-        root, *rest = task.for_each.expressions[0].references[0].path
-        schema = self._seen(rest[0], rest[1]) if root == "tasks" and len(rest) == 2 else True
+        name, schema = self._iterated(task)
         kind = schema.get("type") if isinstance(schema, Mapping) else None
         if isinstance(kind, str) and kind != "array":
-            message = f"{task.name}.for_each needs a list, but {rest[0]}.output is of type {kind}"
+            message = f"{task.name}.for_each needs a list, but {name}.output is of type {kind}"
             yield _problem("check.for_each", task.position, message, "refer to a list inside it")
 
     def _references(
@@ -307,14 +304,16 @@ class _Check:
         schema = capability.get("output", True) if capability else True
         return with_definitions(resolved(schema, schema), schema)
 
+    def _iterated(self, task: TaskSpec) -> tuple[str, Any]:
+        """The task whose whole result `for_each` reads, and that result's schema; True if it reads anything else."""
+        if task.for_each is None or not task.for_each.is_whole or not task.for_each.expressions[0].is_path:
+            return "", True
+        root, *rest = task.for_each.expressions[0].references[0].path
+        return (rest[0], self._seen(rest[0], rest[1])) if root == "tasks" and len(rest) == 2 else ("", True)
+
     def _item(self, task: TaskSpec) -> Any:
         """The schema of the items of a `for_each` over the result of a task."""
-        if task.for_each is None or not task.for_each.is_whole or not task.for_each.expressions[0].is_path:
-            return True
-        root, *rest = task.for_each.expressions[0].references[0].path
-        if root != "tasks" or len(rest) != 2:
-            return True
-        schema = self._seen(rest[0], rest[1])
+        _, schema = self._iterated(task)
         if not isinstance(schema, Mapping):
             return True
         return with_definitions(resolved(schema.get("items", True), schema), schema)

@@ -39,6 +39,7 @@ _INT = re.compile(r"[-+]?[0-9]+\Z|0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?\Z")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)\Z|\.(nan|NaN|NAN)\Z")
 _NUMBER_STARTS = frozenset("0123456789+-.")
+_KEEP_DATA_APART = "keep data in a separate file and pass its path as an input"
 _QUOTE_TEXTS = "put it in quotes if you mean a text"
 
 
@@ -72,18 +73,8 @@ def text_of(data: bytes, file: str, limits: Limits) -> str:
     """The file's text. Raises `PlanInvalid` if it is too large or not in a known encoding."""
     if len(data) > limits.plan_bytes_max:
         message = f"the file has {len(data)} bytes; the limit is {limits.plan_bytes_max}"
-        raise invalid(
-            [
-                Problem(
-                    "yaml.size",
-                    file,
-                    1,
-                    1,
-                    message,
-                    "keep data in separate files and pass their paths as inputs",
-                )
-            ]
-        )
+        hint = "keep data in separate files and pass their paths as inputs"
+        raise invalid([Problem("yaml.size", file, 1, 1, message, hint)])
     try:
         return decoded(data)
     except NotText as error:
@@ -103,13 +94,8 @@ def read(text: bytes, file: str, limits: Limits) -> Node:
     except yaml.YAMLError as error:
         builder.problems.append(_from_yaml(error, source, file))
     if builder.root is None and not builder.problems:
-        builder.problem(
-            "yaml.empty",
-            1,
-            1,
-            "the file is empty",
-            "begin with `apiVersion: aip/v1`, or let `aip init` write a plan",
-        )
+        hint = "begin with `apiVersion: aip/v1`, or let `aip init` write a plan"
+        builder.problem("yaml.empty", 1, 1, "the file is empty", hint)
     if builder.problems:
         raise invalid(pointed(builder.problems, source))
     assert builder.root is not None
@@ -180,8 +166,8 @@ class _Builder:
 
     def _key(self, place: _Open, text: str, plain: bool, line: int, column: int) -> None:
         if len(place.node.keys) >= self._keys_max:
-            hint = "keep data in a separate file and pass its path as an input"
-            self.problem("yaml.keys", line, column, f"a map has more than {self._keys_max} keys", hint)
+            message = f"a map has more than {self._keys_max} keys"
+            self.problem("yaml.keys", line, column, message, _KEEP_DATA_APART)
             raise _Stop
         if len(text) > KEY_CHARS_MAX:
             self.problem(
@@ -237,13 +223,7 @@ class _Builder:
         place.node.nodes += node.nodes
         if place.node.nodes > NODES_MAX:
             message = f"the file has more than {NODES_MAX} values, counting all that aliases repeat"
-            self.problem(
-                "yaml.nodes",
-                line,
-                column,
-                message,
-                "keep data in a separate file and pass its path as an input",
-            )
+            self.problem("yaml.nodes", line, column, message, _KEEP_DATA_APART)
             raise _Stop
         if isinstance(place.node.value, list):
             place.node.value.append(node)

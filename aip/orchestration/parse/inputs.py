@@ -119,10 +119,8 @@ def _check_pattern(found: Section) -> None:
     text = found.text("pattern")
     if text is None:
         return
-    from ...formats.pattern import (  # Brings pydantic's core, and few inputs have a pattern.
-        PatternUnusable,
-        pattern,
-    )
+    # Brings pydantic's core, and few inputs have a pattern.
+    from ...formats.pattern import PatternUnusable, pattern
 
     try:
         pattern(text)

@@ -32,27 +32,13 @@ from ...settings import DEFAULT_LIMITS, Limits
 from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec
+from . import vocabulary as v
 from .agents import agent, model, refuse_unpriced, tool_server
 from .document import Node, read, text_of
 from .inputs import input_spec
 from .problem import invalid, pointed, quoted
-from .reader import LocatedReference, Reader, Section
+from .reader import LocatedReference, Place, Reader, Section
 from .tasks import TaskDraft, defaults, task
-from .vocabulary import (
-    AGENT_FORM,
-    API_VERSION,
-    CONCURRENCY_MAX,
-    LABEL_LIMIT_FORM,
-    NAME_FORM,
-    NODE_FORM,
-    PART_FORM,
-    PLAN_NAME_FORM,
-    RESERVED_NAMES,
-    SLOT_PRICE_USD_MAX,
-    TRANSCRIPTS,
-    TRANSCRIPTS_S_MAX,
-    TRANSCRIPTS_S_MIN,
-)
 
 CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # Of a plan without tasks.
@@ -87,7 +73,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         _check_header(reader, found)
     name, labels, description = _metadata(found)
     if "transcripts" in found:
-        labels[TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
+        labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
     base = defaults(reader, found["defaults"]) if "defaults" in found else Defaults()
     limits = _limits(reader, found["limits"]) if "limits" in found else PlanLimits()
     inputs = _inputs(reader, found["inputs"]) if "inputs" in found else {}
@@ -107,7 +93,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     refuse_unpriced(reader, agents.values(), budgets)
     outputs = {}
     if "outputs" in found:
-        entries = reader.entries(found["outputs"], "outputs", NAME_FORM, _NAME_HINT, RESERVED_NAMES)
+        entries = reader.entries(found["outputs"], "outputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
         for key, node in entries.items():
             outputs[key], references = reader.template(node, f"outputs.{key}")
             for one in references:
@@ -124,7 +110,7 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
 
 
 def _check_header(reader: Reader, found: Section) -> None:
-    for key, wanted in (("apiVersion", API_VERSION), ("kind", "Plan")):
+    for key, wanted in (("apiVersion", v.API_VERSION), ("kind", "Plan")):
         if key not in found:
             reader.missing(found.node, key, f"write {key}: {wanted}")
         elif found[key].value != wanted:
@@ -150,14 +136,12 @@ def _check_service(reader: Reader, found: Section, plan: Plan) -> None:
             reader.problem("plan.value", found["limits"].value[key], message, "remove it, or add tasks")
     for name in plan.serves:
         place = plan.agents[name].position
-        if not re.match(AGENT_FORM, f"{plan.name or 'x'}.{name}"):
+        if not re.match(v.AGENT_FORM, f"{plan.name or 'x'}.{name}"):
             message = f"{plan.name}.{name} is too long for the name under which others call this agent"
-            reader.problem("plan.name", (place.line, place.column), message, "shorten one of the two names")
+            reader.problem("plan.name", place, message, "shorten one of the two names")
         if plan.agents[name].isolation is Isolation.PROCESS:
             message = f"agents.{name} is one agent for each key of its callers, which have no processes of their own"
-            reader.problem(
-                "plan.value", (place.line, place.column), message, "write isolation: container, or remove it"
-            )
+            reader.problem("plan.value", place, message, "write isolation: container, or remove it")
 
 
 def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
@@ -171,7 +155,7 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
         texts = found["labels"].value.items()
         read = {key: reader.text(value, f"metadata.labels.{key}") for key, value in texts}
         labels = {key: value for key, value in read.items() if value is not None}
-    name = found.text("name", PLAN_NAME_FORM, _AGENT_HINT) or ""
+    name = found.text("name", v.PLAN_NAME_FORM, _AGENT_HINT) or ""
     return name, labels, found.text("description") or ""
 
 
@@ -180,8 +164,8 @@ def _transcripts(reader: Reader, node: Node) -> str:
     if node.value is False or node.value == "off":
         return "off"
     kept_s = duration_s(node.value) if isinstance(node.value, str) else None
-    if kept_s is None or not TRANSCRIPTS_S_MIN <= kept_s <= TRANSCRIPTS_S_MAX:
-        message = f"transcripts must be off, or a duration from 1m to {TRANSCRIPTS_S_MAX // 86_400:g}d"
+    if kept_s is None or not v.TRANSCRIPTS_S_MIN <= kept_s <= v.TRANSCRIPTS_S_MAX:
+        message = f"transcripts must be off, or a duration from 1m to {v.TRANSCRIPTS_S_MAX // 86_400:g}d"
         reader.problem("plan.value", node, message, "such as transcripts: 7d")
         return ""
     return str(int(kept_s))
@@ -193,13 +177,13 @@ def _limits(reader: Reader, node: Node) -> PlanLimits:
     by_label: dict[str, int | None] = {}
     if "concurrency_by_label" in found:
         what, hint = found.path("concurrency_by_label"), "write label=value, such as effect=external-write"
-        entries = reader.entries(found["concurrency_by_label"], what, LABEL_LIMIT_FORM, hint)
+        entries = reader.entries(found["concurrency_by_label"], what, v.LABEL_LIMIT_FORM, hint)
         by_label = {
-            key: reader.integer(one, f"{what}.{key}", 1, CONCURRENCY_MAX) for key, one in entries.items()
+            key: reader.integer(one, f"{what}.{key}", 1, v.CONCURRENCY_MAX) for key, one in entries.items()
         }
     return PlanLimits(
         deadline_s=found.duration_s("deadline"),
-        concurrency=found.integer("concurrency", 1, CONCURRENCY_MAX) or PlanLimits().concurrency,
+        concurrency=found.integer("concurrency", 1, v.CONCURRENCY_MAX) or PlanLimits().concurrency,
         budget=found.amounts("budget"),
         on_exceeded=OnExceeded(act) if act else PlanLimits().on_exceeded,
         concurrency_by_label={key: most for key, most in by_label.items() if most is not None},
@@ -212,12 +196,12 @@ def _slot_price(found: Section) -> dict[str, int]:
     """The bid for slots on a kind of node, by the kind."""
     node, what = found["slot_price"], found.path("slot_price")
     hint = "write the kind of node and USD for a slot and hour, such as {gpu: 0.40}"
-    entries = found.reader.entries(node, what, NODE_FORM, hint)
+    entries = found.reader.entries(node, what, v.NODE_FORM, hint)
     if isinstance(node.value, dict) and len(entries) != 1:
         found.problem("slot_price", "plan.value", f"{what} must name one kind of node", hint)
     found.require("deadline", "the money for slots is reserved until the run's deadline: add one, such as 2h")
     prices = {
-        kind: found.reader.usd_micro(price, f"{what}.{kind}", SLOT_PRICE_USD_MAX)
+        kind: found.reader.usd_micro(price, f"{what}.{kind}", v.SLOT_PRICE_USD_MAX)
         for kind, price in entries.items()
     }
     return {kind: price for kind, price in prices.items() if price is not None}
@@ -240,7 +224,7 @@ def _refuse_unused_price(
 
 
 def _inputs(reader: Reader, node: Node) -> dict[str, InputSpec]:
-    entries = reader.entries(node, "inputs", NAME_FORM, _NAME_HINT, RESERVED_NAMES)
+    entries = reader.entries(node, "inputs", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
     return {name: input_spec(reader, name, one, node.keys[name]) for name, one in entries.items()}
 
 
@@ -249,7 +233,7 @@ def _agents(reader: Reader, found: Section, inputs: Mapping[str, InputSpec]) -> 
     agents: dict[str, AgentSpec] = {}
     if "agents" in found:
         node = found["agents"]
-        for name, one in reader.entries(node, "agents", AGENT_FORM, _AGENT_HINT).items():
+        for name, one in reader.entries(node, "agents", v.AGENT_FORM, _AGENT_HINT).items():
             section = name.partition(".")[0]
             if section in _PARTS and "." in name:
                 message = f"{quoted(name)} cannot be a name under agents: it belongs to the section {section}"
@@ -260,7 +244,7 @@ def _agents(reader: Reader, found: Section, inputs: Mapping[str, InputSpec]) -> 
     for section, read_entry in _PARTS.items():
         if section in found:
             node = found[section]
-            for name, one in reader.entries(node, section, PART_FORM, _PART_HINT).items():
+            for name, one in reader.entries(node, section, v.PART_FORM, _PART_HINT).items():
                 agents[f"{section}.{name}"] = read_entry(reader, name, one, node.keys[name])
     return agents
 
@@ -274,7 +258,7 @@ def _key(reader: Reader, agent: AgentSpec, node: Node, inputs: Mapping[str, Inpu
     for one in references:
         if one.reference.path[0] != "inputs":
             message = f"{what} can only refer to inputs, because it is read before the first task"
-            reader.problem("plan.unknown_reference", (one.line, one.column), message, "add an input for it")
+            reader.problem("plan.unknown_reference", one, message, "add an input for it")
         else:
             _check_reference(reader, one, {}, inputs, item_known=False)
     if (agent.replicas_min, agent.replicas_max) != (1, 1) or agent.isolation is Isolation.PROCESS:
@@ -303,7 +287,7 @@ def _drafts(
     if section not in found:
         return {}
     node = found[section]
-    entries = reader.entries(node, section, NAME_FORM, _NAME_HINT, RESERVED_NAMES)
+    entries = reader.entries(node, section, v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
     most = reader.limits.plan_tasks_max
     if len(entries) > most:
         hint = "use for_each for tasks that differ only in their data"
@@ -321,10 +305,7 @@ def _drafts(
 
 
 def _linked(
-    reader: Reader,
-    draft: TaskDraft,
-    drafts: Mapping[str, TaskDraft],
-    inputs: Mapping[str, InputSpec],
+    reader: Reader, draft: TaskDraft, drafts: Mapping[str, TaskDraft], inputs: Mapping[str, InputSpec]
 ) -> TaskSpec:
     """The task with its dependencies: those under `needs`, then those that its expressions refer to."""
     needs: dict[str, None] = {}
@@ -332,7 +313,7 @@ def _linked(
         if name in drafts:
             needs[name] = None
         else:
-            _unknown_task(reader, (node.line, node.column), name, drafts)
+            _unknown_task(reader, node, name, drafts)
     _refuse_unrateable(reader, draft, drafts)
     in_items = draft.spec.for_each is not None
     for item_known, references in ((False, draft.references), (in_items, draft.item_references)):
@@ -363,9 +344,8 @@ def _linked_closing(
     both = {**work, **closing}
     for name, draft in closing.items():
         if name in work:
-            place = (draft.spec.position.line, draft.spec.position.column)
             message = f"{quoted(name)} is already the name of a task under `tasks`"
-            reader.problem("plan.name", place, message, "choose another name")
+            reader.problem("plan.name", draft.spec.position, message, "choose another name")
         references = [(one, False) for one in draft.references]
         references += [(one, draft.spec.for_each is not None) for one in draft.item_references]
         needs: dict[str, None] = {}
@@ -376,7 +356,7 @@ def _linked_closing(
                 message = f"{quoted(need)} is under `tasks`, and so always ends before `finally`"
                 reader.problem("plan.unknown_task", node, message, "remove it from `needs`")
             else:
-                _unknown_task(reader, (node.line, node.column), need, closing)
+                _unknown_task(reader, node, need, closing)
         for one, item_known in references:
             root, *rest = one.reference.path
             known = _check_reference(reader, one, both, inputs, item_known, late=True)
@@ -396,30 +376,29 @@ def _check_reference(
 ) -> bool:
     """Whether the value exists that the expression refers to. `late`: it is evaluated after all work has ended."""
     root, *rest = one.reference.path
-    place = (one.line, one.column)
     if root in ("item", "index") and not item_known:
         message = f"{quoted(root)} exists only in `with` and `idempotency_key` of a task with for_each"
-        reader.problem("plan.unknown_reference", place, message, "add for_each, or refer to the list itself")
+        reader.problem("plan.unknown_reference", one, message, "add for_each, or refer to the list itself")
         return False
     if root == "run" and rest and rest[0] in LATE_RUN_FIELDS and not late:
         message = f"run.{rest[0]} exists only in `finally` and in `compensate.with`, after all work has ended"
-        reader.problem("plan.unknown_reference", place, message, "use `when`, or move the task to `finally`")
+        reader.problem("plan.unknown_reference", one, message, "use `when`, or move the task to `finally`")
         return False
     if root == "inputs" and rest and rest[0] not in inputs:
         hint = nearest(rest[0], inputs) or "add it under `inputs`"
-        reader.problem("plan.unknown_reference", place, f"there is no input {quoted(rest[0])}", hint)
+        reader.problem("plan.unknown_reference", one, f"there is no input {quoted(rest[0])}", hint)
         return False
     if root == "tasks" and rest[0] not in drafts:
-        _unknown_task(reader, place, rest[0], drafts)
+        _unknown_task(reader, one, rest[0], drafts)
         return False
     if root == "tasks" and rest[1] == "outputs" and drafts[rest[0]].spec.for_each is None:
         message = f"{quoted(rest[0])} has no for_each, so it has a single output"
-        reader.problem("plan.unknown_reference", place, message, f"write tasks.{rest[0]}.output")
+        reader.problem("plan.unknown_reference", one, message, f"write tasks.{rest[0]}.output")
         return False
     return True
 
 
-def _unknown_task(reader: Reader, place: tuple[int, int], name: str, drafts: Mapping[str, TaskDraft]) -> None:
+def _unknown_task(reader: Reader, place: Place, name: str, drafts: Mapping[str, TaskDraft]) -> None:
     hint = nearest(name, drafts) or "correct the name, or add the task"
     reader.problem("plan.unknown_task", place, f"there is no task {quoted(name)}", hint)
 
@@ -448,10 +427,9 @@ def _refuse_cycle(reader: Reader, tasks: Mapping[str, TaskSpec]) -> None:
     turn = names.index(first)
     ring = [*names[turn:-1], *names[:turn], first]
     shown = " → ".join(ring if len(ring) <= CYCLE_NAMES_MAX else [*ring[:CYCLE_NAMES_MAX], "…"])
-    position = tasks[first].position
     message = f"these tasks wait for each other: {shown}"
     hint = "remove one of these dependencies: a name under `needs`, or a reference in an expression"
-    reader.problem("plan.cycle", (position.line, position.column), message, hint)
+    reader.problem("plan.cycle", tasks[first].position, message, hint)
 
 
 # Tasks that agents add
@@ -489,7 +467,7 @@ def parse_added(
     file = f"added by {by}"
     root = read(source, file, limits)
     reader = Reader(file, source.decode("utf-8"), limits)
-    entries = reader.entries(root, "tasks", NAME_FORM, _NAME_HINT, RESERVED_NAMES)
+    entries = reader.entries(root, "tasks", v.NAME_FORM, _NAME_HINT, v.RESERVED_NAMES)
     drafts: dict[str, TaskDraft] = {}
     for name, node in entries.items():
         if name in known or name in plan.closing:

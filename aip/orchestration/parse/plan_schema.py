@@ -123,12 +123,7 @@ def _agent() -> Schema:
         ),
         "runtime_env": {"type": "object"},
         "config": {"type": "object"},
-        "effects": {
-            "type": "array",
-            "maxItems": v.CONNECTORS_MAX,
-            "uniqueItems": True,
-            "items": _text(v.CONNECTOR_FORM),
-        },
+        "effects": _texts(v.CONNECTOR_FORM, maxItems=v.CONNECTORS_MAX),
     }
 
 
@@ -169,12 +164,7 @@ def _model() -> Schema:
         "top_p": _number(0, 1),
         "headers": _named(v.HEADER_FORM, {"type": "string"}),
         "extra_body": {"type": "object"},
-        "fallback": {
-            "type": "array",
-            "maxItems": v.FALLBACKS_MAX,
-            "uniqueItems": True,
-            "items": _text(v.PART_FORM),
-        },
+        "fallback": _texts(v.PART_FORM, maxItems=v.FALLBACKS_MAX),
     }
 
 
@@ -199,9 +189,8 @@ _URL_ONLY: Schema = {"env": False, "cwd": False}
 
 def _tool_config() -> Schema:
     names = {"anyOf": [{"const": [ANY_TOOL]}, {**_WORDS, "items": _text(v.TOOL_FORM), "uniqueItems": True}]}
-    approvers = {"type": "array", "minItems": 1, "maxItems": v.APPROVERS_MAX, "uniqueItems": True}
     approval = {
-        "approvers": approvers | {"items": _text(v.PERSON_OR_ROLE_FORM)},
+        "approvers": _texts(v.PERSON_OR_ROLE_FORM, minItems=1, maxItems=v.APPROVERS_MAX),
         "when": {"type": "string", "minLength": 1},
         "question": {"type": "string"},
         "expires": _text(DURATION_FORM),
@@ -254,12 +243,7 @@ def _task() -> Schema:
         "gate",
         {
             "question": {"type": "string"},
-            "approvers": {
-                "type": "array",
-                "minItems": 1,
-                "uniqueItems": True,
-                "items": _text(v.APPROVER_FORM),
-            },
+            "approvers": _texts(v.APPROVER_FORM, minItems=1),
             "expires": _text(DURATION_FORM),
             "default": {"enum": list(v.DECISIONS)},
         },
@@ -429,6 +413,10 @@ def _named(form: str, schema: Schema) -> Schema:
 
 def _text(form: str) -> Schema:
     return {"type": "string", "pattern": form}
+
+
+def _texts(form: str, **counts: int) -> Schema:
+    return {"type": "array", **counts, "uniqueItems": True, "items": _text(form)}
 
 
 def _usd(high: int) -> Schema:

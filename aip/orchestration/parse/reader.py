@@ -14,18 +14,9 @@ from ..budget import AMOUNT_MAX
 from ..cel import ExpressionInvalid
 from ..expression import Expression, Reference, Template, split
 from ..plan import Position
+from . import vocabulary as v
 from .document import Node
 from .problem import PROBLEMS_MAX, Problem, invalid, quoted
-from .vocabulary import (
-    API_VERSION,
-    HIDDEN_FORM,
-    KNOWN,
-    NOT_YET,
-    REFERENCE_FORM,
-    TEXT_CHARS_MAX,
-    UNIT_FORM,
-    USD_MAX,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +26,9 @@ class LocatedReference:
     reference: Reference
     line: int
     column: int
+
+
+Place = Node | Position | LocatedReference | tuple[int, int]
 
 
 class Reader:
@@ -49,9 +43,9 @@ class Reader:
         self.problems: list[Problem] = []
         self._lines = text.removeprefix("\ufeff").split("\n")
 
-    def problem(self, code: str, place: Node | tuple[int, int], message: str, suggestion: str = "") -> None:
+    def problem(self, code: str, place: Place, message: str, suggestion: str = "") -> None:
         """Record a problem. Raises `PlanInvalid` when there are PROBLEMS_MAX."""
-        line, column = (place.line, place.column) if isinstance(place, Node) else place
+        line, column = place if isinstance(place, tuple) else (place.line, place.column)
         self.problems.append(Problem(code, self.file, line, column, message, suggestion))
         if len(self.problems) >= PROBLEMS_MAX:
             raise invalid(self.problems)
@@ -63,26 +57,22 @@ class Reader:
         """The entries of a map whose keys the vocabulary knows as those of section `name`. Other keys are problems."""
         if not self.is_kind(node, dict, what, "a map"):
             return Section(self, node, what, {})
-        known = KNOWN[name]
+        known = v.KNOWN[name]
         for key in node.value:
             if key in known:
                 continue
             place = node.keys[key]
-            if key in NOT_YET.get(name, ()):
+            if key in v.NOT_YET.get(name, ()):
                 self.not_yet(place, f"{quoted(key)} of {what}")
             else:
                 hint = nearest(key, known) or f"it can have {', '.join(known)}"
                 self.problem("plan.unknown_key", place, f"{what} has no {quoted(key)}", hint)
         return Section(self, node, what, {key: value for key, value in node.value.items() if key in known})
 
-    def not_yet(self, place: Node | tuple[int, int], what: str) -> None:
-        message = f"{what} is part of plan.yaml {API_VERSION}, but this version of AIP does not support it"
-        self.problem(
-            "plan.not_yet",
-            place,
-            message,
-            "remove it: AIP does not run a plan whose text it would have to ignore",
-        )
+    def not_yet(self, place: Place, what: str) -> None:
+        message = f"{what} is part of plan.yaml {v.API_VERSION}, but this version of AIP does not support it"
+        hint = "remove it: AIP does not run a plan whose text it would have to ignore"
+        self.problem("plan.not_yet", place, message, hint)
 
     def missing(self, node: Node, what: str, suggestion: str) -> None:
         self.problem("plan.missing", node, f"{what} is missing", suggestion)
@@ -102,9 +92,9 @@ class Reader:
         if not self.is_kind(node, str, what, "a text"):
             return None
         value: str = node.value
-        if len(value) > TEXT_CHARS_MAX:
+        if len(value) > v.TEXT_CHARS_MAX:
             self.problem(
-                "plan.value", node, f"{what} has {len(value)} characters; the limit is {TEXT_CHARS_MAX}"
+                "plan.value", node, f"{what} has {len(value)} characters; the limit is {v.TEXT_CHARS_MAX}"
             )
             return None
         if form and not re.fullmatch(form.rstrip("$").lstrip("^"), value):
@@ -181,14 +171,16 @@ class Reader:
 
     def amounts(self, node: Node, what: str) -> dict[str, int]:
         """Integer amounts by unit. `usd: 1.50` is another way to write `usd_micro: 1500000`."""
-        found = self.entries(node, what, UNIT_FORM, "write units in lower case, such as tokens or usd_micro")
+        found = self.entries(
+            node, what, v.UNIT_FORM, "write units in lower case, such as tokens or usd_micro"
+        )
         if "usd" in found and "usd_micro" in found:
             message = f"{what} has both usd and usd_micro"
             self.problem("plan.duplicate", node.keys["usd"], message, "keep one of them")
         read: dict[str, int | None] = {}
         for unit, value in found.items():
             if unit == "usd":
-                read["usd_micro"] = self.usd_micro(value, f"{what}.usd", USD_MAX)
+                read["usd_micro"] = self.usd_micro(value, f"{what}.usd", v.USD_MAX)
             else:
                 read[unit] = self.integer(value, f"{what}.{unit}", 0, AMOUNT_MAX)
         return {unit: amount for unit, amount in read.items() if amount is not None}
@@ -196,21 +188,13 @@ class Reader:
     def usd_micro(self, node: Node, what: str, high_usd: int) -> int | None:
         """An amount of USD, written as a number or a text of digits, in micro-dollars."""
         if isinstance(node.value, bool) or not isinstance(node.value, int | float | str):
-            self.problem(
-                "plan.type",
-                node,
-                f"{what} is {node.kind}, not an amount of USD",
-                "write it as 2, 1.50 or '0.15'",
-            )
+            message = f"{what} is {node.kind}, not an amount of USD"
+            self.problem("plan.type", node, message, "write it as 2, 1.50 or '0.15'")
             return None
         amount = usd_micro(str(node.value))
         if amount is None or amount > high_usd * 1_000_000:
-            self.problem(
-                "plan.value",
-                node,
-                f"{what} cannot be {quoted(node.value)}",
-                f"write USD from 0 to {high_usd}, with at most six digits after the point",
-            )
+            hint = f"write USD from 0 to {high_usd}, with at most six digits after the point"
+            self.problem("plan.value", node, f"{what} cannot be {quoted(node.value)}", hint)
             return None
         return amount
 
@@ -219,7 +203,7 @@ class Reader:
 
         Anything else is refused and never quoted in a message, since it may be the secret itself.
         """
-        form = HIDDEN_FORM if word else REFERENCE_FORM
+        form = v.HIDDEN_FORM if word else v.REFERENCE_FORM
         if isinstance(node.value, str) and re.fullmatch(form.rstrip("$").lstrip("^"), node.value):
             return node.value
         self.problem(
@@ -233,10 +217,9 @@ class Reader:
 
     def constant(self, node: Node, what: str) -> Any:
         """A value without expressions, since it is read before there is a run."""
-        uses: list[LocatedReference] = []
         before = len(self.problems)
         template, _ = self.template(node, what)
-        self._expressions(node, what, uses)
+        self._expressions(node, what, [])
         if len(self.problems) == before and not template.is_constant:
             self.problem(
                 "plan.type",
@@ -286,17 +269,10 @@ class Reader:
                 return None
             if template.is_whole:
                 return template, uses
-        hint = (
-            f'write "${{{{ {node.value.strip()[:60]} }}}}"'
-            if isinstance(node.value, str) and "${{" not in node.value
-            else ""
-        )
-        self.problem(
-            "plan.type",
-            node,
-            f"{what} must be a single expression",
-            hint or 'write "${{ … }}" without any text around it',
-        )
+        hint = 'write "${{ … }}" without any text around it'
+        if isinstance(node.value, str) and "${{" not in node.value:
+            hint = f'write "${{{{ {node.value.strip()[:60]} }}}}"'
+        self.problem("plan.type", node, f"{what} must be a single expression", hint)
         return None
 
     def _within(self, node: Node, what: str, low: float, high: float) -> bool:
@@ -316,20 +292,16 @@ class Reader:
         elif isinstance(value, dict):
             for key, item in value.items():
                 if "${{" in key:
-                    self.problem(
-                        "expression.key",
-                        node.keys[key],
-                        "a key cannot be an expression",
-                        "let an agent return the whole map",
-                    )
+                    hint = "let an agent return the whole map"
+                    self.problem("expression.key", node.keys[key], "a key cannot be an expression", hint)
                 self._expressions(item, what, uses)
 
     def _split(self, node: Node, uses: list[LocatedReference]) -> None:
         try:
             parts = split(node.value)
         except ExpressionInvalid as error:
-            line, column = self._inside(node, error.details.get("offset", 0))
-            self.problem(error.code, (line, column), error.message, error.hint)
+            place = self._inside(node, error.details.get("offset", 0))
+            self.problem(error.code, place, error.message, error.hint)
             return
         start = 0
         for part in parts:
@@ -376,42 +348,28 @@ class Section:
             self.reader.missing(self.node, self.path(key), suggestion)
 
     def section(self, key: str, name: str) -> Section | None:
-        return self.reader.section(self.entries[key], name, self.path(key)) if key in self.entries else None
+        return self.reader.section(self[key], name, self.path(key)) if key in self.entries else None
 
     def text(self, key: str, form: str = "", hint: str = "") -> str | None:
-        return (
-            self.reader.text(self.entries[key], self.path(key), form, hint) if key in self.entries else None
-        )
+        return self.reader.text(self[key], self.path(key), form, hint) if key in self.entries else None
 
     def integer(self, key: str, low: int, high: int) -> int | None:
-        return (
-            self.reader.integer(self.entries[key], self.path(key), low, high) if key in self.entries else None
-        )
+        return self.reader.integer(self[key], self.path(key), low, high) if key in self.entries else None
 
     def number(self, key: str, low: float, high: float) -> float | None:
-        return (
-            self.reader.number(self.entries[key], self.path(key), low, high) if key in self.entries else None
-        )
+        return self.reader.number(self[key], self.path(key), low, high) if key in self.entries else None
 
     def duration_s(self, key: str, high_s: float = DURATION_MAX_S) -> float | None:
-        return (
-            self.reader.duration_s(self.entries[key], self.path(key), high_s) if key in self.entries else None
-        )
+        return self.reader.duration_s(self[key], self.path(key), high_s) if key in self.entries else None
 
     def size_bytes(self, key: str, high: int = SIZE_BYTES_MAX) -> int | None:
-        return (
-            self.reader.size_bytes(self.entries[key], self.path(key), high) if key in self.entries else None
-        )
+        return self.reader.size_bytes(self[key], self.path(key), high) if key in self.entries else None
 
     def choice(self, key: str, allowed: Iterable[str], later: Iterable[str] = ()) -> str | None:
-        return (
-            self.reader.choice(self.entries[key], self.path(key), allowed, later)
-            if key in self.entries
-            else None
-        )
+        return self.reader.choice(self[key], self.path(key), allowed, later) if key in self.entries else None
 
     def texts(self, key: str, form: str = "", hint: str = "") -> list[tuple[str, Node]]:
-        return self.reader.texts(self.entries[key], self.path(key), form, hint) if key in self.entries else []
+        return self.reader.texts(self[key], self.path(key), form, hint) if key in self.entries else []
 
     def amounts(self, key: str) -> dict[str, int]:
-        return self.reader.amounts(self.entries[key], self.path(key)) if key in self.entries else {}
+        return self.reader.amounts(self[key], self.path(key)) if key in self.entries else {}

@@ -32,39 +32,11 @@ from ..plan import (
     Vote,
     When,
 )
+from . import vocabulary as v
 from .document import Node
 from .inputs import value_schema
 from .problem import quoted
 from .reader import LocatedReference, Reader, Section
-from .vocabulary import (
-    AGENT_FORM,
-    APPROVER_FORM,
-    ASSIGN_FIELDS,
-    ASSIGN_MODES,
-    ATTEMPTS_MAX,
-    AUCTIONS,
-    CAPABILITY_FORM,
-    CONCURRENCY_MAX,
-    DECISIONS,
-    LABEL_FORM,
-    LABEL_HINT,
-    LABEL_VALUE_FORM,
-    LABELS_MAX,
-    NAME_FORM,
-    NOT_YET_VALUES,
-    PERCENT_FORM,
-    PLAN_FILE_FORM,
-    PRICE_MAX,
-    PRIORITIES,
-    RESERVED_LABELS,
-    RETRY_ON,
-    TOOL_FORM,
-    USD_MAX,
-    VOTE_METHODS,
-    VOTERS_MAX,
-    WEIGHT_MAX,
-    WEIGHTS,
-)
 
 GATE_FIELDS = frozenset({"gate", "needs", "if", "when", "rates"})
 CALL_FIELDS = frozenset({"agent", "capability", "assign", "heartbeat", "may"})
@@ -131,13 +103,12 @@ def task(
     agent = _known_agent(found, agents)
     # A named agent may be an MCP server, whose tools have their own spelling. `check` knows what other agents have.
     capability = found.text(
-        "capability", TOOL_FORM if "agent" in found else CAPABILITY_FORM, _CAPABILITY_HINT
+        "capability", v.TOOL_FORM if "agent" in found else v.CAPABILITY_FORM, _CAPABILITY_HINT
     )
     if "gate" not in found and "plan" not in found:
         found.require("capability", "name what the agent has to do, or add a gate instead")
     _refuse_mixed_kinds(found)
-    candidates = _Candidates(found.entries.get("agent"), agent, agents)
-    how = _assign(found, candidates)
+    how = _assign(found, _Candidates(found.entries.get("agent"), agent, agents))
     spec = TaskSpec(
         name=name,
         agent=agent,
@@ -167,7 +138,7 @@ def task(
         output=_output(found),
         compensate=_compensation(found, agent, base, agents, late_references),
         market=how if isinstance(how, Market) else None,
-        plan=found.text("plan", PLAN_FILE_FORM, _PLAN_FILE_HINT),
+        plan=found.text("plan", v.PLAN_FILE_FORM, _PLAN_FILE_HINT),
         rates=found.text("rates"),
     )
     needs = found.texts("needs")
@@ -219,12 +190,12 @@ def retry(section: Section, base: Retry) -> Retry:
     if "on" in found:
         families = found.texts("on")
         for name, item in families:
-            if name not in RETRY_ON:
-                hint = nearest(name, RETRY_ON) or f"one of {', '.join(RETRY_ON)}"
+            if name not in v.RETRY_ON:
+                hint = nearest(name, v.RETRY_ON) or f"one of {', '.join(v.RETRY_ON)}"
                 found.reader.problem("plan.value", item, f"{found.path('on')} cannot be {quoted(name)}", hint)
         on = frozenset(name for name, _ in families)
     return Retry(
-        found.integer("attempts", 1, ATTEMPTS_MAX) or base.attempts, _backoff(found, base.backoff), on
+        found.integer("attempts", 1, v.ATTEMPTS_MAX) or base.attempts, _backoff(found, base.backoff), on
     )
 
 
@@ -250,7 +221,7 @@ def _backoff(section: Section, base: Backoff) -> Backoff:
 
 
 def _priority(found: Section) -> Priority:
-    chosen = found.choice("priority", PRIORITIES)
+    chosen = found.choice("priority", v.PRIORITIES)
     return Priority[chosen.upper()] if chosen else Priority.NORMAL
 
 
@@ -275,7 +246,7 @@ def _may(found: Section) -> tuple[str, ...]:
 
 def _max_parallel(found: Section) -> int | None:
     _require_for_each(found, "max_parallel")
-    return found.integer("max_parallel", 1, CONCURRENCY_MAX)
+    return found.integer("max_parallel", 1, v.CONCURRENCY_MAX)
 
 
 def _tolerance(found: Section) -> Tolerance | None:
@@ -283,7 +254,7 @@ def _tolerance(found: Section) -> Tolerance | None:
     _require_for_each(found, "allow_failures")
     if "allow_failures" in found and isinstance(found["allow_failures"].value, str):
         text = found.text(
-            "allow_failures", PERCENT_FORM, "write a number of items, or a percentage such as 20%"
+            "allow_failures", v.PERCENT_FORM, "write a number of items, or a percentage such as 20%"
         )
         return None if text is None else Tolerance(percent=float(text.rstrip("%")))
     count = found.integer("allow_failures", 0, found.reader.limits.fan_out_max)
@@ -300,11 +271,11 @@ def _labels(found: Section) -> dict[str, str]:
     if "labels" not in found:
         return {}
     reader, what = found.reader, found.path("labels")
-    entries = reader.entries(found["labels"], what, LABEL_FORM, LABEL_HINT, RESERVED_LABELS)
-    if len(entries) > LABELS_MAX:
-        message = f"{found.what} has {len(entries)} labels; the limit is {LABELS_MAX}"
+    entries = reader.entries(found["labels"], what, v.LABEL_FORM, v.LABEL_HINT, v.RESERVED_LABELS)
+    if len(entries) > v.LABELS_MAX:
+        message = f"{found.what} has {len(entries)} labels; the limit is {v.LABELS_MAX}"
         reader.problem("plan.value", found["labels"], message)
-    read = {key: reader.text(value, f"{what}.{key}", LABEL_VALUE_FORM) for key, value in entries.items()}
+    read = {key: reader.text(value, f"{what}.{key}", v.LABEL_VALUE_FORM) for key, value in entries.items()}
     return {key: value for key, value in read.items() if value is not None}
 
 
@@ -318,7 +289,7 @@ def _output(found: Section) -> OutputRule | None:
         value_schema(rule.reader, rule["schema"], rule.path("schema")) if "schema" in rule else None,
         rule.duration_s("ttl"),
         rule.reader.position((rule.node.line, rule.node.column)),
-        rule.text("files", NAME_FORM, "name a field of the result") or "",
+        rule.text("files", v.NAME_FORM, "name a field of the result") or "",
     )
 
 
@@ -334,9 +305,7 @@ def _compensation(
         return None
     reader = how.reader
     if "agent" in how:
-        agent = how.text("agent")
-        if agent is not None and agent not in agents:
-            _refuse_unknown_agent(reader, how["agent"], agent, agents)
+        agent = _known_agent(how, agents)
     how.require("capability", "name the capability that undoes the task")
     arguments = Template({})
     if "with" in how and reader.is_kind(how["with"], dict, how.path("with"), "a map of arguments"):
@@ -344,7 +313,7 @@ def _compensation(
         references.extend(refers)
     return Compensation(
         agent,
-        how.text("capability", TOOL_FORM, _CAPABILITY_HINT) or "",
+        how.text("capability", v.TOOL_FORM, _CAPABILITY_HINT) or "",
         arguments,
         retry(how, base.retry),
         how.duration_s("timeout") or base.timeout_s or LAST_TIMEOUT_S,
@@ -361,7 +330,7 @@ def _gate(found: Section, references: list[LocatedReference]) -> Gate | None:
     if gate.text("question") is not None:
         question, refers = gate.reader.template(gate["question"], gate.path("question"))
         references.extend(refers)
-    default = gate.choice("default", DECISIONS)
+    default = gate.choice("default", v.DECISIONS)
     return Gate(question, _approvers(gate), gate.duration_s("expires"), default or "deny")
 
 
@@ -370,7 +339,7 @@ def _approvers(gate: Section) -> tuple[str, ...]:
     what = gate.path("approvers")
     names = gate.texts("approvers")
     for name, item in names:
-        if not re.match(APPROVER_FORM, name):
+        if not re.match(v.APPROVER_FORM, name):
             message = f"{what} cannot be {quoted(name)}"
             gate.reader.problem("plan.value", item, message, "write user:NAME or role:NAME, or council:NAME")
         elif name.startswith(COUNCIL) and len(names) > 1:
@@ -390,27 +359,22 @@ def _assign(section: Section, who: _Candidates) -> Vote | Market | None:
     found = section.section("assign", "assign")
     if found is None:
         return None
-    found.require("mode", f"one of {', '.join(ASSIGN_MODES)}")
-    mode = found.choice("mode", ASSIGN_MODES, NOT_YET_VALUES["mode"]) if "mode" in found else "direct"
+    found.require("mode", f"one of {', '.join(v.ASSIGN_MODES)}")
+    mode = found.choice("mode", v.ASSIGN_MODES, v.NOT_YET_VALUES["mode"]) if "mode" in found else "direct"
     if mode is None:
         return None
     for key in found.entries:
-        if key != "mode" and key not in ASSIGN_FIELDS[mode]:
-            modes = " and ".join(one for one, keys in ASSIGN_FIELDS.items() if key in keys)
+        if key != "mode" and key not in v.ASSIGN_FIELDS[mode]:
+            modes = " and ".join(one for one, keys in v.ASSIGN_FIELDS.items() if key in keys)
             found.problem(key, "plan.value", f"{found.path(key)} is for mode: {modes} only", f"remove {key}")
-    match mode:
-        case "vote":
-            return _vote(found, who)
-        case "market":
-            return _market(found, who)
-    return None
+    if mode == "vote":
+        return _vote(found, who)
+    return _market(found, who) if mode == "market" else None
 
 
 def _vote(found: Section, who: _Candidates) -> Vote | None:
     if "voters" not in found:
-        found.reader.missing(
-            found.node, found.path("voters"), "write a number of replicas, or a list of agents"
-        )
+        found.require("voters", "write a number of replicas, or a list of agents")
         return None
     voters = _voters(found, who)
     majority = len(voters) // 2 + 1
@@ -421,7 +385,7 @@ def _vote(found: Section, who: _Candidates) -> Vote | None:
         0.5 if threshold is None else threshold,
         _method(found),
         _weights(found, voters),
-        found.choice("weight", WEIGHTS) is not None,
+        found.choice("weight", v.WEIGHTS) is not None,
         found.duration_s("deadline"),
     )
 
@@ -432,7 +396,7 @@ def _voters(found: Section, who: _Candidates) -> tuple[str, ...]:
         if who.node is not None:
             reader.problem("plan.value", who.node, f"{what} names the agents already", "remove `agent`")
         return _agents(found, "voters", who)
-    number = found.integer("voters", 1, VOTERS_MAX)
+    number = found.integer("voters", 1, v.VOTERS_MAX)
     if number is None:
         return ()
     if who.node is None:
@@ -452,7 +416,7 @@ def _method(found: Section) -> Method:
     if len(ways) > 1:
         message = f"{found.what} has both weights and weight"
         found.reader.problem("plan.value", found["weight"], message, "keep one of them")
-    chosen = found.choice("method", VOTE_METHODS, NOT_YET_VALUES["method"])
+    chosen = found.choice("method", v.VOTE_METHODS, v.NOT_YET_VALUES["method"])
     method = Method(chosen) if chosen else Method.WEIGHTED if ways else Method.MAJORITY
     if method is Method.WEIGHTED and not ways:
         message = f"{found.path('method')} is weighted, but the votes have no weights"
@@ -469,12 +433,12 @@ def _weights(found: Section, voters: tuple[str, ...]) -> dict[str, int] | None:
     if "weights" not in found:
         return None
     reader, node, what = found.reader, found["weights"], found.path("weights")
-    entries = reader.entries(node, what, AGENT_FORM, "write the names of voters")
+    entries = reader.entries(node, what, v.AGENT_FORM, "write the names of voters")
     for name in entries:
         if name not in voters and voters:
             hint = nearest(name, voters) or f"the voters are {', '.join(dict.fromkeys(voters))}"
             reader.problem("plan.voters", node.keys[name], f"{quoted(name)} is not among the voters", hint)
-    read = {name: reader.integer(one, f"{what}.{name}", 0, WEIGHT_MAX) for name, one in entries.items()}
+    read = {name: reader.integer(one, f"{what}.{name}", 0, v.WEIGHT_MAX) for name, one in entries.items()}
     return {name: weight for name, weight in read.items() if weight is not None}
 
 
@@ -483,7 +447,7 @@ def _market(found: Section, who: _Candidates) -> Market:
     if who.node is not None:
         message = f"{found.what} chooses the agent by auction"
         found.reader.problem("plan.value", who.node, message, "remove `agent`, or name the bidders")
-    found.choice("auction", AUCTIONS)
+    found.choice("auction", v.AUCTIONS)
     found.require(
         "max_price", "write the most that one item of the work may cost: 10 credits, or {usd: 0.01}"
     )
@@ -495,10 +459,10 @@ def _market(found: Section, who: _Candidates) -> Market:
             found.require("bidders", "the plan has no agent that could bid: add some under `agents`")
     in_dollars = "max_price" in found and isinstance(found["max_price"].value, dict)
     return Market(
-        bidders[:VOTERS_MAX],
-        (_dollars(found) if in_dollars else found.integer("max_price", 1, PRICE_MAX)) or 0,
+        bidders[: v.VOTERS_MAX],
+        (_dollars(found) if in_dollars else found.integer("max_price", 1, v.PRICE_MAX)) or 0,
         found.duration_s("bid_timeout") or BID_TIMEOUT_S,
-        found.choice("weight", WEIGHTS) is not None,
+        found.choice("weight", v.WEIGHTS) is not None,
         USD_MICRO if in_dollars else CREDITS,
     )
 
@@ -509,7 +473,7 @@ def _dollars(found: Section) -> int | None:
     if list(node.value) != ["usd"]:
         found.reader.problem("plan.value", node, f"{what} has other keys than usd", "write {usd: 0.01}")
         return None
-    return found.reader.usd_micro(node.value["usd"], f"{what}.usd", USD_MAX)
+    return found.reader.usd_micro(node.value["usd"], f"{what}.usd", v.USD_MAX)
 
 
 def _agents(found: Section, key: str, who: _Candidates) -> tuple[str, ...]:
@@ -517,8 +481,8 @@ def _agents(found: Section, key: str, who: _Candidates) -> tuple[str, ...]:
     for name, item in names:
         if name not in who.agents:
             _refuse_unknown_agent(found.reader, item, name, who.agents)
-    if isinstance(found[key].value, list) and not 1 <= len(found[key].value) <= VOTERS_MAX:
+    if isinstance(found[key].value, list) and not 1 <= len(found[key].value) <= v.VOTERS_MAX:
         found.reader.problem(
-            "plan.value", found[key], f"{found.path(key)} must name 1 to {VOTERS_MAX} agents"
+            "plan.value", found[key], f"{found.path(key)} must name 1 to {v.VOTERS_MAX} agents"
         )
     return tuple(name for name, _ in names)

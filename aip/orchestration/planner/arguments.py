@@ -123,12 +123,10 @@ class ArgumentBuilder:
             return self._set(name, "${{ item }}", "each item, by its name")
         for result in self._before():
             member = members_of(result.gives).get(name)
-            if member is not None and compatibility(member, schema) is Compatibility.ALWAYS:
-                path = f"{result.expression}.{name}" if "?" not in result.expression else None
-                if path is not None:
-                    return self._set(
-                        name, f"${{{{ {path} }}}}", f"{name} in the result of {result.task}", result
-                    )
+            fits = member is not None and compatibility(member, schema) is Compatibility.ALWAYS
+            if fits and "?" not in result.expression:
+                path = f"${{{{ {result.expression}.{name} }}}}"
+                return self._set(name, path, f"{name} in the result of {result.task}", result)
         return False
 
     def _by_type(self, name: str) -> bool:
@@ -246,6 +244,11 @@ def schema_of(value: Any) -> dict[str, Any]:
             return {"type": "array"} | ({"items": next(iter(kinds.values()))} if len(kinds) == 1 else {})
         case _:
             return {"type": "object"}
+
+
+def given_input(value: Any) -> dict[str, Any]:
+    """The entry of `inputs:` that has this value as its default."""
+    return {**schema_of(value), "default": value}
 
 
 def as_input(schema: Any) -> dict[str, Any] | None:

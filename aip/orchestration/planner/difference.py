@@ -164,9 +164,7 @@ def plain(value: Any) -> Any:
 
 
 def as_json(found: Difference) -> dict[str, Any]:
-    shown = asdict(found)
-    shown["same"] = not found
-    return shown
+    return {**asdict(found), "same": not found}
 
 
 def _tasks(plan: Plan) -> dict[str, TaskSpec]:

@@ -46,7 +46,7 @@ from ..parse import check, parse
 from ..parse.check import VOTE_OUTPUT
 from ..parse.problem import Problem
 from ..plan import Plan
-from .arguments import ArgumentBuilder, data_in, means_several, schema_of
+from .arguments import ArgumentBuilder, data_in, given_input, means_several, schema_of
 from .capabilities import Capabilities, Capability
 from .draft import Draft, DraftTask, Result, as_yaml, plan_name, read_by, rewired
 from .goal_text import WordIndex, WordMatch, actions, core, has_parts, is_sequence, one_sentence, pieces
@@ -103,17 +103,22 @@ def make(
         if template is not None and not any(note.startswith(f"method {template} ") for note in draft.notes):
             continue
         text = _text(as_given, draft, result)
-        try:
-            plan = parse(text.encode(), FILE)
-        except PlanInvalid as error:
-            problems = problems or [Problem(**one) for one in error.details.get("problems", [])]
-            continue
-        if found := check(plan, manifests_of(capabilities)):
-            problems = problems or found
+        plan = checked_plan(text, capabilities)
+        if isinstance(plan, list):
+            problems = problems or plan
             continue
         unused = tuple(name for name in given if name not in plan.inputs)
         return MadePlan(text, plan, draft.notes, unused)
     raise _no_method(as_given, known, search, problems)
+
+
+def checked_plan(text: str, capabilities: Capabilities) -> Plan | list[Problem]:
+    """The plan, if it passes the checks of a person's plan; else its problems."""
+    try:
+        plan = parse(text.encode(), FILE)
+    except PlanInvalid as error:
+        return [Problem(**one) for one in error.details.get("problems", [])]
+    return check(plan, manifests_of(capabilities)) or plan
 
 
 def only(methods: Sequence[Method], name: str) -> Method:
@@ -253,12 +258,7 @@ class Decomposer:
     def _method(self, reading: Reading, draft: Draft, depth: int) -> Iterator[tuple[Draft, Result]]:
         method = reading.method
         for name, schema in _named(method.inputs, reading.slots).items():
-            given = (
-                {**schema_of(self._given[name]), "default": self._given[name]}
-                if name in self._given
-                else None
-            )
-            draft = draft.with_input(name, given or schema)
+            draft = draft.with_input(name, given_input(self._given[name]) if name in self._given else schema)
         origin = "shipped" if method.shipped else method.place
         draft = draft.with_notes(f"method {method.name} ({origin})")
         yield from self._steps(reading, 0, {}, draft, depth)
@@ -340,11 +340,8 @@ class Decomposer:
         found: list[tuple[Capability, str, list[Any]]] = []
         for index, (capability, fit) in enumerate(near[:CANDIDATES_MAX]):
             if (unknown := misfit(parts, fit)) is None:
-                other = (
-                    f"; next {near[index + 1][0].name} {near[index + 1][1].score:.1f}"
-                    if near[index + 1 :]
-                    else ""
-                )
+                after = near[index + 1 :]
+                other = f"; next {after[0][0].name} {after[0][1].score:.1f}" if after else ""
                 known = ", ".join(dict.fromkeys(fit.matched))
                 why = f'fits "{phrase}" by {known} (score {fit.score:.1f}{other})'
                 found.append((capability, why, data_in(pieces(phrase, self._given), capability)))

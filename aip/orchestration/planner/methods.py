@@ -25,10 +25,11 @@ A method names what it needs, but no agents. The planner (`make`) finds the agen
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any
 
 from ...errors import PlanInvalid
@@ -167,7 +168,7 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
                 return None
             at += 1
             continue
-        literal = _run_of_literals(wanted, index + 1)
+        literal = list(takewhile(lambda one: not _SLOT.match(one), wanted[index + 1 :]))
         end = len(there) if index + 1 == len(wanted) else _find(literal, there, at + 1, wanted, index)
         if end is None or end <= at:
             return None
@@ -175,15 +176,6 @@ def _matched(pattern: str, goal: str) -> dict[str, str] | None:
         slots[slot[1]] = held.strip(" ,;")
         at = end
     return slots if at == len(there) and all(slots.values()) else None
-
-
-def _run_of_literals(wanted: list[str], start: int) -> list[str]:
-    run = []
-    for token in wanted[start:]:
-        if _SLOT.match(token):
-            break
-        run.append(token)
-    return run
 
 
 def _find(
@@ -264,12 +256,8 @@ class _File:
         found = self._fields(root, FILE_KEYS, "the file")
         for key, wanted in (("apiVersion", API_VERSION), ("kind", "Methods")):
             if key not in found or found[key].value != wanted:
-                self.reader.problem(
-                    "methods.version",
-                    found.get(key, root),
-                    f"{key} must be {wanted}",
-                    f"write {key}: {wanted}",
-                )
+                message, hint = f"{key} must be {wanted}", f"write {key}: {wanted}"
+                self.reader.problem("methods.version", found.get(key, root), message, hint)
         if "methods" not in found:
             self.reader.missing(root, "methods", "add at least one method")
             return []
@@ -328,8 +316,7 @@ class _File:
         return tuple(step for step in steps if step is not None)
 
     def _step(self, name: str, node: Node, what: str) -> Step | None:
-        known = {**STEP_KEYS, **{key: KNOWN["task"][key] for key in TASK_KEYS}}
-        found = self._fields(node, known, what)
+        found = self._fields(node, (*STEP_KEYS, *TASK_KEYS), what)
         kinds = [kind for kind in StepKind if kind.value in found]
         if len(kinds) != 1:
             if isinstance(node.value, dict):
@@ -351,7 +338,7 @@ class _File:
         )
         return None if text is None else Step(name, kind, text, keys, gives)
 
-    def _fields(self, node: Node, known: Mapping[str, Any], what: str) -> dict[str, Node]:
+    def _fields(self, node: Node, known: Collection[str], what: str) -> dict[str, Node]:
         if not self.reader.is_kind(node, dict, what, "a map"):
             return {}
         for key in node.value:

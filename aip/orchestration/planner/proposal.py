@@ -21,14 +21,12 @@ from typing import Any, Protocol
 
 from ...errors import PlanInvalid, UsageError
 from ...formats.json_schema import violations
-from ..parse import check, parse
-from ..parse.problem import Problem
 from ..parse.vocabulary import INPUT_TYPES, NAME_FORM
 from ..plan import Plan
-from .arguments import schema_of
+from .arguments import given_input, schema_of
 from .capabilities import Capabilities
 from .draft import Draft, DraftTask, Result, as_yaml, plan_name
-from .make import FILE, MadePlan, NoMethod, manifests_of
+from .make import MadePlan, NoMethod, checked_plan
 from .methods import GOAL_CHARS_MAX
 
 REPAIRS_MAX = 3  # A model that cannot correct its plan in three rounds cannot do it in ten.
@@ -156,24 +154,17 @@ def _check(
     if twice := sorted({name for name in names if names.count(name) > 1}):
         return _Checked("", None, (f"two tasks are named {', '.join(twice)}",))
     text = _text(goal, answer, capabilities, given)
-    try:
-        plan = parse(text.encode(), FILE)
-    except PlanInvalid as error:
-        found = [Problem(**one) for one in error.details.get("problems", [])]
-    else:
-        found = check(plan, manifests_of(capabilities))
-        if not found:
-            return _Checked(text, plan, ())
-    return _Checked(text, None, tuple(map(str, found[:PROBLEMS_SENT_MAX])))
+    found = checked_plan(text, capabilities)
+    if isinstance(found, list):
+        return _Checked(text, None, tuple(map(str, found[:PROBLEMS_SENT_MAX])))
+    return _Checked(text, found, ())
 
 
 def _text(goal: str, answer: Mapping[str, Any], capabilities: Capabilities, given: Mapping[str, Any]) -> str:
     """The proposal as plan.yaml."""
     draft = Draft()
     for one in answer["inputs"]:
-        declared = {"type": one["type"]}
-        if one["name"] in given:
-            declared = {**schema_of(given[one["name"]]), "default": given[one["name"]]}
+        declared = given_input(given[one["name"]]) if one["name"] in given else {"type": one["type"]}
         draft = draft.with_input(one["name"], declared)
     for one in answer["tasks"]:
         capability = capabilities.by_key[one["capability"]]
@@ -231,16 +222,9 @@ def _again(answer: Any, checked: _Checked) -> Sequence[Message]:
     numbered = "\n".join(f"{number:>4} {line}" for number, line in enumerate(checked.text.splitlines(), 1))
     shown = f"\n\nYour answer as plan.yaml:\n{numbered}" if numbered else ""
     problems = "\n".join(f"- {one}" for one in checked.problems)
-    return [
-        {
-            "role": "assistant",
-            "content": json.dumps(answer, ensure_ascii=False, default=str)[:ANSWER_CHARS_MAX],
-        },
-        {
-            "role": "user",
-            "content": f"This does not pass the checks:\n{problems}{shown}\n\nAnswer again, whole.",
-        },
-    ]
+    answered = json.dumps(answer, ensure_ascii=False, default=str)[:ANSWER_CHARS_MAX]
+    asked = f"This does not pass the checks:\n{problems}{shown}\n\nAnswer again, whole."
+    return [{"role": "assistant", "content": answered}, {"role": "user", "content": asked}]
 
 
 def _strict(**properties: Any) -> dict[str, Any]:

@@ -173,7 +173,10 @@ def forecast(
     """Simulate many runs, with seeds from `seed` on. `weights` are those of `RunMachine`."""
     if not 1 <= runs <= RUNS_MAX:
         raise UsageError(f"1 to {RUNS_MAX} runs can be simulated, not {runs}")
-    plan = with_workers(plan, workers)
+    if workers is not None:
+        if workers < 1:
+            raise UsageError(f"a run needs at least one worker, not {workers}")
+        plan = replace(plan, limits=replace(plan.limits, concurrency=workers))
     model = Model(plan, measured, inputs or {})
     found = [simulate(model, seed + number, weights) for number in range(runs)]
     return _summary(plan, found, tuple(model.assumed.values()))
@@ -182,15 +185,6 @@ def forecast(
 def simulate(model: Model, seed: int, weights: Mapping[str, float] | None = None) -> Forecast:
     """Simulate one run of the model's plan. `weights` are those of `RunMachine`."""
     return _World(model, random.Random(seed), weights).run()
-
-
-def with_workers(plan: Plan, workers: int | None) -> Plan:
-    """The plan with this number of slots."""
-    if workers is None:
-        return plan
-    if workers < 1:
-        raise UsageError(f"a run needs at least one worker, not {workers}")
-    return replace(plan, limits=replace(plan.limits, concurrency=workers))
 
 
 def _summary(plan: Plan, found: Sequence[Forecast], assumed: tuple[str, ...]) -> Summary:
@@ -396,9 +390,7 @@ class _World:
         task = self._machine.run.tasks[name]
         if task.gate is None or task.gate.decision is None or task.finished_at_s is None:
             return 0.0
-        return task.finished_at_s - (
-            task.started_at_s if task.started_at_s is not None else task.finished_at_s
-        )
+        return 0.0 if task.started_at_s is None else task.finished_at_s - task.started_at_s
 
 
 def _no_artifact(ref: Any) -> Any:
