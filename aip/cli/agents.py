@@ -68,12 +68,8 @@ def list_agents(session: Session, address: RunAddress | None) -> None:
     """List the agents that are in memory."""
     with session.platform() as platform:
         found = platform.agents(address.find(platform) if address else None)
-    show_rows(
-        session,
-        found,
-        AGENT_COLUMNS,
-        nothing="no agent is in memory; the first message to an agent activates it",
-    )
+    nothing = "no agent is in memory; the first message to an agent activates it"
+    show_rows(session, found, AGENT_COLUMNS, nothing=nothing)
 
 
 def _factor(name: str) -> Column:
@@ -258,11 +254,8 @@ def call(
                 _show_parts(session, parts)
             return
         answer = platform.call(target, capability, arguments, timeout_s=timeout, on_question=on_question)
-    show_value(
-        session,
-        answer,
-        lambda: session.write(text.block(answer) if isinstance(answer, str) else text.pretty_json(answer)),
-    )
+    shown = text.block if isinstance(answer, str) else text.pretty_json
+    show_value(session, answer, lambda: session.write(shown(answer)))
 
 
 def _show_parts(session: Session, parts: Iterator[Any]) -> None:

@@ -17,7 +17,7 @@ from ..errors import Corrupt, UsageError
 from .framework import text
 from .framework.command import Command
 from .framework.output import show_value
-from .framework.session import Session, current_session, person
+from .framework.session import Session, person
 
 if TYPE_CHECKING:
     from ..backup.report import Report
@@ -55,7 +55,7 @@ def backup(session: Session, file: str, without_keys: bool, force: bool) -> None
     with _interrupted_by_sigterm():
         target = sys.stdout.buffer if is_stream else Path(file)
         report = back_up(session.home, target, with_keys=not without_keys, force=force)
-    _show(report, file, f"{report.home} is backed up" + ("" if is_stream else f" to {file}"))
+    _show(session, report, file, f"{report.home} is backed up" + ("" if is_stream else f" to {file}"))
     _raise_audit_problems(report, "the backup is written, but the audit log in it does not verify")
 
 
@@ -80,7 +80,9 @@ def restore(session: Session, file: Path, dry_run: bool) -> None:
 
     with _interrupted_by_sigterm():
         report = restore_home(session.home, file, person(), dry_run=dry_run)
-    _show(report, str(file), f"{file} is intact" if dry_run else f"{file} is restored to {report.home}")
+    _show(
+        session, report, str(file), f"{file} is intact" if dry_run else f"{file} is restored to {report.home}"
+    )
     _raise_audit_problems(report, "the restore is complete, but its audit log was damaged before the backup")
     if not dry_run and not session.machine:
         session.say(
@@ -89,8 +91,7 @@ def restore(session: Session, file: Path, dry_run: bool) -> None:
         session.say("Repeat those first. Next: aip up")
 
 
-def _show(report: Report, file: str, headline: str) -> None:
-    session = current_session()
+def _show(session: Session, report: Report, file: str, headline: str) -> None:
     write = session.say if file == "-" else lambda line: session.write(text.block(line))
 
     def render() -> None:

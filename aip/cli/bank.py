@@ -14,29 +14,29 @@ from .framework.session import Json, Session, current_session, person
 OWNER = "outside:owner"
 
 
-def _money(name: str) -> Column:
-    return Column(name.upper(), lambda row: text.amount("usd_micro", row[name]), right=True)
+def _money(title: str, name: str = "usd_micro") -> Column:
+    return Column(title, lambda row: text.amount("usd_micro", row[name]), right=True)
 
 
 ACCOUNTS = (
     Column("ACCOUNT", lambda row: row["account"]),
-    Column("BALANCE", lambda row: text.amount("usd_micro", row["usd_micro"]), right=True),
-    _money("held"),
-    _money("credit"),
+    _money("BALANCE"),
+    _money("HELD", "held"),
+    _money("CREDIT", "credit"),
 )
 LINES = (
     Column("DAY", lambda row: row["day"]),
     Column("WITH", lambda row: row["account"]),
     Column("FOR", lambda row: row["purpose"]),
     Column("PAYMENTS", lambda row: row["count"], right=True),
-    Column("AMOUNT", lambda row: text.amount("usd_micro", row["usd_micro"]), right=True),
+    _money("AMOUNT"),
 )
 DOUBTS = (
     Column("SINCE", lambda row: text.moment(row["at"])),
     Column("SETTLEMENT", lambda row: row["id"]),
     Column("OFFER", lambda row: row["offer"]),
     Column("PAYER", lambda row: row["payer"]),
-    Column("AMOUNT", lambda row: text.amount("usd_micro", row["usd_micro"]), right=True),
+    _money("AMOUNT"),
     Column("LAST ANSWER", lambda row: row["word"]),
 )
 

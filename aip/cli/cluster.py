@@ -16,12 +16,13 @@ from ..errors import AIPError, NotFound, UsageError
 from ..system.private_file import write_private
 from .framework.command import CommandGroup
 from .framework.output import show_value
-from .framework.session import Session, current_session
+from .framework.session import Session
 
 if TYPE_CHECKING:
     from ..cluster import ClusterSpec
 
 F = TypeVar("F", bound=Callable[..., Any])
+FILE = click.Path(path_type=Path, dir_okay=False)
 
 
 class LaunchFailed(AIPError):
@@ -52,24 +53,14 @@ def cluster() -> None:
     """
 
 
-# The keys of each option in cluster.yaml.
-_KEYS = {
-    "name": ("name",),
-    "provider": ("provider",),
-    "region": ("region",),
-    "zone": ("zone",),
-    "project": ("project",),
+# The section and the key of an option in cluster.yaml. Other options are keys at its top.
+_NESTED = {
     "head_type": ("head", "type"),
     "worker_type": ("workers", "type"),
     "min_workers": ("workers", "min"),
     "max_workers": ("workers", "max"),
     "slots": ("workers", "slots"),
     "edge_workers": ("edge", "max"),
-    "image": ("image",),
-    "environment": ("environment",),
-    "redis": ("redis",),
-    "replicas": ("replicas",),
-    "tls": ("tls",),
 }
 
 
@@ -77,7 +68,7 @@ def _spec_options(function: F) -> F:
     """The argument `cluster.yaml`, and options that override its values."""
     providers = click.Choice(["aws", "gcp", "local", "kuberay"])
     options = [
-        click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False)),
+        click.argument("file", required=False, type=FILE),
         click.option("--provider", type=providers, help="The provider of the machines."),
         click.option("--name", help="The cluster's name."),
         click.option("--region", help="aws, gcp: the region."),
@@ -109,12 +100,13 @@ def _spec(file: Path | None, options: dict[str, Any]) -> ClusterSpec:
 
     changes: dict[str, Any] = {}
     for name, value in options.items():
-        if value is not None:
-            *outer, last = _KEYS[name]
-            section = changes
-            for key in outer:
-                section = section.setdefault(key, {})
-            section[last] = value
+        if value is None:
+            continue
+        if name in _NESTED:
+            section, key = _NESTED[name]
+            changes.setdefault(section, {})[key] = value
+        else:
+            changes[name] = value
     if file is None and "provider" not in changes:
         raise UsageError("the cluster is not described", hint="name a cluster.yaml, or add --provider")
     return read(_text(file) if file else "", str(file or "the options"), changes)
@@ -142,9 +134,7 @@ def _text(file: Path) -> str:
     show_default=True,
     help="kuberay: the kind of manifest.",
 )
-@click.option(
-    "--to", type=click.Path(path_type=Path, dir_okay=False), help="Write it to this file (default: stdout)."
-)
+@click.option("--to", type=FILE, help="Write it to this file (default: stdout).")
 def render(session: Session, file: Path | None, kind: str, to: Path | None, **options: Any) -> None:
     """Write the file that `ray up` or KubeRay reads."""
     from ..cluster import render as rendered
@@ -164,12 +154,12 @@ def render(session: Session, file: Path | None, kind: str, to: Path | None, **op
     aip cluster check raycluster.yaml --crd crd.yaml
     """,
 )
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=FILE)
 @click.option(
     "--crd",
     "definitions",
     multiple=True,
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     help="For Kubernetes: a definition from your cluster (kubectl get crd … -o yaml); repeatable.",
 )
 def check(session: Session, file: Path, definitions: tuple[Path, ...]) -> None:
@@ -201,7 +191,7 @@ def _check(text: str, name: str, definitions: list[str]) -> None:
 )
 @_spec_options
 @click.option("--yes", is_flag=True, help="Start machines without confirmation.")
-def launch(file: Path | None, yes: bool, **options: Any) -> None:
+def launch(session: Session, file: Path | None, yes: bool, **options: Any) -> None:
     """Create the cluster's secrets, render and check the file, and run `ray up`.
 
     For a running cluster this changes its size. If `max` is lower than the current number of workers, Ray ends nodes at once,
@@ -210,7 +200,7 @@ def launch(file: Path | None, yes: bool, **options: Any) -> None:
     from ..cluster import Provider
     from ..cluster import render as rendered
 
-    session, spec = current_session(), _spec(file, options)
+    spec = _spec(file, options)
     if spec.provider is Provider.KUBERAY:
         raise UsageError(
             "a KubeRay cluster is launched by kubectl", hint="aip cluster render … | kubectl apply -f -"
@@ -264,7 +254,7 @@ def launch(file: Path | None, yes: bool, **options: Any) -> None:
     show_default=True,
     help="A folder whose aip.yaml, gateway.yaml and projects.json the head takes when they change.",
 )
-def pod(lease: str, name: str, ip: str, port: int, slots: int, settings: Path) -> None:
+def pod(session: Session, lease: str, name: str, ip: str, port: int, slots: int, settings: Path) -> None:
     """Be one of three or more equal pods of Kubernetes that are one platform.
 
     This is the command of configs/kubernetes/deployment.yaml. The pod that holds the Lease is the head, and the others are its
@@ -272,7 +262,7 @@ def pod(lease: str, name: str, ip: str, port: int, slots: int, settings: Path) -
     """
     from ..pod.supervisor import Pod, run
 
-    run(Pod(name, ip, port, lease, slots, current_session().home, settings))
+    run(Pod(name, ip, port, lease, slots, session.home, settings))
 
 
 def make_secrets(session: Session, folder: Path, spec: ClusterSpec) -> None:

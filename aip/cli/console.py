@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import sys
-from typing import TYPE_CHECKING
 from urllib.parse import urlencode, urlsplit
 
 import click
@@ -16,9 +15,6 @@ from .framework.arguments import RUN_OR_TASK, RunAddress
 from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Session, person
-
-if TYPE_CHECKING:
-    from ..client.interface import Place
 
 PORT = 8700  # That of `aip gateway up`, so that a gateway that is opened later serves the same addresses.
 SHUTDOWN_S = 1
@@ -38,7 +34,6 @@ SHUTDOWN_S = 1
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),
-    default=None,
     help=f"The port, where no gateway is open (default: {PORT}, or any free one).",
 )
 @click.option(
@@ -58,7 +53,11 @@ def console(
     view = chat or address
     _, place = session.place
     if place is not None:
-        _open(session, place.url, _remote_code(place), view, no_browser)
+        from ..client import RemotePlatform
+
+        with RemotePlatform(place) as platform:
+            code = platform.console_code()
+        _open(session, place.url, code, view, no_browser)
         return
     with session.started_platform():
         pass  # The page joins the platform when somebody looks at it.
@@ -108,13 +107,6 @@ def local_code(session: Session) -> str:
         return new_code(page, DEFAULT, Role.ADMIN, person(), session.clock())
 
 
-def _remote_code(place: Place) -> str:
-    from ..client import RemotePlatform
-
-    with RemotePlatform(place) as platform:
-        return platform.console_code()
-
-
 def _open(
     session: Session, url: str, code: str, view: RunAddress | str | None, no_browser: bool, more: str = ""
 ) -> None:
@@ -136,22 +128,15 @@ def _open(
         session.say(f"opened in your browser{more}")
     else:
         session.say(f"open it in your browser within a minute{more}")
-        if urlsplit(url).hostname == "127.0.0.1" and "SSH_CONNECTION" in os.environ:
-            session.say(
-                f"from your own machine: ssh -L {urlsplit(url).port}:127.0.0.1:{urlsplit(url).port} HOST"
-            )
+        parts = urlsplit(url)
+        if parts.hostname == "127.0.0.1" and "SSH_CONNECTION" in os.environ:
+            session.say(f"from your own machine: ssh -L {parts.port}:127.0.0.1:{parts.port} HOST")
 
 
 def has_browsed(link: str) -> bool:
-    """Open a link in a browser, if there is one with a window."""
-    return _has_screen() and _browse(link)
-
-
-def _has_screen() -> bool:
-    """Whether a browser would have a window. `webbrowser` also knows browsers for terminals."""
-    return sys.platform == "darwin" or any(
-        os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
-    )
+    """Open a link in a browser, if there is one with a window. `webbrowser` also knows browsers for terminals."""
+    has_screen = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
+    return (sys.platform == "darwin" or has_screen) and _browse(link)
 
 
 def _browse(link: str) -> bool:

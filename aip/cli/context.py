@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform as machine
 import sys
 from importlib.metadata import version
+from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -110,13 +111,8 @@ def compare_versions(remote: Json) -> list[str]:
     return [
         f"{name} is {remote[name]} on the platform and {number} here: {consequences[name]}"
         for name, number in local.items()
-        if _release(remote[name]) != _release(number)
+        if remote[name].split(".")[:2] != number.split(".")[:2]  # What changes behavior: 3.11 of 3.11.7.
     ]
-
-
-def _release(number: str) -> list[str]:
-    """The part of a version that changes behavior: 3.11 of 3.11.7."""
-    return number.split(".")[:2]
 
 
 def _read_key() -> str:
@@ -131,8 +127,6 @@ def _read_key() -> str:
 
 def _key_for(session: Session, place: Place, credential: str) -> str:
     """The key that a gateway gives an agent of this home for a credential."""
-    from pathlib import Path
-
     from aip.actors.serving.issuer import issuer_of
 
     from ..client import RemotePlatform
@@ -145,8 +139,6 @@ def _key_for(session: Session, place: Place, credential: str) -> str:
 
 
 def _absolute(file: str) -> str:
-    from pathlib import Path
-
     return str(Path(file).expanduser().absolute()) if file else ""
 
 
@@ -206,8 +198,5 @@ def remove(session: Session, name: str) -> None:
     if known.current == name:
         known.current = platforms.LOCAL
     platforms.save(known)
-    show_value(
-        session,
-        {"removed": name},
-        lambda: session.say(f"{name} is removed; commands now use {known.current}"),
-    )
+    line = f"{name} is removed; commands now use {known.current}"
+    show_value(session, {"removed": name}, lambda: session.say(line))

@@ -159,13 +159,16 @@ def examine(facts: Facts) -> list[Finding]:
     ]
 
 
+def _finding(check: str, text: str, is_ok: bool, hint: str, status: Status = Status.WARN) -> Finding:
+    """The finding of a check that has one text: ok, or else `status` with the hint."""
+    return Finding(check, Status.OK, text) if is_ok else Finding(check, status, text, hint)
+
+
 def _python(facts: Facts) -> Finding:
     first, last = PYTHONS
     text = f"Python {facts.python[0]}.{facts.python[1]}"
-    if first <= facts.python <= last:
-        return Finding("python", Status.OK, text)
     hint = f"use Python {first[0]}.{first[1]} to {last[0]}.{last[1]}"
-    return Finding("python", Status.FAIL, text, hint)
+    return _finding("python", text, first <= facts.python <= last, hint, Status.FAIL)
 
 
 def _ray(facts: Facts) -> Finding:
@@ -182,12 +185,10 @@ def _ray_import(facts: Facts) -> Finding:
         hint = "reinstall Ray in this environment"
         return Finding("ray import", Status.FAIL, f"`import ray` fails: {facts.ray_import_error}", hint)
     text = f"`import ray` takes {facts.ray_import_s:.1f} s, once in every actor"
-    if facts.ray_import_s <= RAY_IMPORT_WARN_S:
-        return Finding("ray import", Status.OK, text)
     hint = "the machine is busy or slow"
     if facts.slow_imports:
         hint = f"{', '.join(facts.slow_imports)} takes most of a second of it: uninstall it if no program needs it"
-    return Finding("ray import", Status.WARN, text, hint)
+    return _finding("ray import", text, facts.ray_import_s <= RAY_IMPORT_WARN_S, hint)
 
 
 def _home(facts: Facts) -> Finding:
@@ -266,10 +267,8 @@ def _shared_memory(facts: Facts) -> Finding:
         return Finding("shared memory", Status.OK, "Ray's object store is a temporary file on this system")
     free_bytes = facts.shm_free_bytes
     text = "no shared memory" if free_bytes is None else f"{size(free_bytes)} of shared memory free"
-    if free_bytes is not None and free_bytes >= SHM_BYTES_MIN:
-        return Finding("shared memory", Status.OK, text)
     hint = f"give {SHARED_MEMORY} {size(SHM_BYTES_MIN)} (docker run --shm-size): otherwise large values are on disk"
-    return Finding("shared memory", Status.WARN, text, hint)
+    return _finding("shared memory", text, (free_bytes or 0) >= SHM_BYTES_MIN, hint)
 
 
 def _open_files(facts: Facts) -> Finding:
@@ -278,26 +277,22 @@ def _open_files(facts: Facts) -> Finding:
         return Finding("open files", Status.WARN, text, "start it after `ulimit -n 65536`")
     unbounded = facts.open_files_hard == resource.RLIM_INFINITY
     text = "open files are unlimited" if unbounded else f"up to {facts.open_files_hard:,} open files"
-    if unbounded or facts.open_files_hard >= OPEN_FILES_MIN:
-        return Finding("open files", Status.OK, text)
-    return Finding(
-        "open files", Status.WARN, text, f"raise the hard limit of ulimit -n to {OPEN_FILES_MIN:,} or more"
-    )
+    hint = f"raise the hard limit of ulimit -n to {OPEN_FILES_MIN:,} or more"
+    return _finding("open files", text, unbounded or facts.open_files_hard >= OPEN_FILES_MIN, hint)
 
 
 def _memory(facts: Facts) -> Finding:
     text = f"{size(facts.memory_available_bytes)} of memory available"
-    if facts.memory_available_bytes >= MEMORY_BYTES_MIN:
-        return Finding("memory", Status.OK, text)
-    return Finding("memory", Status.WARN, text, f"free some: {size(MEMORY_BYTES_MIN)} or more is recommended")
+    hint = f"free some: {size(MEMORY_BYTES_MIN)} or more is recommended"
+    return _finding("memory", text, facts.memory_available_bytes >= MEMORY_BYTES_MIN, hint)
 
 
 def _disk(facts: Facts) -> Finding:
     free, where = min((facts.home_free_bytes, facts.home), (facts.temp_free_bytes, facts.temp_root or "/"))
     text = f"{size(free)} free on the disk of {where}"
-    if free >= DISK_BYTES_MIN:
-        return Finding("disk", Status.OK, text)
-    return Finding("disk", Status.WARN, text, "free some: journals and artifacts are written there")
+    return _finding(
+        "disk", text, free >= DISK_BYTES_MIN, "free some: journals and artifacts are written there"
+    )
 
 
 def _growth(facts: Facts) -> Finding:
@@ -309,20 +304,14 @@ def _growth(facts: Facts) -> Finding:
         for part in facts.parts
     )
     days = growth.days_until_full(facts.parts, facts.home_free_bytes)
-    full = (
-        "not full within ten years"
-        if days is None
-        else f"full in about {days} days"
-        if days > 1
-        else "full within two days"
-    )
+    full = "not full within ten years"
+    if days is not None:
+        full = f"full in about {days} days" if days > 1 else "full within two days"
     is_unset = any(part.name == "runs" and part.kept_days is None for part in facts.parts)
     unset = ". Runs are kept for good: aip.yaml has no `retention.runs_days`" if is_unset else ""
     text = f"at this rate the disk is {full}: {sizes}{unset}"
-    if days is None or days > FULL_WARN_DAYS:
-        return Finding("growth", Status.OK, text)
     hint = "set a shorter `retention` in aip.yaml and run `aip gc`, move audit/archive to other storage, or add room"
-    return Finding("growth", Status.WARN, text, hint)
+    return _finding("growth", text, days is None or days > FULL_WARN_DAYS, hint)
 
 
 def _at_rest(facts: Facts) -> Finding:
@@ -361,12 +350,9 @@ def _clock(facts: Facts) -> Finding:
 
 
 def _other_rays(facts: Facts) -> Finding:
-    count = facts.other_rays
-    text = (
-        f"{count} other Ray node{'s' if count > 1 else ''} on this machine, which AIP does not touch"
-        if count
-        else "no other Ray on this machine"
-    )
+    if not (count := facts.other_rays):
+        return Finding("other Rays", Status.OK, "no other Ray on this machine")
+    text = f"{count} other Ray node{'s' if count > 1 else ''} on this machine, which AIP does not touch"
     return Finding("other Rays", Status.OK, text)
 
 
@@ -420,12 +406,8 @@ def _headquarters(facts: Facts) -> Finding:
     days = site["silent_s"] / 86_400
     text = f"{site['of']} was not heard for {days:.1f} days: {site['problem']}"
     left = f"end in {site['left_s'] / 86_400:.1f} days" if site["left_s"] else "have ended, until it answers"
-    return Finding(
-        "headquarters",
-        Status.WARN,
-        text,
-        f"restore the connection, or correct `site:` of aip.yaml: effects {left}",
-    )
+    hint = f"restore the connection, or correct `site:` of aip.yaml: effects {left}"
+    return Finding("headquarters", Status.WARN, text, hint)
 
 
 def _embedding(facts: Facts) -> Finding:
@@ -506,12 +488,8 @@ def _sealing(home: Home) -> tuple[str, str]:
         sealing = sealing_of(home)
         if sealing is None:
             wanted = key_name(home)
-            return (
-                "",
-                f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
-                if wanted
-                else "",
-            )
+            problem = f"aip.yaml has a key, {wanted}, but this data directory is not encrypted yet"
+            return "", problem if wanted else ""
         if sealing.key != NODES or launcher.find(home) is not None:  # Else it is absent on purpose.
             seal_of(home, sealing)
         bare = lying_open(home) + open_journals(home)

@@ -187,9 +187,8 @@ class _Signals:
 
     def __init__(self) -> None:
         self.received = ""
-        self.interrupts = (
-            True  # Whether the first signal raises `KeyboardInterrupt`, as it does during the start.
-        )
+        # Whether the first signal raises `KeyboardInterrupt`, as it does during the start.
+        self.interrupts = True
 
     def __enter__(self) -> _Signals:
         numbers = [signal.SIGTERM, signal.SIGINT]

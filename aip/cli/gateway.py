@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from ..gateway.listen import Endpoint
 
 PORT = 8700
+FILE = click.Path(dir_okay=False)
 
 
 @click.group(
@@ -45,21 +46,9 @@ def gateway() -> None:
 @click.option(
     "--port", type=click.IntRange(1, 65_535), default=PORT, show_default=True, help="The port to listen on."
 )
-@click.option(
-    "--cert",
-    type=click.Path(dir_okay=False),
-    help="The gateway's certificate, which enables TLS 1.3.",
-)
-@click.option(
-    "--cert-key",
-    type=click.Path(dir_okay=False),
-    help="The key of --cert, if it is in another file.",
-)
-@click.option(
-    "--client-ca",
-    type=click.Path(dir_okay=False),
-    help="Require a client certificate of this authority.",
-)
+@click.option("--cert", type=FILE, help="The gateway's certificate, which enables TLS 1.3.")
+@click.option("--cert-key", type=FILE, help="The key of --cert, if it is in another file.")
+@click.option("--client-ca", type=FILE, help="Require a client certificate of this authority.")
 @click.option(
     "--replicas",
     type=click.IntRange(1, 64),
@@ -115,11 +104,8 @@ def down(session: Session) -> None:
     from ..gateway.opening import close_gateway
 
     was = close_gateway(session.home)
-    show_value(
-        session,
-        {"closed": was},
-        lambda: session.say("the gateway is closed" if was else "no gateway was open"),
-    )
+    line = "the gateway is closed" if was else "no gateway was open"
+    show_value(session, {"closed": was}, lambda: session.say(line))
 
 
 @gateway.command("status", examples="aip gateway status -o json")

@@ -18,6 +18,8 @@ from .framework.output import show_value
 from .framework.session import Json, Session
 
 if TYPE_CHECKING:
+    from aip.actors.serving.issuer import Issuer
+
     from ..identity.credential import Issuers, Verified
 
 PATH = click.Path(path_type=Path, dir_okay=False)
@@ -95,11 +97,9 @@ def issue(
     out: Path | None,
 ) -> None:
     """Issue a credential about an agent, signed by this platform. It is recorded in the audit log first."""
-    from aip.actors.serving.issuer import issuer_of
-
     from ..identity.credential import MAY, Kind
 
-    issuer = issuer_of(session.home, session.clock)
+    issuer = _issuer(session)
     said = _claims(collect_inputs(claims), kind, may, MAY)
     made = issuer.issue(address, Kind(kind), said, life_s, recorder(session))
     _write(session, made, out)
@@ -146,12 +146,7 @@ def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | 
     document, now, issuers = read_file(path), session.clock(), _trusted(session, trust)
     if "owner" in document and "issuer" not in document:
         shown = verify_card(document, issuers, now)
-        result: Json = {
-            "valid": True,
-            "issuer": shown.owner,
-            "subject": shown.id,
-            "says": {"address": shown.address},
-        }
+        result: Json = {"issuer": shown.owner, "subject": shown.id, "says": {"address": shown.address}}
     else:
         found = credential.verify(
             document,
@@ -160,7 +155,6 @@ def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | 
             is_revoked=lambda one: _is_revoked(session, one, issuers, status),
         )
         result = {
-            "valid": True,
             "issuer": found.issuer,
             "subject": found.subject,
             "types": list(found.types),
@@ -178,7 +172,7 @@ def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | 
         if until := result.get("expires_at_s"):
             session.write(f"until    {text.moment(until)}")
 
-    show_value(session, result, render)
+    show_value(session, {"valid": True, **result}, render)
 
 
 @identity.command(
@@ -192,9 +186,7 @@ def verify(session: Session, path: Path, trust: tuple[str, ...], status: Path | 
 @click.option("--out", type=PATH, help="Write the new status list, for receivers that cannot fetch it.")
 def revoke(session: Session, path: Path, out: Path | None) -> None:
     """Revoke a credential of this platform, now. It is recorded in the audit log first."""
-    from aip.actors.serving.issuer import issuer_of
-
-    document, issuer = read_file(path), issuer_of(session.home, session.clock)
+    document, issuer = read_file(path), _issuer(session)
     issuer.revoke(document, recorder(session))
     session.say(text.line(f"{document['id']} is revoked"))
     if out:
@@ -209,9 +201,13 @@ def status_list(session: Session, path: Path, out: Path | None) -> None:
 
     They pass it to `aip identity verify --status`. It does not expire, and shows no later revocation.
     """
+    _write(session, _issuer(session).status_list_of(read_file(path)), out)
+
+
+def _issuer(session: Session) -> Issuer:
     from aip.actors.serving.issuer import issuer_of
 
-    _write(session, issuer_of(session.home, session.clock).status_list_of(read_file(path)), out)
+    return issuer_of(session.home, session.clock)
 
 
 def read_file(path: Path) -> dict[str, Any]:
@@ -261,11 +257,7 @@ def _own_issuer(session: Session) -> Any:
     """This home as an issuer; None if it never issued anything. Nothing is made by asking."""
     from aip.actors.keys.issuing import is_spread, whole_issuer_files
 
-    if not whole_issuer_files(session.home) and not is_spread(session.home):
-        return None
-    from aip.actors.serving.issuer import issuer_of
-
-    return issuer_of(session.home, session.clock)
+    return _issuer(session) if whole_issuer_files(session.home) or is_spread(session.home) else None
 
 
 def _is_revoked(session: Session, found: Verified, issuers: Issuers, path: Path | None) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from ..errors import UsageError
+from ..errors import NotFound, UsageError
 from .framework.command import Command
 from .framework.session import Session
 
@@ -103,7 +103,6 @@ def _model(session: Session, given: str | None) -> str:
 def _needed(session: Session, model: str) -> str:
     """One line on what the model needs before it answers; "" if its key is set."""
     from .. import secret
-    from ..errors import NotFound
     from ..providers.names import PROVIDERS, how_to_get_a_model, how_to_serve
 
     provider, _, name = model.partition(":")

@@ -16,7 +16,7 @@ from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, person
 
 if TYPE_CHECKING:
-    from ..projects import Project
+    from ..projects import Project, ProjectStore
 
 KEY_LIFE_S = 90 * 86_400.0  # Forgotten keys expire.
 
@@ -78,9 +78,7 @@ def _typed(what: str) -> str:
 )
 def create(session: Session, name: str, weight: int) -> None:
     """Create a project. It has no members and no keys yet."""
-    from ..projects import ProjectStore
-
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         made = page.put(msgspec.structs.replace(page.create(name, session.clock()), weight=weight))
     show_value(session, _plain(made), lambda: session.say(f"next  aip project key {name} --role operator"))
 
@@ -88,9 +86,7 @@ def create(session: Session, name: str, weight: int) -> None:
 @project.command("list", examples="aip project list -o json")
 def list_projects(session: Session) -> None:
     """List projects, `default` first."""
-    from ..projects import ProjectStore
-
-    page = ProjectStore(session.home).page()
+    page = _store(session).page()
     now = session.clock()
     rows = [
         _plain(found)
@@ -104,9 +100,7 @@ def list_projects(session: Session) -> None:
 @click.argument("name")
 def show(session: Session, name: str) -> None:
     """Show a project: its use of the quota, its members and its keys."""
-    from ..projects import ProjectStore
-
-    page = ProjectStore(session.home).page()
+    page = _store(session).page()
     found = page.project(name)
     use = _use(session, found.tenant)
     keys = [
@@ -125,30 +119,27 @@ def show(session: Session, name: str) -> None:
     ]
     result = _plain(found) | {"use": use, "keys": keys}
 
+    def write(line: str) -> None:
+        session.write(text.line(line))
+
     def render() -> None:
         session.write(f"project  {name}, weight {found.weight}")
         for what, used in result["use"].items():
             most = result["quota"][what]
             of = "" if most is None else f" of {_figure(what, most)}"
-            session.write(
-                f"{_typed(what):<13}{_figure(what, used)}{of}{' today' if what == 'usd_a_day' else ''}"
-            )
+            write(f"{_typed(what):<13}{_figure(what, used)}{of}{' today' if what == 'usd_a_day' else ''}")
         for member, role in result["members"].items():
-            session.write(text.line(f"member   {member}  {role}"))
+            write(f"member   {member}  {role}")
         for use in result["uses"]:
-            session.write(text.line(f"may use  {use}"))
+            write(f"may use  {use}")
         for sold, one in result["offers"].items():
             price = text.amount("usd_micro", one["usd_micro"])
             whom = ", also to anonymous clients" if one["anyone"] else ""
             stake = f", with a stake of {text.amount('usd_micro', one['stake'])}" if one["stake"] else ""
-            session.write(
-                text.line(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
-            )
+            write(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
         for key in keys:
             used = "  in a browser" if key["console"] else ""
-            session.write(
-                text.line(f"key      {key['id']}  {key['role']}  {key['person']}  {key['state']}{used}")
-            )
+            write(f"key      {key['id']}  {key['role']}  {key['person']}  {key['state']}{used}")
 
     show_value(session, result, render)
 
@@ -190,7 +181,7 @@ def quota(
 
     The limits apply to new runs, and to calls at once.
     """
-    from ..projects import ProjectStore, Quota
+    from ..projects import Quota
 
     changes: dict[str, int | None] = {_unit(unit): amount for unit, amount in amounts}
     changes |= {_unit(unit): None for unit in without}
@@ -199,7 +190,7 @@ def quota(
         raise UsageError(
             f"there is no quota of {', '.join(sorted(unknown))}", hint="agents, slots, usd or stored_bytes"
         )
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         found = page.project(name)
         limits = msgspec.structs.replace(found.quota, **changes)
         made = page.put(msgspec.structs.replace(found, quota=limits, weight=weight or found.weight))
@@ -234,7 +225,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     agent with which the role user may chat; or secret:NAME, cloud:NAME,
     connector:NAME, origin:URL, agent:module:Name or image:NAME@sha256:DIGEST.
     """
-    from ..projects import ProjectStore, Role
+    from ..projects import Role
     from ..projects.project import check_member, check_use
 
     is_person = what.startswith("user:")
@@ -243,7 +234,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
             "a grant to a person needs a role, and a grant of a resource takes none",
             hint="aip project grant acme user:ada viewer",
         )
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         found = page.project(name)
         if is_person:
             members = {who: has for who, has in found.members.items() if who != check_member(what)}
@@ -303,7 +294,7 @@ def key(
     revoke: str,
 ) -> None:
     """Create a key for the gateway, which is shown only once, or revoke one."""
-    from ..projects import ProjectStore, Role
+    from ..projects import Role
     from ..projects.project import check_member, mint
     from ..runtime.credential import CALL, condition
 
@@ -327,7 +318,7 @@ def key(
         scopes=_known(scopes),
         may=may,
     )
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         page.add_key(record)
         uses = page.project(name).uses
     result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
@@ -350,9 +341,7 @@ def _known(scopes: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _revoke(session: Session, name: str, key_id: str) -> None:
-    from ..projects import ProjectStore
-
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         known = page.keys.get(key_id)
         if known is None or known.project != name:
             raise NotFound(f"{name} has no key {key_id!r}", hint=f"see `aip project show {name}`")
@@ -383,9 +372,7 @@ def _revoke(session: Session, name: str, key_id: str) -> None:
 @click.option(
     "--stake", type=DOLLARS, default=0, help="Pay ten times the price for bad answers, out of this amount."
 )
-@click.option(
-    "--within", type=DURATION, default=None, help="With --stake: an answer that takes longer counts as bad."
-)
+@click.option("--within", type=DURATION, help="With --stake: an answer that takes longer counts as bad.")
 @click.option("--withdraw", is_flag=True, help="Withdraw the offer.")
 def offer(
     session: Session,
@@ -401,7 +388,6 @@ def offer(
     """Sell calls of a project's agents to other projects, or to anyone (docs/advanced/economy.md)."""
     from ..gateway.settings import load
     from ..ids import CAPABILITY, TYPE
-    from ..projects import ProjectStore
     from ..projects.project import ANYONE, PENALTY_TIMES, Offer, check_name
 
     agent, _, capability = what.partition(".")
@@ -419,7 +405,7 @@ def offer(
             f"the stake is too small: it must be at least {PENALTY_TIMES} times the price",
             hint="raise --stake, or --price",
         )
-    with ProjectStore(session.home).changed(recorder(session)) as page:
+    with _store(session).changed(recorder(session)) as page:
         found = page.project(project)
         offers = {key: one for key, one in found.offers.items() if key != check_name(name)}
         if not withdraw:
@@ -437,6 +423,12 @@ def offer(
         session.say(
             "anonymous clients can buy it when gateway.yaml has `payments` (docs/advanced/economy.md)"
         )
+
+
+def _store(session: Session) -> ProjectStore:
+    from ..projects import ProjectStore
+
+    return ProjectStore(session.home)
 
 
 def _plain(found: Project) -> dict[str, Any]:

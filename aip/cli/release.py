@@ -13,7 +13,7 @@ import click
 from .framework import text
 from .framework.arguments import DURATION
 from .framework.command import CommandGroup
-from .framework.output import Column, Row, show_rows, show_value
+from .framework.output import Column, show_rows, show_value
 from .framework.session import Session, current_session
 
 if TYPE_CHECKING:
@@ -41,17 +41,13 @@ REPLACE = click.option(
 )
 
 
-def _needs(row: Row) -> str:
-    return f"{row['threshold']} of {', '.join(row['keys'])}"
-
-
 COLUMNS = (
     Column("PART", lambda row: row["part"]),
     Column("VERSION", lambda row: row["version"], right=True),
     Column("STATE", lambda row: row["state"]),
     Column("EXPIRES", lambda row: text.moment(row["expires_at_s"])),
     Column("SIGNED BY", lambda row: ", ".join(row["signed_by"]) or "-"),
-    Column("NEEDS", _needs),
+    Column("NEEDS", lambda row: f"{row['threshold']} of {', '.join(row['keys'])}"),
 )
 
 
@@ -169,7 +165,6 @@ def publish(session: Session, folder: Path, key_path: Path, expires: float | Non
 @click.option(
     "--threshold",
     type=click.IntRange(1),
-    default=None,
     help="The number of signatures required (default: more than half, and no fewer than before).",
 )
 @click.option(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
 from ..ids import base_type
@@ -45,16 +43,10 @@ def _name(agent: str) -> str:
     return f"{base_type(agent)}{slash}{key}"
 
 
-def _share(score: Any, part: str) -> str:
-    return "-" if score is None else f"{score[part]:.2f}"
-
-
-def _range(score: Any) -> str:
-    return "-" if score is None else f"{score['lower']:.2f} to {score['upper']:.2f}"
-
-
-def _count(score: Any) -> str:
-    return "0" if score is None else f"{score['observations']:.0f}"
+def _score(title: str, form: str, unrated: str = "-", *, right: bool = False) -> Column:
+    return Column(
+        title, lambda row: unrated if row["score"] is None else form.format_map(row["score"]), right=right
+    )
 
 
 def _weakest(row: Row) -> str:
@@ -63,9 +55,9 @@ def _weakest(row: Row) -> str:
 
 
 SCORE = (
-    Column("SCORE", lambda row: _share(row["score"], "mean"), right=True),
-    Column("LIKELY", lambda row: _range(row["score"])),
-    Column("OBSERVATIONS", lambda row: _count(row["score"]), right=True),
+    _score("SCORE", "{mean:.2f}", right=True),
+    _score("LIKELY", "{lower:.2f} to {upper:.2f}"),
+    _score("OBSERVATIONS", "{observations:.0f}", "0", right=True),
 )
 BY_CAPABILITY = (
     Column("CAPABILITY", lambda row: row["capability"]),

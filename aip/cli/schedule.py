@@ -129,12 +129,8 @@ def list_schedules(session: Session) -> None:
     """List schedules, with their next time and the number of earlier runs."""
     with session.local_platform() as platform:
         rows = platform.schedules()
-    show_rows(
-        session,
-        rows,
-        COLUMNS,
-        nothing='no schedules; create one: aip schedule create plan.yaml --cron "0 9 * * *"',
-    )
+    nothing = 'no schedules; create one: aip schedule create plan.yaml --cron "0 9 * * *"'
+    show_rows(session, rows, COLUMNS, nothing=nothing)
 
 
 @schedule.command(

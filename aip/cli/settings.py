@@ -75,11 +75,9 @@ def check_file(session: Session) -> None:
         for name, values in found.items()
         for setting in flat(values.model_dump(mode="json", exclude_unset=True))
     )
-    line = (
-        f"{path} is valid: {len(names)} set"
-        if path.exists()
-        else f"there is no {path}: the defaults are in force"
-    )
+    line = f"{path} is valid: {len(names)} set"
+    if not path.exists():
+        line = f"there is no {path}: the defaults are in force"
     show_value(session, {"file": str(path), "set": names}, lambda: session.say(text.line(line)))
 
 
@@ -139,7 +137,6 @@ def _in_force(session: Session, name: str, configured: Section | None) -> tuple[
 
 def _default_signers(session: Session) -> tuple[int, str]:
     from ..governance.kill import settings
-    from ..governance.kill.settings import KillSettings
 
     place = "a cluster" if settings.is_cluster(session.home) else "a laptop"
-    return settings.signers_needed(session.home, KillSettings()), f"{DEFAULT}, of {place}"
+    return settings.signers_needed(session.home, settings.KillSettings()), f"{DEFAULT}, of {place}"

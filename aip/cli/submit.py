@@ -16,6 +16,7 @@ import shutil
 import signal
 import tempfile
 import threading
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -240,7 +241,7 @@ class JobPlatform:
         self._last: RunView | None = None
         self._end: Json = {}
         self._files: dict[str, str] = {}
-        self._foreign_lines: list[str] = []
+        self._foreign_lines: deque[str] = deque(maxlen=FOREIGN_LINES_MAX)
         # In a thread, since Ctrl-C would end an iterator that is waiting, and more output follows.
         threading.Thread(target=self._read, name="aip-job", daemon=True).start()
 
@@ -260,7 +261,7 @@ class JobPlatform:
             if isinstance(record, Exception):
                 raise record
             if isinstance(record, str):
-                self._foreign_lines = [*self._foreign_lines, record][-FOREIGN_LINES_MAX:]
+                self._foreign_lines.append(record)
             elif "say" in record:
                 self._session.say(record["say"])
             elif "error" in record:

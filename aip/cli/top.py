@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -171,19 +172,17 @@ def top(session: Session, once: bool, interval_s: float, sort: str) -> None:
     """
     interval_s = max(interval_s, INTERVAL_S_MIN)
     with session.local_platform() as platform:
-        if once or not (
-            session.format is Format.NDJSON or (not session.machine and session.out.file.isatty())
-        ):
+        is_live = not session.machine and session.out.file.isatty()
+        if once or not (is_live or session.format is Format.NDJSON):
             show(session, sample(platform, session.clock(), sort))
             return
-        try:
-            if session.format is Format.NDJSON:
-                for found in samples(platform, session.clock, sort, interval_s):
-                    show(session, found)
+        found = samples(platform, session.clock, sort, interval_s)
+        with suppress(KeyboardInterrupt):  # The normal end.
+            if is_live:
+                _live(session, found)
             else:
-                _live(session, samples(platform, session.clock, sort, interval_s))
-        except KeyboardInterrupt:
-            return  # The normal end.
+                for one in found:
+                    show(session, one)
 
 
 def samples(
@@ -257,8 +256,7 @@ def _spend(row: Row) -> str:
     )
 
 
-def _rate(row: Row) -> str:
-    percent = row.get("failure_percent")
+def _as_percent(percent: float | None) -> str:
     return "" if percent is None else f"{percent:.0f} %"
 
 
@@ -276,7 +274,7 @@ BREAKER_COLUMNS = (
         "STATE", lambda row: row.get("state", ""), style=lambda state: "red" if state == "open" else "yellow"
     ),
     Column("CELL", lambda row: row.get("cell", "")),
-    Column("FAILED", _rate, right=True),
+    Column("FAILED", lambda row: _as_percent(row.get("failure_percent")), right=True),
     Column("REFUSED", lambda row: row.get("refused", ""), right=True),
     Column("RETRY IN", lambda row: text.duration(row.get("due_in_s")), right=True),
 )
@@ -288,9 +286,7 @@ CELL_COLUMNS = (
     Column("TURNS", lambda row: row["turns"], right=True),
     Column("QUEUED", lambda row: row["mailboxes"], right=True),
     Column("MEMORY", lambda row: text.size(row["rss_bytes"]) if row["rss_bytes"] else "", right=True),
-    Column(
-        "CPU", lambda row: "" if row["cpu_percent"] is None else f"{row['cpu_percent']:.0f} %", right=True
-    ),
+    Column("CPU", lambda row: _as_percent(row["cpu_percent"]), right=True),
     Column("CPU TIME", lambda row: text.duration(row["cpu_s"]), right=True),
 )
 AGENT_COLUMNS = (

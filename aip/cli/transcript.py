@@ -115,9 +115,9 @@ COLUMNS = (
 @click.option(
     "--limit", type=click.IntRange(1), default=50, show_default=True, help="The maximum number to list."
 )
-def list_transcripts(address: RunAddress | None, agent: str, limit: int) -> None:
+def list_transcripts(session: Session, address: RunAddress | None, agent: str, limit: int) -> None:
     """List the transcripts of a run, a task, an agent or all, the latest first. It needs no running platform."""
-    session, run, task = current_session(), "", ""
+    run, task = "", ""
     if address is not None:
         with session.runs() as known:
             run, task = address.find(known), address.task or ""

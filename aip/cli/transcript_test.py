@@ -110,8 +110,6 @@ def _of_plan(session: Session, saved: Json) -> tuple[str, dict[str, Any]]:
     if pool is None:
         return "", {}
     entry, config = pool.types[kind], pool.configs.get(kind, {})
-    return (
-        (config["entry"], config["config"])
-        if "code_root" in config and "entry" in config
-        else (entry, config)
-    )
+    if "code_root" in config and "entry" in config:
+        return config["entry"], config["config"]
+    return entry, config
