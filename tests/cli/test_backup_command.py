@@ -376,7 +376,7 @@ def test_a_failed_backup_keeps_the_earlier_file(
     old: Path, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file.write_text("earlier")
-    monkeypatch.setattr(ArchiveWriter, "_put", failing_at(50, ArchiveWriter._put, NO_ROOM))
+    monkeypatch.setattr(ArchiveWriter, "_write", failing_at(50, ArchiveWriter._write, NO_ROOM))
     assert "journal.disk_full" in typed(old, "backup", file, "--force", code=1)
     assert (sorted(os.listdir(file.parent)), file.read_text()) == ([file.name, "home"], "earlier")
 
