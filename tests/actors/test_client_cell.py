@@ -12,7 +12,9 @@ import pytest
 from processes_kit import POOL, Root, Waiter, processes
 
 from aip.actors.clients.client_cell import ClientCell
+from aip.actors.clients.orchestrator import OrchestratorClient
 from aip.actors.ipc.platform_keys import credentials_of
+from aip.actors.ipc.request import handles
 from aip.errors import NotFound
 from aip.governance.kill import Fence
 from aip.runtime.placement import Membership
@@ -78,7 +80,8 @@ async def test_a_stream_ends_at_the_agent_when_its_reader_leaves(client: ClientC
 async def test_a_client_that_missed_a_push_finds_a_new_type(monkeypatch, tmp_path) -> None:
     before, join = [msgspec.msgpack.encode(Membership(0, {}, {}))], Root._join
 
-    async def outdated_at_first(root: Root, name: str) -> bytes:
+    @handles(OrchestratorClient.join)
+    async def outdated_at_first(root: Root, name: str, agents: int = 0) -> bytes:
         return before.pop() if before else await join(root, name)
 
     monkeypatch.setattr(Root, "_join", outdated_at_first)
