@@ -98,6 +98,7 @@ SPLIT = {
         "aip.actors.clients.resolver": "RegistryResolver choose",
     },
     "aip.actors.ipc.platform_keys": {"aip.actors.keys.issuing": "issuing_key is_spread"},
+    "aip.actors.launch.launcher": {"aip.actors.records.processes": "stop_from_inside"},
     "aip.actors.launch.replicas": {"aip.actors.clients.replicas": "await_majority is_confirmed"},
     "aip.actors.registry": {"aip.actors.registry.process": "Registry"},
     "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
