@@ -89,6 +89,7 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
         until(lambda: "payer.pay" in str(platform.run(run)) or platform.run(run)["state"] == "failed")
         aip("approve", run)
         until(is_paid.is_set)
+        until(lambda: aip.entries(run, "effect.done"))  # A killed cell loses the entries of its last 0.2 s.
         (cell,) = {
             one["cell"] for one in platform.agents(run) if one["running"] and ".payer:" in one["address"]
         }
@@ -102,7 +103,7 @@ def test_a_team_goes_on_after_an_approval_and_the_death_of_a_child(platform, hom
         (task,) = (one for one in aip.json("run", "trace", run)["tree"]["children"] if one["name"] == "work")
         return [costs(one) for one in task["children"] if one["kind"] == "attempt"]
 
-    until(lambda: attempts()[-1])
+    until(lambda: [name for name, *_ in attempts()[-1]] == ["helper"])  # Each cell reports by itself.
     assert attempts() == [
         [("helper", 17, [("payer", 17, [])])],
         [("helper", 17, [("payer", 0, []), ("payer", 17, [])])],
