@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from aip.errors import ErrorRecord
+from aip.errors import ErrorRecord, PlatformUnavailable
 
 from ..ipc.request import Client, Request, idempotent
 
@@ -264,25 +265,32 @@ class OrchestratorClient(Client):
     async def council_decision(self, council: str, number: int, tenant: str = ...) -> DecisionView: ...
 
 
-class OnDemandClient(Client):
-    """The client of a process that is started by its first use."""
+class OnDemandClient(Client, ABC):
+    """The client of a process that is started by its first use, and again after it has stayed away."""
 
     _is_started = False
-    _up_by_s = 0.0
+    _up_by_s: float | None = None  # Only the first answer may take longer than a request.
 
     def as_started(self) -> Self:
         """This client, for a caller that knows that the process has been started."""
-        self._is_started = True
+        self._is_started, self._up_by_s = True, 0.0
         return self
 
-    async def want(self, orchestrator: OrchestratorClient) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def want(self, orchestrator: OrchestratorClient) -> None: ...
 
     async def retrying(self, request: Request[..., Any], payload: bytes, timeout_s: float | None) -> bytes:
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         if not self._is_started:
             await self.want(OrchestratorClient(self.peers, timeout_s=timeout_s))
-            self._is_started, self._up_by_s = True, time.monotonic() + START_WITHIN_S
-        answer = await super().retrying(request, payload, max(timeout_s, self._up_by_s - time.monotonic()))
+            self._is_started = True
+        if self._up_by_s is None:
+            self._up_by_s = time.monotonic() + START_WITHIN_S
+        timeout_s = max(timeout_s, self._up_by_s - time.monotonic())
+        try:
+            answer = await super().retrying(request, payload, timeout_s)
+        except PlatformUnavailable:
+            self._is_started = False  # The orchestrator may have ended before it started the process.
+            raise
         self._up_by_s = 0.0
         return answer

@@ -32,3 +32,26 @@ async def test_only_the_first_answer_may_take_longer_than_the_timeout():
             await client.ping(b"2")
         await root.close()
         peers.close()
+
+
+async def test_a_start_that_the_orchestrator_has_lost_is_asked_for_again(monkeypatch):
+    monkeypatch.setattr("aip.actors.clients.orchestrator.START_WITHIN_S", 0.0)
+    with tempfile.TemporaryDirectory() as sockets:
+        peers, broker, wishes = Peers(Path(sockets)), Endpoint({"ping": echo}), []
+
+        async def want_broker(payload):
+            wishes.append(payload)
+            if len(wishes) > 1:  # The first orchestrator ended right after its answer.
+                await broker.open(peers.socket("broker"))
+            return b""
+
+        root = Endpoint({"want_broker": want_broker})
+        await root.open(peers.socket("orchestrator"))
+        client = BrokerClient(peers, timeout_s=0.0)
+        with pytest.raises(PlatformUnavailable):
+            await client.ping(b"1")
+        assert [await client.ping(b"2"), await client.ping(b"3")] == [b"2", b"3"]
+        assert len(wishes) == 2
+        await broker.close()
+        await root.close()
+        peers.close()
