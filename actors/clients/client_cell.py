@@ -52,10 +52,10 @@ from aip.settings import Limits
 from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
 from ..ipc.peers import Peers
-from ..ipc.request import TIMEOUT_S
+from ..ipc.request import TIMEOUT_S, handlers_of, handles
 from ..records.membership import adopt, decode
 from .audit import APPEND_WITHIN_S, AuditClient
-from .cell import PeerTransport
+from .cell import CellClient, PeerTransport
 from .orchestrator import OrchestratorClient
 from .ready_gate import ReadyGate
 from .registry import RegistryClient
@@ -178,7 +178,7 @@ class ClientCell:
             limits=self._limits,
         )
         self._cell.start()
-        self._endpoint = Endpoint({"deliver": self._cell.receive, "membership": self._membership})
+        self._endpoint = Endpoint(handlers_of(self) | CellClient.deliver.by(self._cell.receive))
         await self._endpoint.open(self.peers.socket(self.name))
         self._tasks = [asyncio.ensure_future(self._feed.run()), asyncio.ensure_future(self._renew())]
 
@@ -358,9 +358,9 @@ class ClientCell:
         if kind not in self.placement.membership.types and not is_well_known(kind):
             adopt(self.placement, self._cell, await self._join())
 
-    async def _membership(self, payload: bytes) -> bytes:
-        adopt(self.placement, self._cell, payload)
-        return b""
+    @handles(CellClient.membership)
+    async def _membership(self, membership: bytes) -> None:
+        adopt(self.placement, self._cell, membership)
 
     def _wake(self, address: str) -> None:
         if address not in self._waking:
