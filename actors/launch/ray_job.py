@@ -18,6 +18,7 @@ from aip.errors import NotFound, PlatformUnavailable
 
 RECONNECTS_MAX = 30  # About a minute without a network.
 RECONNECT_EVERY_S = 2.0
+SUBMIT_AGAIN_S = 0.5
 READY_TIMEOUT_S = 60.0  # A new head answers before it accepts jobs.
 STOP_WAIT_S = 3600  # A cancelled run undoes its work first, which may take long.
 VERBOSE_MODULES = (  # They log each upload and socket, at a level that they set themselves.
@@ -72,6 +73,7 @@ class Job:
             except Exception as error:  # Ray raises errors of `requests`, its own, and RuntimeError.
                 if "try again later" not in str(error) or time.monotonic() > deadline_s:
                     raise _unavailable(address, error) from error
+            time.sleep(SUBMIT_AGAIN_S)
 
     def stop(self) -> None:
         """Ask the command to end (SIGTERM)."""
