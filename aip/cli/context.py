@@ -111,7 +111,7 @@ def compare_versions(remote: Json) -> list[str]:
     return [
         f"{name} is {remote[name]} on the platform and {number} here: {consequences[name]}"
         for name, number in local.items()
-        if remote[name].split(".")[:2] != number.split(".")[:2]  # What changes behavior: 3.11 of 3.11.7.
+        if remote[name].split(".")[:2] != number.split(".")[:2]  # Major and minor: 3.11 of 3.11.7.
     ]
 
 

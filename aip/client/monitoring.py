@@ -1,4 +1,4 @@
-"""What the processes of this machine's platform report: its status, and the answers of all cells and all nodes."""
+"""Reports of this machine's platform: its status, and the answers of all cells and all nodes."""
 
 from __future__ import annotations
 

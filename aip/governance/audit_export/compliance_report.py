@@ -143,7 +143,7 @@ class LogFacts:
             if len(self.stop_orders) < LISTED_MAX:
                 ordered = entry_fields.detail_of(entry).get("ordered_at")
                 after = at - ordered if isinstance(ordered, int | float) else None
-                # What orders meant before there were levels.
+                # Orders from before there were levels terminate.
                 level = entry_fields.text_of(entry, "level") or "terminate"
                 why = entry_fields.reason_of(entry)
                 self.stop_orders.append(StopOrder(at, str(entry["subject"]), by, why, level, lifted, after))
