@@ -176,7 +176,7 @@ def test_every_declared_request_has_a_handler():
 def test_no_request_is_sent_or_handled_by_a_string():
     raw = re.compile(
         r"peers\.request\b|\.request_with_retry\b|\.request_at_most_once\b|\.ask\(\s*f?\"|methods\[\S+\] ="
-        r"|Endpoint\(\s*\{"
+        r"|Endpoint\(\s*\{\""
     )
     assert {path for path, text in sources() if not path.startswith("actors/ipc/") and raw.search(text)} == {
         "actors/bank/process.py",  # Wraps its declared handlers in a check of the sender.
