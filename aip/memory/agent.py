@@ -220,6 +220,7 @@ class Memory(Agent):
             until_s=_seconds("until", until, is_end=True),
             session=session,
             person=person,
+            now_s=time.time(),
         )
         hits = await asyncio.to_thread(self._store.recall, asked)
         await _pass_on(ctx, [item for item, _ in hits])

@@ -14,16 +14,22 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
     id: int
     text: str
-    at_s: float  # When it was remembered, in seconds since 1970.
+    at_s: float  # When it was last said, in seconds since 1970.
     person: str = ""  # The person whom it is from or about.
     speaker: str = ""  # An agent that said it to that person; "" if the person did.
-    session: str = ""  # The conversation that it belongs to.
+    session: str = ""  # The conversation in which it was last said.
     run: str = ""
     importance: float = 0.5  # 0 to 1
     pinned: bool = False  # Retention never removes it.
     replaced_by: int = 0  # The item that corrects this one.
     sources: tuple[int, ...] = ()  # The items that it summarises.
     labels: tuple[str, ...] = ()  # Of the data that the remembering run had read, such as `secret`.
+    earlier: tuple[tuple[float, str], ...] = ()  # When and in which session it was said before, oldest first.
+
+    @property
+    def times(self) -> tuple[tuple[float, str], ...]:
+        """Each time that it was said, with its session."""
+        return (*self.earlier, (self.at_s, self.session))
 
 
 class Relation(msgspec.Struct, frozen=True, array_like=True):
@@ -48,6 +54,7 @@ class Query(msgspec.Struct, frozen=True):
     until_s: float | None = None
     session: str = ""
     person: str = ""
+    now_s: float | None = None  # The time of the question, for words such as "last week".
 
 
 class Found(msgspec.Struct, frozen=True):
