@@ -24,7 +24,7 @@ from ..errors import Unavailable
 from ..settings import Home
 from ..settings.file import section
 from .settings import NAME, NONE, STATIC, MemorySettings
-from .words import WORD_CHARS_MAX, WORDS_MAX
+from .terms import WORD_CHARS_MAX, WORDS_MAX
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
