@@ -1,8 +1,7 @@
 """Search by words: the terms of each text, and how much of a question's information each text has (BM25).
 
-SQLite's FTS5 splits texts into terms: it folds case and accents, and stems English words. The rows of each term are arrays in
-memory, because FTS5's own ranking takes ten times as long on common words. Repetitions of a word in one text do not count.
-Chinese and Japanese, which have no spaces, are searched by pairs of characters.
+The rows of each term are arrays in memory, because FTS5's ranking takes ten times as long on common words. Repetitions of a word
+in one text do not count.
 
     BM25   S. Robertson, H. Zaragoza: The Probabilistic Relevance Framework: BM25 and Beyond, 2009
 """
@@ -10,30 +9,23 @@ Chinese and Japanese, which have no spaces, are searched by pairs of characters.
 from __future__ import annotations
 
 import math
-import re
-import sqlite3
-import threading
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cache, reduce
-from itertools import chain, pairwise
+from collections.abc import Sequence
+from functools import reduce
 from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from .terms import name_terms, question_terms, terms
+
 Rows = npt.NDArray[np.int32]
 Scores = npt.NDArray[np.float32]
 Number = TypeVar("Number", bound=np.generic)
 
-WORDS_MAX = 50_000  # The size of the cache of terms: more words than most texts use, some 10 MB.
-WORD_CHARS_MAX = 40  # Longer ones are links or have no spaces, and hardly come again.
-BATCH_TEXTS = 1_000  # As many are split at a time: further ones would only take memory.
 SHARED_BY_MAX = 30  # Texts with a term. If more have it, it links none of them.
 LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.75  # k1 and b of BM25, with their usual values.
-
-_UNSPACED = re.compile("[\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff]{2,}")
 
 
 class Postings:
@@ -63,71 +55,6 @@ class Postings:
         return np.empty(0, np.int32) if known is None else np.frombuffer(known, np.int32)
 
 
-class _Splitter:
-    """FTS5's tokenizer. One serves all memories of a process.
-
-    It splits texts in a table that is emptied after each use, which takes far longer than a look-up. So it is asked about each
-    word once: what is between two spaces has the same terms in every text.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._known: dict[str, Sequence[str]] = {}  # Word -> its terms.
-        self._db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        self._db.execute("PRAGMA temp_store = MEMORY")  # What is remembered is on no disk but in its journal.
-        self._db.execute(
-            "CREATE VIRTUAL TABLE texts USING fts5(text, content='', columnsize=0, detail=none,"
-            " tokenize='porter unicode61 remove_diacritics 2')"
-        )
-        self._db.execute("CREATE VIRTUAL TABLE terms USING fts5vocab(texts, instance)")
-
-    def split(self, texts: Iterable[str]) -> list[dict[str, None]]:
-        """The terms of each text, in their order."""
-        split = [text.split() for text in texts]
-        with self._lock:
-            new = {word for words in split for word in words if word not in self._known}
-            if new:
-                self._known.update(self._terms(list(new)))
-            found = [
-                dict.fromkeys(chain.from_iterable(map(self._known.__getitem__, words))) for words in split
-            ]
-            for word in new:
-                if len(word) > WORD_CHARS_MAX:
-                    del self._known[word]
-            if len(self._known) > WORDS_MAX:
-                self._known.clear()
-        return found
-
-    def _terms(self, words: Sequence[str]) -> dict[str, Sequence[str]]:
-        self._db.execute("BEGIN")
-        try:
-            self._db.executemany(
-                "INSERT INTO texts (rowid, text) VALUES (?, ?)",
-                ((place, _UNSPACED.sub(_pairs, word)) for place, word in enumerate(words)),
-            )
-            found: dict[str, Sequence[str]] = dict.fromkeys(words, ())
-            for place, terms in self._db.execute(
-                "SELECT doc, group_concat(term, ' ') FROM terms GROUP BY doc"
-            ):
-                found[words[place]] = tuple(terms.split(" "))
-            return found
-        finally:
-            self._db.execute("ROLLBACK")
-
-
-def _pairs(run: re.Match[str]) -> str:
-    return f" {' '.join(map(''.join, pairwise(run[0])))} "
-
-
-@cache
-def _splitter() -> _Splitter:
-    return _Splitter()
-
-
-def _terms(text: str) -> Iterable[str]:
-    return _splitter().split([text])[0]
-
-
 class Words:
     """Which rows have which terms."""
 
@@ -141,16 +68,15 @@ class Words:
         if not texts:
             return
         self._lengths = grown(self._lengths, max(row for row, _ in texts) + 1)
-        for batch in _batches(texts):
-            for (row, text), terms in zip(batch, _splitter().split(text for _, text in batch), strict=True):
-                for term in terms:
-                    self._postings.add(term, row)
-                self._lengths[row] = len(text)
-                self._characters += len(text)
+        for row, text in texts:
+            for term in terms(text):
+                self._postings.add(term, row)
+            self._lengths[row] = len(text)
+            self._characters += len(text)
         self._count += len(texts)
 
     def remove(self, row: int, text: str) -> None:
-        for term in _terms(text):
+        for term in terms(text):
             self._postings.remove(term, row)
         self._characters -= len(text)
         self._count -= 1
@@ -159,8 +85,8 @@ class Words:
         """For each row the share of the question's information that is in its text, less in a long text."""
         scores = np.zeros(len(self._lengths), np.float32)
         total = 0.0
-        for term in _terms(question):
-            information = self._information(term)
+        for term, weight in question_terms(question, self._postings.count).items():
+            information = weight * self._information(term)
             scores[self._postings.rows(term)] += information
             total += information
         rows = np.flatnonzero(scores).astype(np.int32)
@@ -175,10 +101,10 @@ class Words:
         """
         linked: list[list[tuple[Rows, float]]] = [[] for _ in texts]
         totals = [0.0] * len(texts)
-        asked, *split = _splitter().split([question, *texts])
+        asked, *split = map(terms, [question, *texts])
         having: defaultdict[str, list[int]] = defaultdict(list)
-        for place, terms in enumerate(split):
-            for term in terms:
+        for place, own in enumerate(split):
+            for term in own:
                 having[term].append(place)
         for term, places in having.items():
             information = self._information(term)
@@ -202,7 +128,7 @@ class Words:
 
     def having(self, name: str) -> Rows:
         """The rows whose texts have all terms of a name."""
-        found = [self._postings.rows(term) for term in _terms(name)]
+        found = [self._postings.rows(term) for term in name_terms(name)]
         return reduce(np.intersect1d, found) if found else np.empty(0, np.int32)
 
     def _information(self, term: str) -> float:
@@ -217,11 +143,6 @@ class Words:
         return np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation).astype(
             np.float32
         )
-
-
-def _batches(texts: Sequence[tuple[int, str]]) -> Iterator[Sequence[tuple[int, str]]]:
-    for start in range(0, len(texts), BATCH_TEXTS):
-        yield texts[start : start + BATCH_TEXTS]
 
 
 def grown(column: npt.NDArray[Number], rows: int) -> npt.NDArray[Number]:

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from aip.errors import InvalidPayload
-from aip.memory import words
 from aip.memory.items import Item, Query
 from aip.memory.search import HITS_MAX, MemorySearch
 
@@ -51,30 +50,6 @@ def test_words_are_found_in_any_case_form_and_script() -> None:
 )
 def test_a_question_is_text_whatever_its_signs(question: str) -> None:
     assert ids(search_of("Ada moved to Oslo", "nuts"), question) == ([1] if "oslo" in question else [])
-
-
-def test_sqlite_splits_a_word_once() -> None:
-    """A statement of SQLite takes longer than all else of a search in a small memory."""
-    search, statements = MemorySearch(), list[str]()
-    search.add([Item(1, "Zebras graze calmly near Zanzibar", at_s=0.0)])
-    splitter = words._splitter()
-    splitter._db.set_trace_callback(statements.append)
-    try:
-        search.add([Item(2, "near Zanzibar Zebras graze", at_s=0.0)])
-        assert [hit.id for hit in search.search(Query("calmly graze"))] == [1, 2]
-        search.remove([1])
-        assert statements == []
-        search.search(Query("Who is Zacharias?"))
-        assert statements
-    finally:
-        splitter._db.set_trace_callback(None)
-
-
-def test_what_comes_once_is_not_kept() -> None:
-    """Links and texts without spaces would fill the memory of the process."""
-    splitter = words._Splitter()
-    splitter.split(["see https://example.org/" + "a" * 100, "近" * 10_000])
-    assert set(splitter._known) == {"see"}
 
 
 def test_of_equal_hits_the_newer_one_comes_first() -> None:
