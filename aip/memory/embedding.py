@@ -1,21 +1,20 @@
 """Embedding models: a text as a vector of length 1, so that the product of two vectors tells how alike the texts are.
 
-    static              the vectors of word parts in the package wordllama, averaged; 0.03 ms a text, no network
-    a folder            a transformer in ONNX form: model.onnx or onnx/model_quantized.onnx, and tokenizer.json
-    OWNER/NAME          the same from huggingface.co, such as Xenova/all-MiniLM-L6-v2; loaded once, then read from its cache
-    none                no vectors
-
-Transformers need onnxruntime (the extra `embed`) and some 10 ms a text.
+static              the vectors of word parts in the package wordllama, averaged; 0.03 ms a text, no network
+a folder            a transformer (transformer.py); some 10 ms a text
+OWNER/NAME          the same from huggingface.co, such as Xenova/all-MiniLM-L6-v2; @REVISION fixes its version
+none                no vectors
 """
 
 from __future__ import annotations
 
 import importlib.util
 import logging
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -23,20 +22,17 @@ import numpy.typing as npt
 from ..errors import Unavailable
 from ..settings import Home
 from ..settings.file import section
-from .settings import NAME, NONE, STATIC, MemorySettings
+from .settings import MULTILINGUAL, NAME, NONE, STATIC, MemorySettings
 from .terms import WORD_CHARS_MAX, WORDS_MAX
-
-if TYPE_CHECKING:
-    from tokenizers import Tokenizer
+from .transformer import CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, TOKENS_MAX, Transformer, read_tokenizer
 
 _log = logging.getLogger("aip.memory")
 
 Embeddings = npt.NDArray[np.float32]  # A row for each text.
 
-TOKENS_MAX = 256  # MiniLM was trained on as many; the static vectors average away the sense of longer texts.
 BATCH_TEXTS = 16  # A batch takes the memory of its longest text, times this.
-MODEL_FILES = ("onnx/model_quantized.onnx", "onnx/model.onnx", "model.onnx")
-TOKENIZER_FILE = "tokenizer.json"
+
+_CHOOSE = f"set memory.embedding to static, or to a model such as {MULTILINGUAL}"
 
 
 class EmbeddingModel(Protocol):
@@ -60,7 +56,14 @@ def load(name: str) -> EmbeddingModel | None:
     """The model of this name, one for all memories of a process. Raises `Unavailable`."""
     if name == NONE:
         return None
-    return StaticModel() if name == STATIC else OnnxModel(*_files(name))
+    return StaticModel() if name == STATIC else TransformerModel(name)
+
+
+def question_vector(model: EmbeddingModel, question: str) -> Embeddings:
+    """The vector of a question, which some models make in another way than that of a text."""
+    if isinstance(model, TransformerModel):
+        return model.embed_question(question)
+    return model.embed([question]).ravel()
 
 
 class StaticModel:
@@ -77,7 +80,7 @@ class StaticModel:
                 "the package wordllama is not installed", hint="install AIP again, with its dependencies"
             )
         place = Path(spec.submodule_search_locations[0])
-        self.tokenizer = _tokenizer(place / "tokenizers" / "l2_supercat_tokenizer_config.json")
+        self.tokenizer = read_tokenizer(place / "tokenizers" / "l2_supercat_tokenizer_config.json")
         self._known = lru_cache(WORDS_MAX)(self._encode)
         (vectors,) = load_file(place / "weights" / "l2_supercat_256.safetensors").values()
         # 32 MB, and four times as fast as the file's half precision.
@@ -102,84 +105,54 @@ class StaticModel:
         return tuple(self.tokenizer.encode(word, add_special_tokens=False).ids)
 
 
-class OnnxModel:
-    """A transformer: the mean of its last layer over the tokens of a text."""
+class TransformerModel:
+    """A transformer's last layer, with the pooling and the prefixes that its files of sentence-transformers name.
+
+    E5 names its prefixes in no file, and copies of BGE in ONNX form lack the pooling file, so both are known by their names.
+    """
 
     texts_at_once = 4
 
-    def __init__(self, model: Path, tokenizer: Path) -> None:
-        try:
-            import onnxruntime
-        except ImportError:
+    def __init__(self, name: str) -> None:
+        self._transformer = model = Transformer(name)
+        if len(model.output_shape) != 3:
+            raise Unavailable(f"{name} is no embedding model: it gives no vectors of tokens", hint=_CHOOSE)
+        self.dimensions = model.output_shape[-1]
+        origin = Path(str(model.config(CONFIG_FILE).get("_name_or_path", "")))
+        family = re.split(r"[\W_]", f"{Path(name).name} {origin.name}".lower())
+        self._pooling = _pooling(model.config(POOLING_FILE)) or ("cls" if "bge" in family else "mean")
+        if self._pooling not in ("cls", "mean"):
             raise Unavailable(
-                "embedding models in ONNX form need onnxruntime",
-                hint="pip install 'agent-infrastructure-platform[embed]', or set memory.embedding to static",
-            ) from None
-        options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads = 1  # More would only compete with the agents of this machine.
-        self._session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
-        self._inputs = {one.name for one in self._session.get_inputs()}
-        self._tokenizer = _tokenizer(tokenizer)
-        self._tokenizer.enable_padding()
-        self.dimensions = self._session.get_outputs()[0].shape[-1]
+                f"{name} pools by {self._pooling}; only mean and cls are supported", hint=_CHOOSE
+            )
+        prompts = model.config(PROMPTS_FILE).get("prompts") or {}
+        question, text = ("query: ", "passage: ") if "e5" in family else ("", "")
+        self._question_prefix = prompts.get("query") or question
+        self._text_prefix = prompts.get("document") or prompts.get("passage") or text
 
     def embed(self, texts: Sequence[str]) -> Embeddings:
         found = [
-            self._batch(list(texts[start : start + BATCH_TEXTS]))
+            self._batch([self._text_prefix + text for text in texts[start : start + BATCH_TEXTS]])
             for start in range(0, len(texts), BATCH_TEXTS)
         ]
         return np.concatenate(found) if found else np.zeros((0, self.dimensions), np.float32)
 
+    def embed_question(self, question: str) -> Embeddings:
+        return self._batch([self._question_prefix + question]).ravel()
+
     def _batch(self, texts: list[str]) -> Embeddings:
-        encoded = self._tokenizer.encode_batch(texts)
-        mask = np.array([one.attention_mask for one in encoded], np.int64)
-        known = {
-            "input_ids": np.array([one.ids for one in encoded], np.int64),
-            "attention_mask": mask,
-            "token_type_ids": np.zeros_like(mask),
-        }
-        layer: Any = self._session.run(None, {name: known[name] for name in self._inputs})[0]
+        layer, mask = self._transformer.run(texts)
+        if self._pooling == "cls":
+            return _unit(layer[:, 0])
         return _unit((layer * mask[:, :, None]).sum(1, dtype=np.float32))
+
+
+def _pooling(config: Mapping[str, object]) -> str:
+    """The modes in a pooling file, such as "mean" for `pooling_mode_mean_tokens`."""
+    modes = [key.split("_")[2] for key, on in config.items() if on and key.startswith("pooling_mode_")]
+    return str(config.get("pooling_mode") or " and ".join(modes))
 
 
 def _unit(vectors: Embeddings) -> Embeddings:
     """Vectors of length 1; those of empty texts stay 0, which is like nothing."""
     return np.asarray(vectors / np.maximum(np.linalg.norm(vectors, axis=1, keepdims=True), 1e-9), np.float32)
-
-
-def _tokenizer(file: Path) -> Tokenizer:
-    from tokenizers import Tokenizer
-
-    tokenizer = Tokenizer.from_file(str(file))
-    tokenizer.no_padding()
-    tokenizer.enable_truncation(TOKENS_MAX)
-    return tokenizer
-
-
-def _files(name: str) -> tuple[Path, Path]:
-    """The model and its tokenizer, from a folder or from huggingface.co."""
-    folder = Path(name).expanduser()
-    if folder.is_dir():
-        found = next((folder / file for file in MODEL_FILES if (folder / file).is_file()), None)
-        if found is None or not (folder / TOKENIZER_FILE).is_file():
-            raise Unavailable(
-                f"{folder} has no embedding model in ONNX form",
-                hint=f"it needs {TOKENIZER_FILE} and {MODEL_FILES[-1]}",
-            )
-        return found, folder / TOKENIZER_FILE
-    from huggingface_hub import hf_hub_download
-    from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
-
-    def file(path: str) -> Path:
-        try:
-            return Path(hf_hub_download(name, path, local_files_only=True))
-        except LocalEntryNotFoundError:
-            return Path(hf_hub_download(name, path))
-
-    try:
-        return file(MODEL_FILES[0]), file(TOKENIZER_FILE)
-    except (HfHubHTTPError, HFValidationError, LocalEntryNotFoundError, OSError) as error:
-        raise Unavailable(
-            f"the embedding model {name!r} is neither a folder nor to be had from huggingface.co: {error}",
-            hint="set memory.embedding to static, to a folder or to a name such as Xenova/all-MiniLM-L6-v2",
-        ) from None

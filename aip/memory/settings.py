@@ -10,6 +10,7 @@ from ..settings.file import Section
 
 NAME = "memory"
 STATIC, NONE = "static", "none"
+MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 
 class MemorySettings(Section):
@@ -19,6 +20,6 @@ class MemorySettings(Section):
         str,
         Field(
             min_length=1,
-            description="Model that compares meanings: static, none, or one in ONNX form (a folder, or one on huggingface.co).",
+            description="Model that compares meanings: static, none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.",
         ),
     ] = STATIC
