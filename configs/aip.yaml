@@ -96,7 +96,7 @@
 
 # Settings of memories. Changes apply to each memory from its next start.
 #memory:
-#  embedding: static                      # Model that compares meanings: static, none, or one in ONNX form (a folder, or one on huggingface.co).
+#  embedding: static                      # Model that compares meanings: static, none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.
 
 # Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:
