@@ -22,8 +22,8 @@ import numpy.typing as npt
 from ..errors import Unavailable
 from ..settings import Home
 from ..settings.file import section
-from .settings import MULTILINGUAL, NAME, NONE, STATIC, MemorySettings
-from .terms import WORD_CHARS_MAX, WORDS_MAX
+from .settings import MULTILINGUAL, NAME, NONE, OTHER_LANGUAGES, STATIC, MemorySettings
+from .terms import WORD_CHARS_MAX, WORDS_MAX, is_foreign
 from .transformer import CONFIG_FILE, POOLING_FILE, PROMPTS_FILE, TOKENS_MAX, Transformer, read_tokenizer
 
 _log = logging.getLogger("aip.memory")
@@ -31,6 +31,7 @@ _log = logging.getLogger("aip.memory")
 Embeddings = npt.NDArray[np.float32]  # A row for each text.
 
 BATCH_TEXTS = 16  # A batch takes the memory of its longest text, times this.
+FOREIGN_WEIGHT = 0.2  # Enough to order equal hits, and too little to outweigh a word.
 
 _CHOOSE = f"set memory.embedding to static, or to a model such as {MULTILINGUAL}"
 
@@ -60,10 +61,24 @@ def load(name: str) -> EmbeddingModel | None:
 
 
 def question_vector(model: EmbeddingModel, question: str) -> Embeddings:
-    """The vector of a question, which some models make in another way than that of a text."""
+    """The vector of a question, which some models make in another way than that of a text.
+
+    To an English model all texts of another language look alike. The vector of such a question is shortened, so that words
+    decide, and the log says so once.
+    """
     if isinstance(model, TransformerModel):
-        return model.embed_question(question)
-    return model.embed([question]).ravel()
+        vector, english_only = model.embed_question(question), model.english_only
+    else:
+        vector, english_only = model.embed([question]).ravel(), isinstance(model, StaticModel)
+    if english_only and is_foreign(question):
+        _announce_english_only()
+        vector *= FOREIGN_WEIGHT
+    return vector
+
+
+@cache
+def _announce_english_only() -> None:
+    _log.warning(OTHER_LANGUAGES)
 
 
 class StaticModel:
@@ -117,7 +132,7 @@ class TransformerModel:
         self._transformer = model = Transformer(name)
         if len(model.output_shape) != 3:
             raise Unavailable(f"{name} is no embedding model: it gives no vectors of tokens", hint=_CHOOSE)
-        self.dimensions = model.output_shape[-1]
+        self.dimensions, self.english_only = model.output_shape[-1], model.english_only
         origin = Path(str(model.config(CONFIG_FILE).get("_name_or_path", "")))
         family = re.split(r"[\W_]", f"{Path(name).name} {origin.name}".lower())
         self._pooling = _pooling(model.config(POOLING_FILE)) or ("cls" if "bge" in family else "mean")
@@ -126,6 +141,8 @@ class TransformerModel:
                 f"{name} pools by {self._pooling}; only mean and cls are supported", hint=_CHOOSE
             )
         prompts = model.config(PROMPTS_FILE).get("prompts") or {}
+        if not isinstance(prompts, dict) or not all(isinstance(one, str) for one in prompts.values()):
+            raise Unavailable(f"the prompts in {PROMPTS_FILE} of {name} are not texts by name", hint=_CHOOSE)
         question, text = ("query: ", "passage: ") if "e5" in family else ("", "")
         self._question_prefix = prompts.get("query") or question
         self._text_prefix = prompts.get("document") or prompts.get("passage") or text

@@ -11,6 +11,10 @@ from ..settings.file import Section
 NAME = "memory"
 STATIC, NONE = "static", "none"
 MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
+OTHER_LANGUAGES = (
+    "the embedding model knows only English, so other languages are found mostly by their words; to find them by meaning"
+    f" too, set memory.embedding to {MULTILINGUAL} in aip.yaml"
+)
 
 
 class MemorySettings(Section):

@@ -1,54 +1,257 @@
-"""The terms by which a text is found: stems of words, and characters where a script has no spaces."""
+"""The terms by which a text is found, in any language and without a setting.
+
+    English                          the Snowball stem of each word
+    other languages with spaces      the stem, and the parts of the word: runs of four letters, so "Farbe" finds "Lieblingsfarbe"
+    Arabic                           the stem, its runs of three letters, and its consonants, which most plurals keep
+    Chinese, Japanese, Korean        each character, and each pair
+    Thai, Lao, Khmer, Burmese        each consonant with its vowel signs, and each pair of those
+
+Case, width, accents and optional vowel signs do not count. The script tells the language of a word. For Latin letters the stop
+words of the text do, which is a guess: so each such word also has its English stem, and finds itself whatever was guessed.
+
+All functions are thread-safe, and a text always has the same terms.
+"""
 
 from __future__ import annotations
 
+import re
+import sys
 import threading
 import unicodedata
-from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
-from itertools import chain, pairwise
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+from itertools import chain
+from operator import add
+from typing import NamedTuple
 
 import regex
 import Stemmer
 
-WORDS_MAX = 50_000  # The size of the cache of terms: more words than most texts use.
-WORD_CHARS_MAX = 40  # Longer ones are links or have no spaces, and hardly come again.
-STOP_WEIGHT = 0.05  # Not 0, so that "The Who" is found.
+from .word_lists import ALSO_ENGLISH, IRREGULAR_ENGLISH, STOP_PATTERNS, STOP_WORDS
 
-_STOP_WORDS = """a about after all also am an and any are as at be been before being both but by can could d did do does
-doing for from had has have having he her here hers him his how i if in into is it its just ll m me might my of on or
-our re s shall she should so some such t than that the their them then there these they this those to us ve very was we
-were what when where which while who whom whose why will with would you your"""
-_UNSPACED = r"\p{Han}\p{Hiragana}\p{Katakana}\p{Hangul}\p{Thai}"
-_WORD = regex.compile(rf"(?V1)([{_UNSPACED}]+)|([[\p{{L}}\p{{M}}\p{{N}}]--[{_UNSPACED}]]+)")
-_ACCENTS = regex.compile("[\u0300-\u036f]")
-_stemmer, _stemming = Stemmer.Stemmer("english", 0), threading.Lock()
+WORDS_MAX = 50_000  # The size of each cache of words: more than most texts use, some 20 MB.
+WORD_CHARS_MAX = 40  # Longer ones are links or have no spaces, and hardly come again.
+PART_CHARS, ARABIC_PART_CHARS = 4, 3
+# In a text without stop words, such as "Lieblingsfarbe: blau", words this long have parts.
+COMPOUND_CHARS_MIN = 11
+
+# Weights in a question, where a word weighs 1.
+STOP_WEIGHT = 0.05  # Not 0, so that "The Who" is found.
+# All parts of a word together, and its stem has the rest: usually; for a keyword, which may be English; if no text has the stem.
+PARTS_WEIGHT, KEYWORD_PARTS_WEIGHT, ONLY_PARTS_WEIGHT = 0.5, 0.2, 0.9
+CHARACTER_WEIGHT = 0.4  # Of Chinese, or a Korean syllable.
+SOUND_WEIGHT = 0.15  # A character of kana or Thai, which has no meaning alone.
+PAIR_WEIGHT = 0.3
+
+_ENGLISH, _UNKNOWN, _UNLISTED = "english", "", "unlisted"
+_LANGUAGE_OF_SCRIPT = {
+    "ARABIC": "arabic",
+    "ARMENIAN": "armenian",
+    "CYRILLIC": "russian",
+    "DEVANAGARI": "hindi",
+    "GREEK": "greek",
+    "TAMIL": "tamil",
+}
+_LETTER = r"[\p{L}\p{M}\p{N}]"
+_BY_CHARACTER = r"[\p{Han}\p{Hiragana}\p{Katakana}ー\p{Hangul}\p{Line_Break=Complex_Context}]"
+_WORD = regex.compile(rf"(?V1)[{_LETTER}--{_BY_CHARACTER}]+|[{_LETTER}&&{_BY_CHARACTER}]+")
+_RUN = regex.compile(_BY_CHARACTER)
+_CHARACTER = regex.compile(r"[เ-ไເ-ໄ]?.[\p{M}ะาະາ]*")  # Thai and Lao also write vowels before and after.
+_MEANINGFUL = regex.compile(r"[\p{Han}\p{Hangul}]")
+_LATIN = regex.compile(r"[\p{Latin}\p{N}]")
+# Vowel signs of Arabic and Hebrew, tatweel, nukta, the dot that İ leaves, soft hyphens, joiners and variation selectors.
+_OPTIONAL = regex.compile(
+    r"(?V1)[[\p{Mn}&&[\u0590-\u06ff]]\u0640\u093c\u0307[\p{Default_Ignorable_Code_Point}--\u200b]]"
+)
+_SPELLINGS = str.maketrans("أإآٱىیک\u0901", "ااااييك\u0902")
+_DIGIT = re.compile(r"[^\D0-9]")
+_ACCENTS = dict.fromkeys(range(0x300, 0x370)) | str.maketrans("ıłøđ", "ilod")
+_ARABIC_AFFIXES = re.compile("^[وف]?(?:[بك]?ال|لل)(?=..)|(?<=..)(?:ات|ت)?(?:ها|هم|نا|ات|[ةهي])$")
+_LONG_VOWELS = str.maketrans("", "", "اويءئؤة")
+_STOP_PATTERN = re.compile("|".join(unicodedata.normalize("NFKC", STOP_PATTERNS).split()))
+_BASE_FORMS = {form: forms.split("/")[0] for forms in IRREGULAR_ENGLISH.split() for form in forms.split("/")}
+_stemming = threading.Lock()  # A stemmer has state.
+
+
+class _Word(NamedTuple):
+    terms: tuple[str, ...]  # The stem, and then the parts.
+    stop: bool
 
 
 def terms(text: str) -> Sequence[str]:
     """The distinct terms of a stored text."""
-    split = (_cached(word) if len(word) <= WORD_CHARS_MAX else _split(word) for word in text.split())
-    return tuple(dict.fromkeys(chain.from_iterable(split)))
+    words = _words(text)
+    language = _language(words)
+    found: list[str] = []
+    for word in words:
+        if word.isascii() or not _RUN.match(word):
+            found += _analyze(word, language).terms
+        else:
+            found += (*_run_terms(word), *_korean_start(word))
+    return tuple(dict.fromkeys(found))
 
 
 def name_terms(name: str) -> Sequence[str]:
     """The terms that each text with this name has, in whatever language."""
-    return terms(name)
+    found = (
+        _run_terms(word) if _RUN.match(word) else _analyze(word, _ENGLISH).terms[:1] for word in _words(name)
+    )
+    return tuple(dict.fromkeys(chain.from_iterable(found)))
 
 
 def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mapping[str, float]:
-    """The terms of a question with their weights. `indexed` tells whether any stored text has a term."""
-    return {term: STOP_WEIGHT if term in _STOP else 1.0 for term in terms(text)}
+    """The terms of a question with their weights.
+
+    `indexed` tells whether any stored text has a term. Parts and pairs that none has are left out: most are no words, and
+    would make each hit seem to lack much of what was asked.
+    """
+    words = _words(text)
+    language = _language(words)
+    weights: dict[str, float] = {}
+    for word in dict.fromkeys(words):
+        for term, weight in (
+            _ask_run(word, indexed) if _RUN.match(word) else _ask_word(word, language, indexed)
+        ):
+            weights[term] = max(weight, weights.get(term, 0))
+    return weights
 
 
-def _split(word: str) -> Sequence[str]:
-    folded = unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", word).casefold()))
-    found: list[str] = []
-    for run, spaced in _WORD.findall(folded):
-        with _stemming:
-            found += [_stemmer.stemWord(spaced)] if spaced else [*run, *map("".join, pairwise(run))]
-    return found
+def is_foreign(text: str) -> bool:
+    """Whether stop words or script show a language other than English. Names and keywords in Latin letters show none."""
+    words = _words(text)
+    if _language(words) not in (_ENGLISH, _UNKNOWN):
+        return True
+    if text.isascii():
+        return False
+    other = [word for word in words if not _LATIN.match(word)]
+    latin = sum(not word.isdigit() for word in words) - len(other)
+    return sum(len(word) / 2 if _RUN.match(word) else 1 for word in other) > latin
 
 
-_cached = lru_cache(WORDS_MAX)(_split)
-_STOP = frozenset(terms(_STOP_WORDS))
+# Words and their language
+
+
+def _words(text: str) -> list[str]:
+    """The words of a text in lower case. A run of characters without spaces is one word."""
+    if text.isascii():
+        return re.findall("[a-z0-9]+", text.lower().replace("won't", "will"))
+    text = _OPTIONAL.sub("", unicodedata.normalize("NFKC", text).casefold()).translate(_SPELLINGS)
+    text = _DIGIT.sub(lambda digit: str(int(digit[0])), re.sub("won['’]t", "will", text))
+    return list(_WORD.findall(text))
+
+
+_STOP = {language: frozenset(_words(words)) for language, words in STOP_WORDS.items()}
+_LANGUAGES_OF = {
+    word: [language for language, words in _STOP.items() if word in words]
+    for word in filter(_LATIN.match, chain.from_iterable(_STOP.values()))
+}
+_NOT_ENGLISH = _LANGUAGES_OF.keys() - _STOP[_ENGLISH] - set(ALSO_ENGLISH.split())
+
+
+def _language(words: Sequence[str]) -> str:
+    """The language of the words in Latin letters: the one with most stop words among them."""
+    stop = _LANGUAGES_OF.keys() & words
+    if stop.isdisjoint(_NOT_ENGLISH) and len(stop - _STOP[_ENGLISH]) < 3:
+        english = len(stop & _STOP[_ENGLISH])
+        if (
+            english < 2
+            and sum(not word.isascii() and bool(_LATIN.match(word)) for word in words) >= 2 + 2 * english
+        ):
+            return _UNLISTED  # More accents than a name or two would explain.
+        return _ENGLISH if english else _UNKNOWN
+    votes = Counter(chain.from_iterable(map(_LANGUAGES_OF.__getitem__, stop)))
+    return max(_STOP, key=votes.__getitem__)
+
+
+# Scripts with spaces
+
+
+def _analyze(word: str, language: str) -> _Word:
+    return _analyze_short(word, language) if len(word) <= WORD_CHARS_MAX else _Word((word,), stop=False)
+
+
+@lru_cache(WORDS_MAX)
+def _analyze_short(word: str, language: str) -> _Word:
+    plain = _unaccented(word)
+    if _LATIN.match(word):
+        stem = _stem(_BASE_FORMS.get(plain, plain), _ENGLISH)
+        short = language == _UNKNOWN and word.isascii() and len(word) < COMPOUND_CHARS_MIN
+        whole = language == _ENGLISH or short or not word.isalpha()
+    else:
+        language = _LANGUAGE_OF_SCRIPT.get(unicodedata.name(word[0], "").partition(" ")[0], _UNKNOWN)
+        stem, whole = _unaccented(_stem(word, language)), False
+    stop = word in _STOP.get(language, ())
+    if stop or whole:
+        return _Word((stem,), stop)
+    if language == "arabic":
+        bare = _ARABIC_AFFIXES.sub("", word)  # Snowball cuts some forms of a noun differently, or not at all.
+        parts = [
+            bare,
+            *(f"={form.translate(_LONG_VOWELS)}" for form in (stem, bare)),
+            *_parts(bare, ARABIC_PART_CHARS),
+        ]
+    else:
+        parts = [_unaccented(_stem(word, language)), *_parts(plain)]
+    return _Word(tuple(dict.fromkeys([stem, *parts])), stop)
+
+
+def _parts(word: str, length: int = PART_CHARS) -> list[str]:
+    """Each run of letters, marked so that it equals no stem. Both ends count as letters: "Tee" ends as "Grüntee" does."""
+    word = f"<{word}>"
+    return [sys.intern(f"#{word[start : start + length]}") for start in range(len(word) - length + 1)]
+
+
+def _ask_word(word: str, language: str, indexed: Callable[[str], object]) -> Iterator[tuple[str, float]]:
+    (stem, *parts), stop = _analyze(word, language)
+    weight = PARTS_WEIGHT
+    if language == _UNKNOWN and word.isascii() and len(word) <= WORD_CHARS_MAX and word.isalpha():
+        parts, weight = _parts(word), KEYWORD_PARTS_WEIGHT  # A keyword may be part of a compound.
+    known = [part for part in parts if indexed(part)]
+    each = (weight if indexed(stem) else ONLY_PARTS_WEIGHT) / max(1, len(parts))
+    yield stem, STOP_WEIGHT if stop else 1 - each * len(known)
+    for part in known:
+        yield part, each
+
+
+def _unaccented(word: str) -> str:
+    return word if word.isascii() else unicodedata.normalize("NFD", word).translate(_ACCENTS) or word
+
+
+def _stem(word: str, language: str) -> str:
+    with _stemming:
+        return _stemmer(language)(word) or word
+
+
+@cache
+def _stemmer(language: str) -> Callable[[str], str]:
+    """Snowball's stemmer. Without one, as for Polish in older releases, a word is its own stem."""
+    return Stemmer.Stemmer(language, 0).stemWord if language in Stemmer.algorithms() else str
+
+
+# Scripts that are searched by their characters
+
+
+def _run_terms(run: str) -> list[str]:
+    characters = _CHARACTER.findall(run)
+    return [*characters, *map(add, characters, characters[1:])]
+
+
+def _korean_start(run: str) -> tuple[str, ...]:
+    """The first syllable of a Korean word without its final consonant, which endings change: 삽니다 and 살아."""
+    return (unicodedata.normalize("NFD", run[0])[:2],) if "가" <= run[0] <= "힣" else ()
+
+
+def _ask_run(run: str, indexed: Callable[[str], object]) -> Iterator[tuple[str, float]]:
+    """Characters and pairs. Stop words are not cut out, since their characters also occur within other words."""
+    masked = _STOP_PATTERN.sub(lambda stop: " " * len(stop[0]), run)
+    if masked[0] != " ":
+        yield from ((start, SOUND_WEIGHT) for start in _korean_start(run) if indexed(start))
+    before, share_before = "", 0.0
+    for match in _CHARACTER.finditer(run):
+        character = match[0]
+        share = STOP_WEIGHT if masked[match.start() : match.end()].isspace() else 1.0
+        yield character, share * (CHARACTER_WEIGHT if _MEANINGFUL.match(character) else SOUND_WEIGHT)
+        if before and indexed(before + character):
+            yield before + character, PAIR_WEIGHT * (share * share_before) ** 0.5
+        before, share_before = character, share

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib.util
 import json
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 TOKENS_MAX = 256  # MiniLM was trained on as many; the static vectors average away the sense of longer texts.
+ONE_LANGUAGE_TOKENS_MAX = 55_000  # BERT has 30,522 and RoBERTa 50,265; multilingual models over 100,000.
 ONNX_FILES = ("onnx/model_quantized.onnx", "onnx/model.onnx", "model.onnx")
 SAFETENSORS_FILE, TOKENIZER_FILE, CONFIG_FILE = "model.safetensors", "tokenizer.json", "config.json"
 POOLING_FILE, PROMPTS_FILE = "1_Pooling/config.json", "config_sentence_transformers.json"
@@ -51,6 +53,13 @@ class Transformer:
             raise
         except Exception as error:  # The errors of tokenizers and onnxruntime have no narrower base.
             raise Unavailable(f"the model {name} cannot be loaded: {error}", hint=_NEEDS) from error
+
+    @cached_property
+    def english_only(self) -> bool:
+        """Whether the vocabulary has uncommon English words whole, and no room for other languages."""
+        words = ["yesterday", "neighborhood", "thoroughly"]
+        tokens = self.tokenizer.encode(f" {' '.join(words)}", add_special_tokens=False)
+        return len(tokens) == len(words) and self.tokenizer.get_vocab_size() <= ONE_LANGUAGE_TOKENS_MAX
 
     def config(self, file: str) -> Mapping[str, Any]:
         """One of the model's JSON files; empty if it has no such file."""
