@@ -94,7 +94,7 @@ SECTIONS = {
         ),
         "memory": Listed(
             "memory:memory",
-            "Read, correct and erase what agents remember: add, search, history, forget, erase.",
+            "Read, correct and erase what agents remember: add, search, import, export, forget, erase.",
         ),
         "plan": Listed(
             "plan:plan", "Make, check and publish plans: make, check, graph, simulate, diff, publish."

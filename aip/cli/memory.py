@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,7 +15,7 @@ from ..ids import key_of
 from .framework import text
 from .framework.command import CommandGroup
 from .framework.output import Column, Row, show_rows, show_value
-from .framework.session import Format, Json, Session, current_session
+from .framework.session import Json, Session, current_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +40,9 @@ def _memory(name: str, key: str = "") -> Iterator[Callable[..., Any]]:
 def _flag(row: Row) -> str:
     if row.get("replaced_by"):
         return f"replaced by {row['replaced_by']}"
-    return "pinned" if row.get("pinned") else ""
+    if row.get("pinned"):
+        return "pinned"
+    return "said again" if row.get("earlier") else ""
 
 
 ID = Column("ID", lambda row: row["id"], right=True)
@@ -65,6 +69,9 @@ SINCE = click.option("--since", metavar="TIME", help="Only from this day or time
 UNTIL = click.option("--until", metavar="TIME", help="Only up to this day or time, in UTC.")
 PERSON_OPTION = click.option("--person", help="Only from or about this person.")
 SESSION = click.option("--session", help="Only of this conversation.")
+FORMAT = click.option(
+    "--format", "file_format", type=click.Choice(["jsonl", "csv"]), help="Default: by the file's name."
+)
 
 
 @click.group(
@@ -76,7 +83,7 @@ SESSION = click.option("--session", help="Only of this conversation.")
     """,
 )
 def memory() -> None:
-    """Read, correct and erase what agents remember: add, search, history, forget, erase."""
+    """Read, correct and erase what agents remember: add, search, import, export, forget, erase."""
 
 
 @memory.command(
@@ -102,16 +109,18 @@ def list_memories() -> None:
     examples="""
     aip memory add ada "Ada moved to Oslo" --person ada@example.org --replaces 3
     aip memory add team "We release on Fridays" "The office is closed in August" --pinned
+    aip memory add friends "I adopted a greyhound" --person Kim --session picnic --at 2025-05-08T14:00
     """,
 )
 @click.argument("name")
 @click.argument("texts", metavar="TEXT…", nargs=-1, required=True)
 @click.option("--person", help="Whom the texts are from or about.")
 @click.option("--session", help="The conversation that they belong to.")
+@click.option("--at", metavar="TIME", help="The day or time at which they were said, in UTC (default: now).")
 @click.option(
     "--importance",
     type=click.FloatRange(0, 1),
-    help="0 to 1 (default: 0.5). A full memory forgets the least important.",
+    help="0 to 1 (default: estimated from the text). A full memory forgets the least important.",
 )
 @click.option("--pinned", is_flag=True, default=None, help="Never forget the texts to make room.")
 @click.option(
@@ -122,6 +131,7 @@ def add(
     texts: tuple[str, ...],
     person: str | None,
     session: str | None,
+    at: str | None,
     importance: float | None,
     pinned: bool | None,
     replaces: tuple[int, ...],
@@ -133,6 +143,7 @@ def add(
             text=list(texts),
             person=person,
             session=session,
+            at=at,
             importance=importance,
             pinned=pinned,
             replaces=list(replaces) or None,
@@ -208,30 +219,100 @@ def history(name: str, **filters: str | None) -> None:
 
 
 @memory.command(
+    "import",
+    examples="""
+    aip memory import friends chat.csv
+    aip memory import friends chat.csv --column text=Said --timezone Europe/Oslo --dry-run
+    aip memory import ada ada.jsonl
+    """,
+)
+@click.argument("name")
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@FORMAT
+@click.option(
+    "--column",
+    metavar="FIELD=NAME",
+    multiple=True,
+    help="Read a field from this column, or from none without NAME; repeatable.",
+)
+@click.option("--person", help="The person of rows that name none.")
+@click.option("--session", help="The conversation of rows that name none.")
+@click.option("--timezone", default="UTC", show_default=True, help="The zone of times that name none.")
+@click.option("--date-order", type=click.Choice(["dmy", "mdy"]), help="How to read a day such as 01/02/2026.")
+@click.option("--encoding", default="", help="Of a file that is not Unicode, such as cp1252.")
+@click.option("--dry-run", is_flag=True, help="Only check the file.")
+def import_file(
+    name: str,
+    file: Path,
+    file_format: str | None,
+    column: tuple[str, ...],
+    timezone: str,
+    date_order: str | None,
+    encoding: str,
+    dry_run: bool,
+    **defaults: str | None,
+) -> None:
+    """Remember the rows of a JSON Lines or CSV file, or of standard input with -.
+
+    A row has a text, and may have person, session, at, and the other fields of an export. A file with an invalid row changes
+    nothing. Importing a file again adds only what is missing.
+    """
+    from ..memory.importing import Options
+    from ..orchestration.schedules import zone
+    from . import memory_files as files
+
+    options = Options(
+        format=file_format or files.FORMATS.get(file.suffix.lower(), ""),
+        columns=files.chosen_columns(column),
+        defaults={field: value for field, value in defaults.items() if value},
+        date_order=date_order or "",
+        zone=zone(timezone),
+    )
+    session, changes = current_session(), None
+    found = files.read_file(session, file, encoding, options)
+    if not dry_run:
+        with _memory(name) as call:
+            changes = files.store(session, found, call)
+    files.report(session, name, found, changes)
+
+
+@memory.command(
     "export",
     examples="""
-    aip memory export ada > ada.ndjson
+    aip memory export ada > ada.jsonl
+    aip memory export ada ada.csv
     aip memory export ada -o json
     aip memory export ada --graphml > ada.graphml
     """,
 )
 @click.argument("name")
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False)
+@FORMAT
 @click.option(
     "--graphml", is_flag=True, help="Only the relations, in GraphML, for programs that draw graphs."
 )
-def export(session: Session, name: str, graphml: bool) -> None:
-    """Print all items and relations: one JSON object on each line, or one document with -o json."""
+def export(session: Session, name: str, file: Path | None, file_format: str | None, graphml: bool) -> None:
+    """Print all items and relations, or write them to a new file: as JSON Lines, as CSV, or as one document with -o json."""
+    from . import memory_files as files
+
+    file = None if file == Path("-") else file
+    if file_format and (graphml or (session.machine and file is None)):
+        raise UsageError(f"--format conflicts with {'--graphml' if graphml else '-o'}", hint="leave one out")
+    if file and not (file_format or graphml) and file.suffix.lower() not in files.FORMATS.keys() - {".tsv"}:
+        raise UsageError(
+            f"the format of {file} is unclear", hint="end it in .jsonl or .csv, or pass --format"
+        )
     with _memory(name) as call:
         if graphml:
-            session.write(call("graph"))
+            files.write([call("graph"), "\n"], file)
             return
-        if session.format is Format.JSON:
-            found = {kind: list(_pages(call, kind)) for kind in ("history", "relations")}
-            session.write(text.pretty_json({"items": found["history"], "relations": found["relations"]}))
-            return
-        for kind in ("history", "relations"):
-            for row in _pages(call, kind):
-                session.write(text.compact_json(row))
+        about = call("about") if session.live else {}
+        rows = chain(_pages(call, "history"), _pages(call, "relations"))
+        total = about.get("items", 0) + about.get("relations", 0)
+        count = files.write_rows(session, rows, total, file_format or "", file)
+    if file:
+        value = {"memory": name, "file": str(file), "rows": count}
+        show_value(session, value, lambda: session.say(f"{text.count(count, 'row')} written to {file}"))
 
 
 @memory.command("forget", examples="aip memory forget ada 3 7")
@@ -274,7 +355,7 @@ def erase(session: Session, person: str, dry_run: bool) -> None:
     def rows(kind: str) -> list[Json]:
         return [{"memory": name, **row} for name, report in reports.items() for row in report[kind]]
 
-    left = ["transcripts", "the journals and results of runs", "backups"]
+    left = ["transcripts", "the journals and results of runs", "backups", "exported files"]
     value = {
         "person": person,
         "dry_run": dry_run,

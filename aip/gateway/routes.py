@@ -18,7 +18,7 @@ from aip.actors.keys.issuing import issuing_key
 from aip.actors.serving.issuer import LIST_PATH
 
 from ..errors import NotFound, UsageError
-from ..governance.audit_export.formats import csv_row, formula_safe
+from ..formats.spreadsheet import csv_row, formula_safe
 from ..governance.effects.configuration import FILE_NAME, parse_yaml
 from ..governance.effects.identity import discovery, key_set
 from ..identity.did import DOCUMENT_PATH, ProofRefused, did_document, web_did

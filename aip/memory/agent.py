@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import getpass
 import time
-from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar, NotRequired, cast
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from hashlib import blake2b
+from typing import Any, ClassVar, NotRequired, TypeVar, cast
 
 import msgspec
 from typing_extensions import TypedDict
@@ -27,15 +28,19 @@ from ..runtime.conversations import conversation_owner, is_of_another, owner_nam
 from ..runtime.journal import JournalFailed
 from ..settings import Home
 from ..system import release_free_memory
-from .contents import NAME_CHARS_MAX, Contents, Erasure
+from .contents import NAME_CHARS_MAX, Contents, Erasure, check_count
 from .contents import RELATIONS_MAX as RELATIONS_IN_ALL_MAX
 from .items import Found, Item, Query, Relation
+from .rows import ItemRow, RelationRow, Time, moment, relation_of, said_at_s, said_of, seconds
 from .store import MemoryStore, folder_of, folders, size_of
+
+R = TypeVar("R")
+T = TypeVar("T")
 
 HITS_MAX = 100  # A model reads far fewer, and each has to be ranked.
 HISTORY_MAX = 1_000  # With texts of 16 KiB that is more than a message takes, so an answer ends earlier.
 RELATIONS_MAX = 1_000
-ANSWER_BYTES_MAX = 4 * 2**20  # The texts of one answer. Further ones are asked for with `after`.
+ANSWER_BYTES_MAX = 4 * 2**20  # The items of one answer. Further ones are asked for with `after`.
 QUERY_CHARS_MAX = 4_000  # A longer question is a document: ask for its paragraphs.
 LISTED_MAX = 1_000  # Of each list in the report of an erasure. The numbers count all.
 LISTED_CHARS_MAX = 200  # Of a text there: `item` has the rest.
@@ -46,7 +51,7 @@ class Remembered(TypedDict):
 
     id: int
     text: str
-    at: str  # When it was remembered, in UTC.
+    at: str  # When it was last said, in UTC.
     person: NotRequired[str]
     speaker: NotRequired[str]  # An agent that said it to that person.
     session: NotRequired[str]
@@ -56,6 +61,7 @@ class Remembered(TypedDict):
     replaced_by: NotRequired[int]  # The item that corrects this one.
     sources: NotRequired[list[int]]  # The items that it summarises.
     labels: NotRequired[list[str]]  # Of the data that was known when it was remembered, such as `secret`.
+    earlier: NotRequired[list[Time]]  # When it was said before, oldest first.
 
 
 class Hit(Remembered):
@@ -85,6 +91,7 @@ class About(TypedDict):
     replaced: int  # Of these.
     relations: int
     size_bytes: int
+    last_id: int
     persons: dict[str, int]
 
 
@@ -156,37 +163,57 @@ class Memory(Agent):
     @capability
     async def remember(
         self,
-        text: str | list[str],
+        text: str | list[str | ItemRow],
         ctx: Context,
         person: str = "",
         speaker: str = "",
         session: str = "",
-        importance: float = 0.5,
+        importance: float | None = None,
         pinned: bool = False,
         replaces: int | list[int] | None = None,
         sources: list[int] | None = None,
+        at: str | float | datetime = "",
     ) -> int | list[int]:
         """Remember a text, or a list of texts, and return the id or ids. The same text from the same person is one item.
 
-        `person` is whom it is from or about, `speaker` an agent that said it to them. `replaces` names items that it corrects,
-        `sources` those that it summarises. A full memory forgets what is least important, and never what is `pinned`.
+        `person` is whom it is from or about, `speaker` an agent that said it to them, `at` when it was said (default: now).
+        `replaces` names items that it corrects, `sources` those that it summarises. A full memory forgets what is least
+        important, and never what is `pinned`; `importance` (0 to 1) is estimated unless given.
+        For a whole conversation, the list has rows such as {"text": …, "person": …, "at": …}.
         """
+        now_s, run, labels = time.time(), ctx.run, await ctx.data_labels()
         like = Item(
             id=0,
             text="",
-            at_s=time.time(),
+            at_s=said_at_s(at, now_s),
             person=person,
             speaker=speaker,
             session=session,
-            run=ctx.run,
-            importance=importance,
+            run=run,
+            importance=importance or 0.0,
             pinned=pinned,
             sources=tuple(sources or ()),
-            labels=tuple(await ctx.data_labels()),
+            labels=tuple(labels),
+            calls=(_call_digest(ctx, session),) if at == "" else (),
         )
         old = [replaces] if isinstance(replaces, int) else replaces or ()
-        texts = [text] if isinstance(text, str) else text
-        ids = await asyncio.to_thread(self._store.remember, texts, like, old)
+        texts: Sequence[Any] = [text] if isinstance(text, str) else text
+        # Rows have no capability of their own, so that a policy that forbids `remember` forbids imports too.
+        if all(isinstance(one, str) for one in texts):
+            ids = await asyncio.to_thread(
+                self._store.remember, texts, like, old, estimated=importance is None
+            )
+        elif old:
+            raise InvalidPayload("replaces cannot be used with rows", hint="pass the correction as a text")
+        else:
+            shared: dict[str, Any] = {**_remembered(like)}
+            if at == "":
+                del shared["at"]
+            if importance is None:
+                del shared["importance"]
+            rows = [cast(ItemRow, shared | ({"text": one} if isinstance(one, str) else one)) for one in texts]
+            said = await asyncio.to_thread(_checked, rows, lambda row: said_of(row, now_s, run, labels))
+            ids = await asyncio.to_thread(self._store.remember_rows, said)
         if len(texts) > 1:  # A single text gets its vector at once, or with those that wait.
             self._embed_news()
         return ids[0] if isinstance(text, str) else ids
@@ -216,8 +243,8 @@ class Memory(Agent):
             text=query,
             limit=_within(limit, HITS_MAX),
             near=near,
-            since_s=_seconds("since", since),
-            until_s=_seconds("until", until, is_end=True),
+            since_s=seconds("since", since),
+            until_s=seconds("until", until, is_end=True),
             session=session,
             person=person,
             now_s=time.time(),
@@ -227,11 +254,29 @@ class Memory(Agent):
         return [_hit(item, found) for item, found in hits]
 
     @capability
-    async def relate(self, subject: str, relation: str, object: str, ctx: Context, source: int = 0) -> int:
-        """Remember a relation between two things, such as Ada, "lives in", Oslo. `source` is the item that says so."""
-        parts, labels = (subject.strip(), relation.strip(), object.strip()), await ctx.data_labels()
-        stated = Relation(0, *parts, time.time(), source, tuple(labels))
-        return await asyncio.to_thread(self._store.relate, stated)
+    async def relate(
+        self,
+        subject: str,
+        relation: str,
+        object: str,
+        ctx: Context,
+        source: int = 0,
+        at: str = "",
+        labels: list[str] | None = None,
+        more: list[RelationRow] | None = None,
+    ) -> int:
+        """Remember a relation between two things, such as Ada, "lives in", Oslo, and return its id.
+
+        `source` is the item that says so, and `at` the time. `labels` are added to the caller's. `more` has further relations.
+        """
+        now_s, known = time.time(), await ctx.data_labels()
+        first = RelationRow(
+            subject=subject, relation=relation, object=object, source=source, at=at, labels=labels or []
+        )
+        stated = [relation_of(first, now_s, known)]
+        if more:
+            stated += _checked(more, lambda row: relation_of(row, now_s, known))
+        return (await asyncio.to_thread(self._store.relate_rows, stated))[0]
 
     @capability
     async def relations(
@@ -280,7 +325,7 @@ class Memory(Agent):
         limit: int = 100,
     ) -> list[Remembered]:
         """Items in the order in which they came, with those that were corrected. `after` is the last id of the page before."""
-        since_s, until_s = _seconds("since", since), _seconds("until", until, is_end=True)
+        since_s, until_s = seconds("since", since), seconds("until", until, is_end=True)
         most = _within(limit, HISTORY_MAX)
 
         def choose(contents: Contents) -> list[Item]:
@@ -290,12 +335,15 @@ class Memory(Agent):
                 if (
                     item.id > after
                     and (not person or item.person == person)
-                    and (not session or item.session == session)
-                    and (since_s is None or item.at_s >= since_s)
-                    and (until_s is None or item.at_s < until_s)
+                    and any(
+                        session in ("", said_in)
+                        and (since_s is None or at_s >= since_s)
+                        and (until_s is None or at_s < until_s)
+                        for at_s, said_in in item.times
+                    )
                 ):
-                    size += len(item.text)
-                    if len(found) == most or size > ANSWER_BYTES_MAX:
+                    size += len(msgspec.json.encode(item))
+                    if len(found) == most or (found and size > ANSWER_BYTES_MAX):
                         break
                     found.append(item)
             return found
@@ -374,6 +422,7 @@ class Memory(Agent):
             "replaced": sum(1 for item in contents.items.values() if item.replaced_by),
             "relations": len(contents.relations),
             "size_bytes": contents.size_bytes,
+            "last_id": contents.last_id,
             "persons": persons,
         }
 
@@ -413,21 +462,19 @@ def _within(limit: int, most: int) -> int:
     return limit
 
 
-def _seconds(name: str, text: str, *, is_end: bool = False) -> float | None:
-    """The time of a text. A day without a time begins at its midnight, or ends with it."""
-    if not text:
-        return None
-    try:
-        moment = datetime.fromisoformat(text)
-        if is_end and len(text) <= len("2026-03-01"):
-            moment += timedelta(days=1)
-        return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError):
-        raise InvalidPayload(f"{name} is not a time: {text[:40]!r}", hint="such as 2026-03-01") from None
+def _checked(rows: Sequence[R], check: Callable[[R], T]) -> list[T]:
+    check_count(len(rows), "rows")
+    checked = []
+    for number, row in enumerate(rows, 1):
+        try:
+            checked.append(check(row))
+        except InvalidPayload as error:
+            raise InvalidPayload(f"row {number}: {error.message}", hint=error.hint) from None
+    return checked
 
 
-def _moment(at_s: float) -> str:
-    return datetime.fromtimestamp(at_s, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+def _call_digest(ctx: Context, session: str) -> int:
+    return int.from_bytes(blake2b(f"{ctx.idempotency_key}\0{session}".encode(), digest_size=7).digest())
 
 
 def _known(fields: dict[str, Any]) -> Any:
@@ -441,7 +488,9 @@ def _known(fields: dict[str, Any]) -> Any:
 
 def _remembered(item: Item) -> Remembered:
     fields = msgspec.structs.asdict(item)
-    fields["at"] = _moment(fields.pop("at_s"))
+    fields["at"] = moment(fields.pop("at_s"))
+    fields["earlier"] = [_known({"at": moment(at_s), "session": session}) for at_s, session in item.earlier]
+    del fields["calls"]
     shown: Remembered = _known({**fields, "sources": list(item.sources), "labels": list(item.labels)})
     return shown
 
@@ -463,6 +512,6 @@ def _hit(item: Item, found: Found) -> Hit:
 
 def _statement(relation: Relation) -> Statement:
     fields = msgspec.structs.asdict(relation)
-    fields["at"] = _moment(fields.pop("at_s"))
+    fields["at"] = moment(fields.pop("at_s"))
     shown: Statement = _known({**fields, "labels": list(relation.labels)})
     return shown

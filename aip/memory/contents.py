@@ -4,8 +4,10 @@
 knows what it had acknowledged, and nothing else.
 
     remember    a text that is new         → an item with the next id
-                the same text again        → the item that is there; its importance only rises
+                the same text again        → the item that is there, with one more time; its importance only rises
                 with `replaces`            → the older item stays for the history, and is no longer current
+    rows        a row that came before     → the item that is there, even if it was corrected since
+                any other row              → as `remember`
     relate      the same statement again   → the relation that is there
     forget      ids                        → gone, with the relations and summaries that were made of them
     erase       a person                   → the same for what is certainly theirs or names them (`persons.py`)
@@ -13,25 +15,27 @@ knows what it had acknowledged, and nothing else.
 Two texts are the same if they have the same words in the same order, from the same person. Case, spaces and a full stop at the
 end do not count. Texts that are merely alike are never merged: "500 EUR" is not "5000 EUR".
 
-A full memory makes room: items that were replaced go first, then the least important, of these the oldest, and never what is
-pinned. What was summarised may go, and its summary stays.
+A full memory makes room: items that were replaced go first, then the least important, of these the one that was not said for
+longest, and never what is pinned. What was summarised may go, and its summary stays.
 """
 
 from __future__ import annotations
 
 import heapq
 import unicodedata
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import ChainMap, Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ..errors import AIPError, Corrupt, InvalidPayload, NotFound
 from ..runtime.journal_format import FIRST
 from ..runtime.journal_format import Record as JournalRecord
-from .items import Item, Relation
+from .importance import estimate
+from .items import UNKNOWN, Item, Relation
 from .persons import KIND, Match, Person
 
 ITEMS_MAX = 250_000  # About 200 MB with their indexes. More belongs into several memories.
@@ -43,6 +47,10 @@ TEXTS_MAX = 1_000  # In one request, which others wait for.
 TEXT_BYTES_MAX = 16 * 2**10  # A model reads the hits: split longer texts into paragraphs.
 BYTES_MAX = 256 * 2**20  # Of all texts. A snapshot has them twice in memory.
 NAME_CHARS_MAX = 256  # Of a person, a session, a thing or a relation.
+EARLIER_MAX = (
+    32  # Earlier times of an item. Only greetings are said more often, and each change journals all.
+)
+CALLS_MAX = 4  # Calls of an item whose retries are recognised.
 ROOM_SHARE = 0.01  # So much of a full memory goes at once, since the search for it reads every item.
 
 FORM = FIRST
@@ -80,6 +88,16 @@ class Erasure(NamedTuple):
     is_whole: bool = False  # The memory is the person's own.
 
 
+class Said(NamedTuple):
+    """An item without an id, and which of its fields the caller gave."""
+
+    item: Item
+    has_importance: bool = True
+    has_time: bool = True
+    # Corrected rows before it in its file, with the same words and time. They are other items: Rome, Oslo, and Rome again.
+    twins: int = 0
+
+
 Record = ItemsRecord | RelationRecord | ForgottenRecord
 
 _encoder = msgspec.msgpack.Encoder()
@@ -92,15 +110,17 @@ def encode_record(record: Record) -> bytes:
 
 
 class Contents:
-    """Items and relations by id, in the order of their ids."""
+    """Items and relations by id, in the order of their ids. `items_max` replaces `ITEMS_MAX`."""
 
-    def __init__(self) -> None:
+    def __init__(self, items_max: int | None = None) -> None:
+        self._items_max = items_max
         self.items: dict[int, Item] = {}
         self.relations: dict[int, Relation] = {}
         self.last_id = 0
         self.size_bytes = 0  # Of all texts.
         self.has_forgotten = False  # Since the last snapshot: the journal still has what is gone.
         self._same: dict[bytes, int] = {}  # Digest of person and words -> the current item.
+        self._corrected: dict[bytes, set[int]] = {}  # The same -> the items that were replaced.
         self._statements: dict[tuple[str, str, str], int] = {}
         self._degrees: Counter[str] = Counter()  # Thing -> its relations.
 
@@ -111,44 +131,41 @@ class Contents:
     # Decide ---------------------------------------------------------------------------------------------------------
 
     def decide_remember(
-        self, texts: Sequence[str], like: Item, replaces: Collection[int] = ()
+        self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
     ) -> tuple[list[int], list[Record]]:
-        """Remember texts, with everything else as in `like`. Returns their ids, and the records to journal."""
-        _check_texts(texts)
-        _check_names({"person": like.person, "speaker": like.speaker, "session": like.session})
-        if not 0 <= like.importance <= 1:
-            raise InvalidPayload(
-                f"importance {like.importance} is out of range", hint="write a number from 0 to 1"
-            )
+        """Remember texts, with everything else as in `like`. Returns their ids, and the records to journal.
+
+        With `estimated`, the importance of each new item is estimated from its text.
+        """
+        check_count(len(texts))
         for source in like.sources:
             self._check_id(source)
-        if not like.person and (corrected := self._whose(replaces)):
-            like = msgspec.structs.replace(like, person=corrected)
-        ids: list[int] = []
-        put: dict[int, Item] = {}
-        seen: dict[bytes, int] = {}
+        person = like.person or self._whose(replaces)
+        change, ids = _Change(self), []
         for text in texts:
-            digest = _digest(like, text)
-            known = seen.get(digest) or self._same.get(digest)
-            if known is None:
-                known = self.last_id + len(seen) + 1
-                put[known] = msgspec.structs.replace(like, id=known, text=text)
-                seen[digest] = known
-            elif known in self.items:
-                item = self.items[known]
-                importance, pinned = max(item.importance, like.importance), item.pinned or like.pinned
-                if (importance, pinned) != (item.importance, item.pinned):
-                    put[known] = msgspec.structs.replace(item, importance=importance, pinned=pinned)
-            ids.append(known)
+            check_item(item := replace(like, text=text, person=person))
+            digest = digest_of(item)
+            ids.append(change.say(Said(item, not estimated), digest, change.current(digest)).id)
         for old in self._newest(replaces, ids):
-            put[old.id] = msgspec.structs.replace(old, replaced_by=ids[0])
-        records: list[Record] = []
-        if seen:
-            added = [put[id] for id in seen.values()]
-            records += self._make_room(added, kept={*ids, *put})
-        if put:
-            records.append(ItemsRecord(list(put.values())))
-        return ids, records
+            change.put[old.id] = replace(old, replaced_by=ids[0])
+        return ids, self._records(change, ids)
+
+    def decide_rows(self, rows: Sequence[Said]) -> tuple[list[int], list[Record]]:
+        """Remember checked items that each have their own source. The same rows a second time change nothing."""
+        change, ids = _Change(self), []
+        for said in rows:
+            for id in {said.item.replaced_by} - {0, UNKNOWN} | set(said.item.sources):
+                self._check_id(id)
+            digest = digest_of(said.item)
+            item = change.say(said, digest, change.of_row(said, digest))
+            if said.item.replaced_by and item.at_s // 1 <= said.item.at_s:  # Else it was said again since.
+                change.correct(item, digest, said.item.replaced_by)
+            ids.append(item.id)
+        return ids, self._records(change, ids)
+
+    def _records(self, change: _Change, ids: Collection[int]) -> list[Record]:
+        put = [item for item in change.put.values() if item != self.items.get(item.id)]
+        return [*self._make_room(put, kept={*ids, *change.put}), ItemsRecord(put)] if put else []
 
     def _whose(self, replaces: Collection[int]) -> str:
         """The person whom the replaced items are about, if there is only one."""
@@ -165,10 +182,11 @@ class Contents:
             if item is not None and item.id not in by:
                 yield item
 
-    def _make_room(self, added: Sequence[Item], kept: Collection[int]) -> list[Record]:
-        """The record that forgets items, if these would not fit."""
-        new_bytes = sum(_size(item) for item in added)
-        over = len(self.items) + len(added) - ITEMS_MAX
+    def _make_room(self, put: Sequence[Item], kept: Collection[int]) -> list[Record]:
+        """The record that forgets items, if these new and changed ones would not fit."""
+        before = [self.items[item.id] for item in put if item.id in self.items]
+        new_bytes = sum(map(_size, put)) - sum(map(_size, before))
+        over = len(self.items) + len(put) - len(before) - (self._items_max or ITEMS_MAX)
         over_bytes = self.size_bytes + new_bytes - BYTES_MAX
         if over <= 0 and over_bytes <= 0:
             return []
@@ -189,24 +207,31 @@ class Contents:
         return [ForgottenRecord([item.id for item in gone])]
 
     def decide_relate(self, relation: Relation) -> tuple[int, list[Record]]:
-        parts = {"subject": relation.subject, "relation": relation.relation, "object": relation.object}
-        _check_names(parts)
-        if empty := [name for name, text in parts.items() if not text.strip()]:
-            raise InvalidPayload(f"the {empty[0]} of a relation is empty", hint="such as Ada, lives in, Oslo")
-        if relation.source:
-            self._check_id(relation.source)
-        if (known := self._statements.get(_statement(relation))) is not None:
-            return known, []
-        for thing in {relation.subject.casefold(), relation.object.casefold()}:
-            if self._degrees[thing] >= RELATIONS_OF_ONE_MAX:
-                raise MemoryFull(
-                    f"{thing[:80]!r} has {RELATIONS_OF_ONE_MAX} relations, the limit",
-                    hint="relate more specific things",
-                )
-        if len(self.relations) >= RELATIONS_MAX:
-            raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, the limit")
-        added = msgspec.structs.replace(relation, id=self.last_id + 1)
-        return added.id, [RelationRecord(added)]
+        (id,), records = self.decide_relations([relation])
+        return id, records
+
+    def decide_relations(self, relations: Sequence[Relation]) -> tuple[list[int], list[Record]]:
+        ids = []
+        added: dict[tuple[str, str, str], Relation] = {}
+        degrees: Counter[str] = Counter()
+        for relation in relations:
+            check_relation(relation)
+            if relation.source:
+                self._check_id(relation.source)
+            statement = _statement(relation)
+            if statement not in self._statements and statement not in added:
+                for thing in {relation.subject.casefold(), relation.object.casefold()}:
+                    degrees[thing] += 1
+                    if self._degrees[thing] + degrees[thing] > RELATIONS_OF_ONE_MAX:
+                        raise MemoryFull(
+                            f"{thing[:80]!r} has {RELATIONS_OF_ONE_MAX} relations, the limit",
+                            hint="relate more specific things",
+                        )
+                if len(self.relations) + len(added) >= RELATIONS_MAX:
+                    raise MemoryFull(f"the memory has {RELATIONS_MAX} relations, the limit")
+                added[statement] = replace(relation, id=self.last_id + len(added) + 1)
+            ids.append(self._statements.get(statement) or added[statement].id)
+        return ids, [RelationRecord(one) for one in added.values()]
 
     def decide_forget(self, ids: Collection[int]) -> list[Record]:
         """Forget items and relations, with what was made of them. Those that are gone already are left out."""
@@ -275,8 +300,10 @@ class Contents:
         if item.id > self.last_id:
             self.last_id = item.id
         self.size_bytes += _size(item)
-        if not item.replaced_by:
-            self._same[_digest(item, item.text)] = item.id
+        if item.replaced_by:
+            self._corrected.setdefault(digest_of(item), set()).add(item.id)
+        else:
+            self._same[digest_of(item)] = item.id
 
     def _relate(self, relation: Relation) -> None:
         self.relations[relation.id] = relation
@@ -297,8 +324,12 @@ class Contents:
     def _leave(self, item: Item) -> None:
         """Take an item out of the counts."""
         self.size_bytes -= _size(item)
-        digest = _digest(item, item.text)
-        if self._same.get(digest) == item.id:
+        digest = digest_of(item)
+        if item.replaced_by:
+            self._corrected[digest].remove(item.id)
+            if not self._corrected[digest]:
+                del self._corrected[digest]
+        elif self._same.get(digest) == item.id:
             del self._same[digest]
 
     def snapshot(self) -> bytes:
@@ -316,16 +347,112 @@ class Contents:
         self.last_id = last_id
 
 
-def _worth(item: Item) -> tuple[bool, float, int]:
-    return not item.replaced_by, item.importance, item.id
+class _Change:
+    """The items of a memory as they will be after one request."""
+
+    def __init__(self, contents: Contents) -> None:
+        self.put: dict[int, Item] = {}
+        self._items = ChainMap(self.put, contents.items)
+        self._same = ChainMap({}, contents._same)
+        self._corrected = ChainMap({}, contents._corrected)
+        self._last_id = contents.last_id
+
+    def current(self, digest: bytes) -> Item | None:
+        return self._items[id] if (id := self._same.get(digest)) else None
+
+    def of_row(self, said: Said, digest: bytes) -> Item | None:
+        """The item that a row means: the one with its words and time, or else the current one with its words."""
+        current = self.current(digest)
+        alike = [*(self._items[id] for id in sorted(self._corrected.get(digest, ()))), current]
+        same = [item for item in alike if item and is_among(said, item)]
+        if said.twins < len(same):
+            return same[said.twins]
+        return None if said.item.replaced_by else current
+
+    def say(self, said: Said, digest: bytes, known: Item | None) -> Item:
+        """Add an item, or one more time to the known one."""
+        item = said.item
+        if known is None:
+            self._last_id += 1
+            importance = item.importance if said.has_importance else estimate(item.text)
+            item = replace(item, id=self._last_id, importance=importance)
+            if item.earlier:
+                item = _with_times(item, item.times)
+            if item.replaced_by:
+                self._hide(item, digest)
+            else:
+                self._same[digest] = item.id
+        else:
+            item = _said_again(known, said)
+        self.put[item.id] = item
+        return item
+
+    def correct(self, item: Item, digest: bytes, by: int) -> None:
+        """Have an item replaced, unless its correction is known already or the corrections would form a circle."""
+        if item.replaced_by not in (0, UNKNOWN):
+            return
+        newest = self._items.get(by)
+        while newest is not None and newest.id != item.id:
+            newest = self._items.get(newest.replaced_by)
+        if newest is None:
+            self.put[item.id] = replace(item, replaced_by=by)
+            self._hide(item, digest)
+
+    def _hide(self, item: Item, digest: bytes) -> None:
+        self._corrected[digest] = {*self._corrected.get(digest, ()), item.id}
+        if self._same.get(digest) == item.id:
+            self._same[digest] = 0
+
+
+def is_among(said: Said, item: Item) -> bool:
+    """Whether a row tells of a time that an item with its words has, or has dropped. Files have times to the second."""
+    if len(item.earlier) == EARLIER_MAX and (not said.has_time or said.item.at_s < item.at_s):
+        return True
+    if not said.has_time:
+        return any(session == said.item.session for _, session in item.times)
+    known = {(at_s // 1, session) for at_s, session in item.times}
+    return any((at_s // 1, session) in known for at_s, session in said.item.times)
+
+
+def _said_again(known: Item, said: Said) -> Item:
+    again = said.item
+    item = replace(
+        known,
+        importance=max(known.importance, again.importance if said.has_importance else 0.0),
+        pinned=known.pinned or again.pinned,
+        labels=tuple(sorted({*known.labels, *again.labels})),
+    )
+    is_retry = any(call in known.calls for call in again.calls)
+    if is_retry or (not said.has_time and is_among(said, known)):
+        return item
+    run = again.run if again.at_s > known.at_s else known.run
+    item = replace(item, run=run, calls=(*known.calls, *again.calls)[-CALLS_MAX:])
+    return _with_times(item, (*known.times, *again.times))
+
+
+def _with_times(item: Item, times: Iterable[tuple[float, str]]) -> Item:
+    """The item as said at these times. Of too many, the oldest go, but first those whose session has a later one."""
+    distinct: dict[tuple[float, str], float] = {}
+    for at_s, session in times:
+        distinct[at_s // 1, session] = max(at_s, distinct.get((at_s // 1, session), at_s))
+    ordered = sorted(((at_s, session) for (_, session), at_s in distinct.items()), key=lambda one: one[0])
+    last = {session: at_s for at_s, session in ordered}
+    kept = set(sorted(ordered, key=lambda one: last[one[1]] == one[0])[-EARLIER_MAX - 1 :])
+    *earlier, (at_s, session) = (one for one in ordered if one in kept)
+    return replace(item, at_s=at_s, session=session, earlier=tuple(earlier))
+
+
+def _worth(item: Item) -> tuple[bool, float, float, int]:
+    return not item.replaced_by, item.importance, item.at_s, item.id
 
 
 def _size(item: Item) -> int:
-    return len(item.text.encode())
+    return len(item.text.encode()) + sum(len(session.encode()) for _, session in item.earlier)
 
 
-def _digest(item: Item, text: str) -> bytes:
-    words = " ".join(unicodedata.normalize("NFC", text).casefold().split()).rstrip(" .")
+def digest_of(item: Item) -> bytes:
+    """A digest that is equal for items with the same words from the same person."""
+    words = " ".join(unicodedata.normalize("NFC", item.text).casefold().split()).rstrip(" .")
     return blake2b("\0".join((item.person, item.speaker, words)).encode(), digest_size=16).digest()
 
 
@@ -333,18 +460,34 @@ def _statement(relation: Relation) -> tuple[str, str, str]:
     return relation.subject.casefold(), relation.relation.casefold(), relation.object.casefold()
 
 
-def _check_texts(texts: Sequence[str]) -> None:
-    if not 0 < len(texts) <= TEXTS_MAX:
-        raise InvalidPayload(f"invalid number of texts: {len(texts)}", hint=f"pass 1 to {TEXTS_MAX}")
-    for text in texts:
-        if not text.strip():
-            raise InvalidPayload("a text is empty: there is nothing to remember")
-        size_bytes = len(text.encode("utf-8", "replace"))
-        if size_bytes > TEXT_BYTES_MAX:
-            raise InvalidPayload(
-                f"text too long: {size_bytes} bytes, limit {TEXT_BYTES_MAX}",
-                hint="split it into paragraphs, which are found one by one, and pass them together",
-            )
+def check_count(count: int, what: str = "texts") -> None:
+    if not 0 < count <= TEXTS_MAX:
+        raise InvalidPayload(f"invalid number of {what}: {count}", hint=f"pass 1 to {TEXTS_MAX}")
+
+
+def check_item(item: Item) -> None:
+    if not item.text.strip():
+        raise InvalidPayload("a text is empty: there is nothing to remember")
+    size_bytes = len(item.text.encode("utf-8", "replace"))
+    if size_bytes > TEXT_BYTES_MAX:
+        raise InvalidPayload(
+            f"text too long: {size_bytes} bytes, limit {TEXT_BYTES_MAX}",
+            hint="split it into paragraphs, which are found one by one, and pass them together",
+        )
+    _check_names({"person": item.person, "speaker": item.speaker, "session": item.session, "run": item.run})
+    for _, session in item.earlier:
+        _check_names({"session": session})
+    if not 0 <= item.importance <= 1:
+        raise InvalidPayload(
+            f"importance {item.importance} is out of range", hint="write a number from 0 to 1"
+        )
+
+
+def check_relation(relation: Relation) -> None:
+    parts = {"subject": relation.subject, "relation": relation.relation, "object": relation.object}
+    _check_names(parts)
+    if empty := [name for name, text in parts.items() if not text.strip()]:
+        raise InvalidPayload(f"the {empty[0]} of a relation is empty", hint="such as Ada, lives in, Oslo")
 
 
 def _check_names(names: Mapping[str, str]) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+UNKNOWN = -1  # An id that no item has.
+
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
     """A remembered text with its source.
@@ -21,10 +23,11 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     run: str = ""
     importance: float = 0.5  # 0 to 1
     pinned: bool = False  # Retention never removes it.
-    replaced_by: int = 0  # The item that corrects this one.
+    replaced_by: int = 0  # The item that corrects this one; `UNKNOWN` if an import did not bring it.
     sources: tuple[int, ...] = ()  # The items that it summarises.
     labels: tuple[str, ...] = ()  # Of the data that the remembering run had read, such as `secret`.
     earlier: tuple[tuple[float, str], ...] = ()  # When and in which session it was said before, oldest first.
+    calls: tuple[int, ...] = ()  # Digests of the last calls that said it: a retry does not say it again.
 
     @property
     def times(self) -> tuple[tuple[float, str], ...]:

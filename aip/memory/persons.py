@@ -62,7 +62,8 @@ class Person:
         other = (
             Match.NO if _ADDRESS.fullmatch(item.person) else min(self.in_text(item.person), Match.DOUBTFUL)
         )
-        return max(other, *map(self.in_text, (item.text, item.speaker, item.session)))
+        sessions = {session for _, session in item.times}
+        return max(other, *map(self.in_text, (item.text, item.speaker, *sessions)))
 
     def in_relation(self, relation: Relation) -> Match:
         """A relation belongs to the person of its source, and without a source to its subject."""

@@ -43,6 +43,7 @@ from .contents import (
     ItemsRecord,
     Record,
     RelationRecord,
+    Said,
 )
 from .contents import encode_record as encode
 from .items import Found, Item, Query, Relation
@@ -149,10 +150,18 @@ class MemoryStore:
 
     # Requests -------------------------------------------------------------------------------------------------------
 
-    def remember(self, texts: Sequence[str], like: Item, replaces: Collection[int] = ()) -> list[int]:
-        """Remember texts, with everything else as in `like`. Returns their ids."""
+    def remember(
+        self, texts: Sequence[str], like: Item, replaces: Collection[int] = (), *, estimated: bool = False
+    ) -> list[int]:
+        """Remember texts, with everything else as in `like`, or with an `estimated` importance. Returns their ids."""
         with self._changing():
-            ids, records = self.contents.decide_remember(texts, like, replaces)
+            ids, records = self.contents.decide_remember(texts, like, replaces, estimated=estimated)
+            self._write(records)
+            return ids
+
+    def remember_rows(self, rows: Sequence[Said]) -> list[int]:
+        with self._changing():
+            ids, records = self.contents.decide_rows(rows)
             self._write(records)
             return ids
 
@@ -167,10 +176,13 @@ class MemoryStore:
             return self.index.embed()
 
     def relate(self, relation: Relation) -> int:
+        return self.relate_rows([relation])[0]
+
+    def relate_rows(self, relations: Sequence[Relation]) -> list[int]:
         with self._changing():
-            id, records = self.contents.decide_relate(relation)
+            ids, records = self.contents.decide_relations(relations)
             self._write(records)
-            return id
+            return ids
 
     def relations(self, subject: str, relation: str, object: str, to: str, limit: int) -> list[Relation]:
         with self._lock:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -233,3 +234,60 @@ async def test_who_recalls_a_secret_has_seen_a_secret() -> None:
         assert await p.call("vault/any", "seen", fields=two) == ["secret"]
         assert await p.call("memory/m", "relations", fields=three, subject="door")
         assert await p.call("vault/any", "seen", fields=three) == ["secret"]
+
+
+@pytest.mark.parametrize(
+    "at", ["2025-05-08T14:00", "2025-05-08 16:00+02:00", 1746712800, datetime(2025, 5, 8, 14, tzinfo=UTC)]
+)
+async def test_an_item_has_the_time_at_which_it_was_said(at: Any) -> None:
+    async with platform() as p:
+        await p.call("memory/m", "remember", text="I adopted a greyhound", at=at)
+        (hit,) = await p.call("memory/m", "recall", query="greyhound", until="2025-05-08")
+        assert hit["at"] == "2025-05-08T14:00:00Z"
+
+
+@pytest.mark.parametrize("at", ["yesterday", "2999-01-01", "0001-01-01", 1746712800000, -1e300])
+async def test_an_impossible_time_is_refused(at: Any) -> None:
+    async with platform() as p:
+        with pytest.raises(InvalidPayload, match="at is "):
+            await p.call("memory/m", "remember", text="Hello", at=at)
+
+
+async def test_a_text_that_is_said_again_is_as_new_as_its_last_time_and_in_each_session() -> None:
+    async with platform() as p:
+        for drink, day in (("cola", 2), ("coffee", 3), ("cola", 4), ("cola", 1)):
+            await p.call(
+                "memory/m", "remember", text=f"I prefer {drink}", session=f"s{day}", at=f"2025-05-0{day}"
+            )
+    async with platform() as p:
+        for only in ({"session": "s1"}, {"session": "s4"}, {"since": "2025-05-02", "until": "2025-05-02"}):
+            (cola,) = await p.call("memory/m", "history", **only)
+            assert (cola["id"], cola["at"], cola["session"]) == (1, "2025-05-04T00:00:00Z", "s4")
+        assert [one["session"] for one in cola["earlier"]] == ["s1", "s2"]
+        assert await p.call("memory/m", "history", session="s1", since="2025-05-02") == []
+
+
+async def test_a_retry_does_not_say_a_text_again(home: Path) -> None:
+    """M2."""
+
+    async def stored_after(key: str) -> bytes:
+        async with platform() as p:
+            await p.call("memory/m", "remember", text="I prefer cola", fields={"idempotency_key": key})
+        return b"".join(path.read_bytes() for path in sorted(home.rglob("segment-*")))
+
+    assert await stored_after("one") == await stored_after("one") != await stored_after("two")
+
+
+async def test_rows_have_their_own_sources_and_keep_the_run_and_labels_of_the_caller() -> None:
+    async with platform() as p:
+        await p.call("vault/any", "open")
+        rows = [{"text": "Hello", "person": "Kim", "run": "r-other", "labels": ["pii"]}, "Hi"]
+        assert await p.call("memory/m", "remember", text=rows, person="Lee", at="2025-05-08") == [1, 2]
+        with pytest.raises(InvalidPayload, match="row 2: at is not a time"):
+            await p.call("memory/m", "remember", text=["Fine", {"text": "Bad", "at": "soon"}])
+        with pytest.raises(InvalidPayload, match="persn"):
+            await p.call("memory/m", "remember", text=[{"text": "Bad", "persn": "Kim"}])
+        kim, lee = await p.call("memory/m", "history", until="2025-05-08")
+        assert (kim["person"], kim["run"], kim["labels"]) == ("Kim", "r-test", ["pii", "secret"])
+        assert (lee["person"], lee["labels"]) == ("Lee", ["secret"])
+        assert (await p.call("memory/m", "about"))["items"] == 2

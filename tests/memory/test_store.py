@@ -74,6 +74,26 @@ def test_the_same_twice_is_one_item_and_alike_is_not_the_same(
     assert store.remember([one], item("bob")) != [first]
 
 
+def test_earlier_times_are_bounded_and_keep_as_many_sessions_as_fit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(contents, "EARLIER_MAX", 2)
+    store = opened(tmp_path / "m")
+    kept = []
+    for at_s, session in enumerate("abbbcd"):
+        store.remember(["hello"], Item(0, "", at_s, session=session))
+        kept.append("".join(session for _, session in store.contents.items[1].times))
+    assert kept == ["a", "ab", "abb", "abb", "abc", "bcd"]
+
+
+def test_an_erasure_finds_a_person_in_an_earlier_session(tmp_path: Path) -> None:
+    store = opened(tmp_path / "m")
+    for session in ("call with ada@example.org", "friday"):
+        store.remember(["hello"], item("bob", session=session))
+    store.erase("ada@example.org")
+    assert b"ada@" not in bytes_below(tmp_path)
+
+
 def test_forgetting_takes_what_was_made_of_it(tmp_path: Path) -> None:
     store = opened(tmp_path / "m")
     a, b = store.remember(["Ada moved to Oslo", "Bob moved to Rome"], item())

@@ -48,7 +48,7 @@ THROUGH_GATEWAY = frozenset(
         "agents call",
         *(
             f"memory {verb}"
-            for verb in ("list", "add", "search", "show", "history", "export", "forget", "erase")
+            for verb in ("list", "add", "search", "show", "history", "import", "export", "forget", "erase")
         ),
         *(f"messages {verb}" for verb in MESSAGES),
         "identity card",

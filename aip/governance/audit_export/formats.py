@@ -8,12 +8,10 @@ spreadsheet then differs.
 from __future__ import annotations
 
 import csv
-import io
-import re
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
+from ...formats.spreadsheet import csv_row, formula_safe
 from ..audit import entry_fields
 
 COLUMNS = (
@@ -21,9 +19,6 @@ COLUMNS = (
     *("producer", "kind", "subject", "run", "agents", "tenant", "code", "by"),
     "entry",
 )
-# Characters with which spreadsheets begin a formula, also in their full-width forms.
-FORMULA = ("=", "+", "-", "@", "|", "%", "\uff1d", "\uff0b", "\uff0d", "\uff20")
-CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 AGENTS_MAX = 20  # Of one cell. A `messages` entry can name thousands, which are all in its line.
 
 
@@ -122,15 +117,3 @@ def agents_cell(entry: dict[str, Any]) -> str:
 
 def csv_time(at: float) -> str:
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
-
-
-def formula_safe(text: str) -> str:
-    """A text that a spreadsheet does not run as a formula."""
-    flat = CONTROLS.sub(" ", text)
-    return f"'{flat}" if flat.lstrip(" '\u00a0\ufeff").startswith(FORMULA) else flat
-
-
-def csv_row(cells: Iterable[object]) -> bytes:
-    text = io.StringIO()
-    csv.writer(text, quoting=csv.QUOTE_ALL, lineterminator="\n").writerow(cells)
-    return text.getvalue().encode()

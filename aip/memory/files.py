@@ -1,0 +1,154 @@
+"""The files of `aip memory import` and `export`: JSON Lines and CSV, as records with the number of their first line.
+
+JSON may also be one array, indented objects, or the document of `export -o json`. CSV has a header, perhaps below a title, and
+commas, semicolons, tabs or bars. An exported cell that a spreadsheet would run as a formula gets a leading apostrophe. So does a
+cell that has one before a formula already, which lets the import remove exactly one.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from ..errors import InvalidPayload
+from ..formats.spreadsheet import csv_row, formula_safe
+from ..formats.text_file import NotText, decoded, stray
+
+COLUMNS = (
+    *("id", "at", "person", "speaker", "session", "text", "importance", "pinned", "labels"),
+    *("replaced_by", "sources", "earlier", "run", "subject", "relation", "object", "source"),
+)
+DELIMITERS = ",;\t|"
+TITLE_LINES_MAX = 20  # Above the header.
+
+Record = tuple[int, dict[str, Any]]
+
+_JSON = re.compile(r"\s*(\{|\[\s*[{\]])")
+_BETWEEN = re.compile(r"[\s,\ufeff]*")  # Files that were joined have a byte order mark each.
+
+
+def at_line(line: int, message: str, hint: str = "") -> InvalidPayload:
+    return InvalidPayload(f"line {line}: {message}", hint=hint or "correct or delete the row")
+
+
+def text_of(data: bytes, encoding: str = "") -> str:
+    if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):
+        raise InvalidPayload("this is a workbook or an archive", hint="save it as CSV, or unpack it")
+    try:
+        return data.decode(encoding).removeprefix("\ufeff") if encoding else decoded(data)
+    except NotText as error:
+        raise at_line(
+            error.line, error.message, f"{error.hint}, or name its --encoding, such as cp1252"
+        ) from None
+    except (LookupError, UnicodeError) as error:
+        raise InvalidPayload(str(error), hint="check --encoding") from None
+
+
+def looks_like_json(text: str) -> bool:
+    return _JSON.match(text) is not None
+
+
+def json_records(text: str) -> Iterator[Record]:
+    text = text.replace("\r\n", "\n").replace("\r", "\n").rstrip()
+    if text.lstrip().startswith("[") and text.endswith("]"):
+        text = text[:-1].replace("[", " ", 1)
+    decoder, line, start, end = json.JSONDecoder(object_pairs_hook=_object), 1, 0, 0
+    while (between := _BETWEEN.match(text, end)) and between.end() < len(text):
+        line, start = line + text.count("\n", start, between.end()), between.end()
+        try:
+            value, end = decoder.raw_decode(text, start)
+        except json.JSONDecodeError as error:
+            if found := stray(text[error.pos : error.pos + 1]):
+                raise at_line(error.lineno, f"invalid JSON: {found.message}", found.hint) from None
+            raise at_line(
+                line, f"invalid JSON: {error.msg} (line {error.lineno}, column {error.colno})"
+            ) from None
+        except (ValueError, RecursionError) as error:
+            raise at_line(line, f"invalid JSON: {error}") from None
+        rows = [value]
+        is_document = isinstance(value, dict) and value.keys() == {"items", "relations"}
+        if is_document and all(isinstance(part, list) for part in value.values()):
+            rows = [*value["items"], *value["relations"]]
+        for row in rows:
+            if not isinstance(row, dict):
+                raise at_line(line, "the row is not a JSON object", 'write it like {"text": "…"}')
+            yield line, row
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(found := dict(pairs)) < len(pairs):
+        raise ValueError("an object has the same key twice")
+    return found
+
+
+def csv_records(text: str, known: Callable[[Sequence[str]], int]) -> Iterator[Record]:
+    """The rows below the header. `known` counts the cells that name a field, and is 0 for a line that is no header."""
+    lines = io.StringIO(text, newline="")
+    above, delimiter, header = _header(list(islice(lines, TITLE_LINES_MAX + 1)), known)
+    if len(named := [name for name in header if name]) > len(set(named)):
+        raise at_line(above, "two columns have the same name", "rename or delete one")
+    is_export = set(COLUMNS) <= set(header)
+    lines.seek(0)
+    reader = csv.reader(islice(lines, above, None), delimiter=delimiter, skipinitialspace=True, strict=True)
+    line = above + 1
+    try:
+        for cells in reader:
+            plain = [cell.strip().removeprefix("\ufeff") for cell in cells]
+            if any(plain[len(header) :]):
+                message = f"too many cells: {len(cells)}, and the header has {len(header)}"
+                raise at_line(line, message, f"put a text with {delimiter!r} in double quotes")
+            if any(plain) and plain != header:
+                yield line, dict(zip(header, map(_unescaped, cells) if is_export else plain, strict=False))
+            line = above + reader.line_num + 1
+    except csv.Error as error:
+        raise at_line(
+            line, f"invalid CSV: {error}", 'close each quote, and write "" for one within a text'
+        ) from None
+
+
+def _header(lines: Sequence[str], known: Callable[[Sequence[str]], int]) -> tuple[int, str, list[str]]:
+    """The line number, delimiter and names of the first line that names most fields."""
+    most, best = 0, None
+    for number, line in enumerate(lines, 1):
+        for delimiter in DELIMITERS:
+            cells = next(
+                csv.reader([line[: csv.field_size_limit()]], delimiter=delimiter, skipinitialspace=True)
+            )
+            names = [cell.strip() for cell in cells]
+            if (count := known(names)) > most:
+                most, best = count, (number, delimiter, names)
+        if most > 1:  # A single word may be a title.
+            break
+    if best is None:
+        raise at_line(
+            1, "no column is named text", "add a header such as person,at,text, or pass --column text=NAME"
+        )
+    return best
+
+
+def csv_lines(rows: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Items and relations as CSV. Excel needs the byte order mark to read UTF-8."""
+    yield "\ufeff" + ",".join(COLUMNS) + "\n"
+    for row in rows:
+        yield csv_row(_cell(row.get(name, "")) for name in COLUMNS).decode()
+
+
+def _cell(value: object) -> str:
+    if not isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+    return f"'{value}" if _is_formula(value) else value
+
+
+def _unescaped(cell: str) -> str:
+    return cell[1:] if cell.startswith("'") and _is_formula(cell) else cell
+
+
+def _is_formula(text: str) -> bool:
+    return len(formula_safe(text)) > len(
+        text
+    )  # Its result is not used, because that has lost the line breaks.

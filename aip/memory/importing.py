@@ -1,0 +1,305 @@
+"""Imports a file into a memory: `read` checks every row, then `send` passes them to `remember` and `relate` in batches.
+
+What it guarantees
+  - A file with an invalid row is refused before the first call.
+  - An import that is repeated, whole or after an interruption, adds only what is missing (`Contents.decide_rows`).
+  - A corrected item is never found, even before its correction has arrived.
+  - Items get new ids, and corrections, summaries and relations follow them. So an erasure still takes what was derived.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, tzinfo
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+from ..errors import InvalidPayload
+from .contents import (
+    BYTES_MAX,
+    ITEMS_MAX,
+    RELATIONS_MAX,
+    RELATIONS_OF_ONE_MAX,
+    TEXTS_MAX,
+    digest_of,
+    is_among,
+)
+from .files import COLUMNS, Record, at_line, csv_records, json_records, looks_like_json
+from .items import UNKNOWN, Item
+from .rows import ItemRow, RelationRow, Time, relation_of, said_of
+from .written_times import date_order, iso_time
+
+FILE_BYTES_MAX = 2 * BYTES_MAX  # The export of a full memory fits.
+ROWS_MAX = ITEMS_MAX + RELATIONS_MAX
+BATCH_BYTES_MAX = 2**20  # Far below the limit of a message, also when JSON escapes every character.
+TWINS_MAX = 1_000  # Corrected rows with the same words. Each is compared with the others.
+
+PARTS = ("subject", "relation", "object")
+# Names that other programs give to the columns, the most exact first.
+OTHER_NAMES = {
+    "text": ("message", "content", "body", "utterance", "memory", "note"),
+    "person": ("speaker", "author", "sender", "from", "user", "username", "userid", "name", "role"),
+    "session": ("sessionid", "conversation", "conversationid", "thread", "threadid", "chat", "channel"),
+    "at": ("timestamp", "datetime", "createdat", "sentat", "date", "time", "ts"),
+}
+TRUTH = {
+    **dict.fromkeys(("true", "yes", "y", "x", "1"), True),
+    **dict.fromkeys(("false", "no", "n", "0"), False),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The facts that a file does not tell about itself."""
+
+    format: str = ""  # `jsonl`, `csv`, or "" to look at the text.
+    columns: Mapping[str, str] = field(default_factory=dict)  # Field -> column; "" for none.
+    defaults: Mapping[str, str] = field(default_factory=dict)  # For items that lack the field.
+    date_order: str = ""
+    zone: tzinfo = UTC
+
+
+class Row(NamedTuple):
+    """A checked row. Ids are those of the file."""
+
+    line: int
+    fields: dict[str, Any]
+    id: str
+    sources: tuple[str, ...]
+    replaced_by: str = ""
+
+
+class Import(NamedTuple):
+    """A checked file."""
+
+    items: list[Row]
+    relations: list[Row]
+    columns: dict[str, str]  # Field -> column.
+    ignored: list[str]  # The other columns.
+
+    @property
+    def steps(self) -> int:
+        return len(self.items) + len(self.relations) + sum(1 for row in self.items if row.replaced_by)
+
+
+# Read ---------------------------------------------------------------------------------------------------------------
+
+
+def read(
+    text: str, options: Options, now_s: float, on_row: Callable[[int, int], object] = lambda done, total: None
+) -> Import:
+    """Check a whole file. Raises `InvalidPayload` with the line of the first invalid row."""
+    records = list(_records(text, options))
+    names = dict.fromkeys(name for _, record in records for name in record)
+    columns = _columns(names, options.columns)
+    if records and (
+        missing := [name for one, name in options.columns.items() if name and one not in columns]
+    ):
+        raise InvalidPayload(f"there is no column {missing[0]!r}", hint=f"it has: {', '.join(names)[:400]}")
+    order = options.date_order or date_order(
+        str(record.get(columns.get("at", "at"))) for _, record in records
+    )
+    used = set(columns.values())
+    found = Import([], [], columns, [name for name in names if name and name not in used])
+    checker = _Checker(options, order, now_s)
+    for number, (line, record) in enumerate(records, 1):
+        given = {one: record[name] for one, name in columns.items() if record.get(name) not in (None, "")}
+        try:
+            if "text" not in given and "relation" in given:
+                found.relations.append(checker.relation(line, given))
+            else:
+                found.items.append(checker.item(line, given))
+        except InvalidPayload as error:
+            is_one_of_many = len(records) > 1 and records[0][0] == records[-1][0]
+            raise at_line(line, f"row {number}: " * is_one_of_many + error.message, error.hint) from None
+        on_row(number, len(records))
+    _check_references(found)
+    return found
+
+
+def _records(text: str, options: Options) -> Iterator[Record]:
+    def known(names: Sequence[str]) -> int:
+        columns = _columns(names, options.columns)
+        return len(columns) if "text" in columns or columns.keys() >= set(PARTS) else 0
+
+    is_json = options.format == "jsonl" if options.format else looks_like_json(text)
+    for count, record in enumerate(
+        json_records(text) if is_json or not text.strip() else csv_records(text, known)
+    ):
+        if count == ROWS_MAX:
+            raise at_line(record[0], f"too many rows: the limit is {ROWS_MAX}", "use several memories")
+        yield record
+
+
+def _key(name: str) -> str:
+    return re.sub(r"[\W_]+", "", name.casefold())
+
+
+def _columns(names: Collection[str], chosen: Mapping[str, str]) -> dict[str, str]:
+    """The column of each field. `time` is the time of day, where a column of its own has it."""
+    free = {_key(name): name for name in reversed(list(names)) if name}
+    columns = {one: free.pop(_key(name)) for one, name in chosen.items() if name and _key(name) in free}
+    # In an export `speaker` is an agent. In other files without `person` it is the person.
+    is_export = free.keys() >= {"id", "at", "text", "importance"}
+    for one in COLUMNS:
+        keys = (_key(one), *(key for key in OTHER_NAMES.get(one, ()) if not (is_export and key == "speaker")))
+        if one not in chosen and (key := next((key for key in keys if key in free), None)):
+            columns[one] = free.pop(key)
+    if _key(columns.get("at", "")) == "date" and "time" in free:
+        columns["time"] = free["time"]
+    # Other files use these names for other things, such as the subject of a mail.
+    unused = (() if "relation" in columns else (*PARTS, "source")) + (() if "id" in columns else ("sources",))
+    return {one: name for one, name in columns.items() if one not in unused}
+
+
+class _Checker:
+    """Turns the cells of rows into fields, and applies the checks of the memory to them."""
+
+    def __init__(self, options: Options, order: str, now_s: float) -> None:
+        self._options, self._order, self._now_s = options, order, now_s
+        self._corrected: dict[bytes, list[Item]] = {}
+        self._statements: set[tuple[str, ...]] = set()
+        self._degrees: Counter[str] = Counter()
+
+    def item(self, line: int, given: Mapping[str, Any]) -> Row:
+        if "text" not in given:
+            raise InvalidPayload("the row has no text", hint="delete it, or pass --column text=NAME")
+        given = {**self._options.defaults, **given}
+        fields = self._fields(given, ("text", "person", "speaker", "session", "run"))
+        for name, convert in (("importance", _number), ("pinned", _truth), ("earlier", _earlier)):
+            if name in given:
+                fields[name] = convert(given[name])
+        said = said_of(cast(ItemRow, fields), self._now_s)
+        alike = self._corrected.get(digest := digest_of(said.item), [])
+        if twins := sum(is_among(said, item) for item in alike):
+            fields["twins"] = twins
+        replaced_by = _text("replaced_by", given.get("replaced_by", ""))
+        if replaced_by := "" if replaced_by == "0" else replaced_by:
+            if len(alike) == TWINS_MAX:
+                raise InvalidPayload(f"the same text is corrected too often: the limit is {TWINS_MAX}")
+            self._corrected[digest] = [*alike, said.item]
+        sources = tuple(_texts("sources", given.get("sources", [])))
+        return Row(line, fields, str(given.get("id", "")), sources, replaced_by)
+
+    def relation(self, line: int, given: Mapping[str, Any]) -> Row:
+        fields = self._fields({**dict.fromkeys(PARTS, ""), **given}, PARTS)
+        relation_of(cast(RelationRow, fields), self._now_s)
+        statement = tuple(fields[name].strip().casefold() for name in PARTS)
+        if statement not in self._statements:
+            self._statements.add(statement)
+            self._degrees.update(things := set(statement[::2]))
+            if len(self._statements) > RELATIONS_MAX or any(
+                self._degrees[one] > RELATIONS_OF_ONE_MAX for one in things
+            ):
+                raise InvalidPayload(
+                    f"too many relations: the limit is {RELATIONS_MAX}, and {RELATIONS_OF_ONE_MAX} of one thing"
+                )
+        return Row(line, fields, "", (_text("source", given["source"]),) if "source" in given else ())
+
+    def _fields(self, given: Mapping[str, Any], texts: Iterable[str]) -> dict[str, Any]:
+        fields: dict[str, Any] = {name: _text(name, given[name]) for name in texts if name in given}
+        if at := " ".join(_text("at", given[name]) for name in ("at", "time") if name in given):
+            fields["at"] = iso_time(at, self._order, self._options.zone)
+        if "labels" in given:
+            fields["labels"] = [label.lower() for label in _texts("labels", given["labels"])]
+        return fields
+
+
+def _text(name: str, value: object) -> str:
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise InvalidPayload(f"{name} is not a text: {value!r:.60}")
+    try:
+        return str(value).encode().decode()
+    except UnicodeError:
+        raise InvalidPayload(f"{name} has half of a character (a lone surrogate)") from None
+
+
+def _texts(name: str, value: object) -> list[str]:
+    if isinstance(value, list):
+        return [_text(name, one) for one in value]
+    return re.findall(r"""[^\s,;|\[\]"']+""", _text(name, value))
+
+
+def _number(value: object) -> float:
+    text = str(value).strip().replace(",", ".")
+    try:
+        return float(text[:-1]) / 100 if text.endswith("%") else float(text)
+    except ValueError:
+        raise InvalidPayload(f"importance is not a number: {value!r:.60}", hint="write 0 to 1") from None
+
+
+def _truth(value: object) -> bool:
+    if (found := TRUTH.get(str(value).strip().lower())) is None:
+        raise InvalidPayload(f"pinned is neither true nor false: {value!r:.60}")
+    return found
+
+
+def _earlier(value: object) -> list[Time]:
+    try:
+        return msgspec.json.decode(value if isinstance(value, str) else json.dumps(value), type=list[Time])
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise InvalidPayload(f"earlier is invalid: {error}", hint='write [{"at": "2026-03-01"}]') from None
+
+
+def _check_references(found: Import) -> None:
+    """An id that the file lacks is allowed: a memory may have forgotten the source of a summary."""
+    counts = Counter(row.id for row in found.items if row.id)
+    seen: set[str] = set()
+    for row in (*found.items, *found.relations):
+        for id in (*row.sources, row.replaced_by):
+            if counts[id] > 1:
+                raise at_line(row.line, f"several rows have the id {id[:40]}", "import each export by itself")
+        for id in row.sources:
+            if counts[id] and id not in seen:
+                raise at_line(row.line, f"its source {id[:40]} must come before it", "sort the rows by id")
+        seen.add(row.id)
+
+
+# Send ---------------------------------------------------------------------------------------------------------------
+
+
+def send(found: Import, call: Callable[..., Any]) -> Iterator[int]:
+    """Send the rows with `call(capability, **arguments)`. Yields the `Import.steps` of each batch once it is stored."""
+    ids: dict[str, int] = {}  # Of the file -> of the memory.
+
+    def item(row: Row) -> dict[str, Any]:
+        fields = dict(row.fields)
+        if sources := [ids[id] for id in row.sources if id in ids]:
+            fields["sources"] = sources
+        if row.replaced_by:
+            fields["replaced_by"] = ids.get(row.replaced_by, UNKNOWN)
+        return fields
+
+    # Corrected items are sent twice: the second time, their corrections have ids.
+    for rows in (found.items, [row for row in found.items if row.replaced_by]):
+        for batch in _batches(rows):
+            stored = call("remember", text=[item(row) for row in batch])
+            ids |= {row.id: id for row, id in zip(batch, stored, strict=True) if row.id}
+            yield len(batch)
+    for batch in _batches(found.relations):
+        first, *more = (
+            {**row.fields, "source": ids.get(row.sources[0], 0) if row.sources else 0} for row in batch
+        )
+        call("relate", **first, more=more)
+        yield len(batch)
+
+
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """A summary is never in one batch with its sources, because it needs their ids."""
+    batch: list[Row] = []
+    ids: set[str] = set()
+    size_bytes = 0
+    for row in rows:
+        if len(batch) == TEXTS_MAX or size_bytes >= BATCH_BYTES_MAX or not ids.isdisjoint(row.sources):
+            yield batch
+            batch, ids, size_bytes = [], set(), 0
+        batch.append(row)
+        ids.add(row.id)
+        size_bytes += len(msgspec.json.encode(row))
+    if batch:
+        yield batch
