@@ -177,6 +177,22 @@ def search(name: str, question: str, explain: bool, **filters: Any) -> None:
     with _memory(name) as call:
         rows = call("recall", query=question, **filters)
     show_rows(current_session(), rows, EXPLAINED if explain else HITS, nothing="nothing found")
+    if not rows or rows[0]["weak"]:
+        _suggest_model(current_session(), question)
+
+
+def _suggest_model(session: Session, question: str) -> None:
+    """Name the multilingual model after a question in a language that the default model does not know."""
+    if session.machine or session.is_remote:  # The settings of a remote platform are unknown here.
+        return
+    from ..memory.terms import is_foreign
+
+    if is_foreign(question):
+        from ..memory.settings import NAME, OTHER_LANGUAGES, STATIC, MemorySettings
+        from ..settings.file import section
+
+        if section(session.home, NAME, MemorySettings).embedding == STATIC:
+            session.say(f"hint: {OTHER_LANGUAGES}")
 
 
 @memory.command(

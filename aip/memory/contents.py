@@ -358,7 +358,7 @@ class _Change:
         self._last_id = contents.last_id
 
     def current(self, digest: bytes) -> Item | None:
-        return self._items[id] if (id := self._same.get(digest)) else None
+        return self._items.get(self._same.get(digest, 0))
 
     def of_row(self, said: Said, digest: bytes) -> Item | None:
         """The item that a row means: the one with its words and time, or else the current one with its words."""

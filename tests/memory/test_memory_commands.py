@@ -1,4 +1,4 @@
-"""`aip memory import` and `export`, against a memory in this process."""
+"""`aip memory`, above all `import` and `export`, against a memory in this process."""
 
 from __future__ import annotations
 
@@ -181,6 +181,11 @@ def test_an_erasure_takes_what_an_import_derived_under_other_ids(user: User) -> 
 def test_an_import_is_a_call_of_remember_for_each_thousand_rows(user: User, count: int) -> None:
     user.types("import m -", lines({"text": f"note {number}"} for number in range(count)))
     assert user.calls == ["about", *["remember"] * -(-count // 1_000), "about"]
+
+
+def test_a_search_in_another_language_that_finds_nothing_names_a_model(user: User) -> None:
+    assert "multilingual" in user.types("search m 我养了什么宠物").stderr
+    assert "multilingual" not in user.types("search m pets").stderr
 
 
 def test_a_memory_of_3b230011_opens_unchanged_and_takes_more(user: User, tmp_path: Path) -> None:
