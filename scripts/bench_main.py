@@ -297,8 +297,8 @@ def _number(value: float | None) -> str:
 @click.option("--large", is_flag=True, help="Also what takes a gigabyte or a minute.")
 @click.option(
     "--questions",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="For memory: questions in the form of MuSiQue instead of the own ones.",
+    type=click.Path(exists=True, path_type=Path),
+    help="For memory: measure only recall, on a file or folder of REALTALK, FriendsQA or MuSiQue.",
 )
 @click.option("--strict", is_flag=True, help="Exit code 1 where a goal is missed.")
 def main(name: str, as_json: bool, peers: bool, large: bool, questions: Path | None, strict: bool) -> None:

@@ -21,6 +21,7 @@ DATES_MAX = 4  # Of one question. A text with more is a pasted document.
 YEARS_MAX = 10  # A date without a year is looked for in so many, up to that of the newest item.
 # People tell of an event for days after it, and announce it shortly before.
 BEFORE_HALVED_S, AFTER_HALVED_S = 0.5 * DAY_S, 2 * DAY_S
+TODAY = 0.25  # "What shall I cook today?" seldom asks for what was said today.
 OPEN_END = 0.5  # The closeness of all earlier times to "before 3 June", and of later ones to "since May".
 
 _MONTHS = "january|february|march|april|may|june|july|august|september|october|november|december"
@@ -60,7 +61,7 @@ _RELATIVE_FORMS = [
         rf"{_COUNTED} (?P<ago>ago)",
         rf"(?:last|past) {_COUNTED}",
         r"(?P<which>this|last|past) (?P<unit>weekend|week|month|year)",
-        rf"(?:last|on) (?P<weekday>{_WEEKDAYS})",
+        rf"last (?P<weekday>{_WEEKDAYS})",
     )
 ]
 _SIDE = re.compile(r"\b(?:(before|until|as of)|(after|since)) (?:the )?\Z", re.IGNORECASE)
@@ -74,7 +75,7 @@ class Period(NamedTuple):
 
 
 class Dates(NamedTuple):
-    """The periods of a question, the words that name them, and its other words."""
+    """The periods of a question, the words of its calendar dates, and its other words."""
 
     periods: list[Period]
     words: str
@@ -107,6 +108,8 @@ def dates_in(question: str, now_s: float, newest_s: float) -> Dates:
                         periods += [*named, *_open_end(lead, named, at_s)]
                         words.append(match[0])
                         rest = rest[: match.start()] + "\0" * len(match[0]) + rest[match.end() :]
+            if periods and read is _relative:  # A text that says "yesterday" means another day.
+                return Dates(periods, "", question)
     if len(words) == 2 and _RANGE.search(rest):
         periods += _between([one for one in periods if one.closeness == 1])
     return Dates(periods, " ".join(words), " ".join(rest.replace("\0", " ").split()))
@@ -136,7 +139,7 @@ def _relative(parts: dict[str, str], now_s: float) -> Iterator[Period]:
     now, unit = datetime.fromtimestamp(now_s, UTC), parts.get("unit", "")
     back = int(parts.get("which") != "this")
     if "today" in parts:
-        yield _days(now_s, 0, 1)
+        yield _days(now_s, 0, 1)._replace(closeness=TODAY)
     elif "yesterday" in parts:
         yield _days(now_s, 2 if "before" in parts["yesterday"] else 1, 1)
     elif "weekday" in parts:

@@ -4,67 +4,80 @@ It is made from the journal's items and lives in the memory of one process. What
 is removed is gone from it. Filters hold before anything is ranked, so a question within one conversation ranks that conversation
 only.
 
-The score of a hit is a sum of shares, which are its reasons:
+A search takes the speakers and dates out of the question, finds candidates for the rest by words and by meaning, adds the turns
+around the best of them, and scores each turn (`ranking.py`). An item has the score of its best turn.
 
-    words          the question's information that is in the text
-    meaning        the likeness of their vectors; until a text has one, its words count twice
-    conversation   what was said right before and after it, and the rest of its conversation
-    relation       its closeness to a thing that the question names, and names that it shares with the best hits
-    time           newer items come first among equal ones
-
-A hit is weak if its words and meaning have little of what was asked, and no relation leads to it.
+A hit is weak if it and the turns next to it have little of what was asked, and no relation or date leads to it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from ..errors import InvalidPayload
-from .embedding import EmbeddingModel
+from . import ranking
+from .dates import dates_in
+from .embedding import EmbeddingModel, Embeddings, question_vector
 from .items import Found, Item, Query, Relation
+from .ranking import REACH
 from .relations import Relations
+from .reranker import Reranker
+from .speakers import Named, Speakers, name_of
+from .synonyms import synonyms
+from .turns import NONE, Flags, Turns
 from .vectors import Vectors
-from .words import Postings, Rows, Scores, Words, grown
+from .words import Match, Postings, Rows, Scores, Words, grown
 
 HITS_MAX = 1_000  # More than a model or a person reads.
 # Candidates by words, and as many by meaning, for each hit but at least so many: 99.8 % of the best ten are among them.
 CANDIDATES, CANDIDATES_MIN = 4, 400
 
-# The weights found most with questions of HotpotQA, and about conversations that `scripts/bench_rows/memory_questions.py` makes.
-WORDS, MEANING = 0.5, 0.5
-TALKING = 10  # The best hits lift the rest of their conversations:
-ANSWER, NEXT, NEXT_BUT_ONE = (
-    0.7,
-    0.1,
-    0.05,
-)  # the answer to a question; what is right before and after; and one further.
-CONVERSATION, CONVERSATION_BEST = 0.15, 3  # All of a conversation is lifted by the mean of its best hits.
-LINKING, LINKED, LINKED_MOST = (
-    5,
-    2,
-    0.5,
-)  # The best hits lift what shares names with them, up to half of their score.
-NEAR = 0.5  # The thing that is closest to one that was asked about.
-TIME, TIME_HALVED_S = 0.05, 30 * 86_400.0
-WHOLE = 1.5  # Scores are divided by it: 1 is everything that was asked, with support by what is around it.
-# Less is weak. The best hits of questions that a memory cannot answer: 90 % have less of both; the right answers of others: 5 %.
-STRONG, STRONG_MEANING = 0.4, 0.25
+SCORED = 100  # So many more candidates than hits are scored,
+TALKING = 30  # with the turns around the best of them.
+# The best hits lift the items that share names with them, up to a part of their own score.
+LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
+LINKED_IN_SESSION = 0.3  # The rare words of a message are less often names.
+NEAR = 1.4  # The thing that is closest to one that was asked about.
+RERANKED, RERANKER = 40, 1.0
+LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
+CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
+WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
+STRONG = 0.2
+
+
+class Asked(NamedTuple):
+    """A question, as read for one memory."""
+
+    named: list[Named]
+    dated: Scores  # The closeness of each turn to its dates.
+    match: Match
+    vector: Embeddings | None
+
+
+class Scored(NamedTuple):
+    """Candidate turns, with a place for each in all columns."""
+
+    around: Rows
+    shares: dict[str, Scores]
+    support: Scores  # Below STRONG, a hit is weak.
+    path_to: Callable[[int], tuple[str, ...]]
 
 
 class MemorySearch:
     """Finds items. Each has a row, a small number that is used again, for the columns and indexes to share."""
 
-    def __init__(self, model: EmbeddingModel | None = None) -> None:
-        self._model = model
+    def __init__(self, model: EmbeddingModel | None = None, reranker: Reranker | None = None) -> None:
+        self._model, self._reranker = model, reranker
         self._rows: dict[int, int] = {}  # Id -> row.
-        self._items: list[Item | None] = []
+        self._items: list[Item | None] = [None]  # The row NONE stays empty.
         self._free: list[int] = []
-        self._ids, self._at_s = np.zeros(0, np.int64), np.zeros(0)
-        self._persons, self._sessions = Postings(), Postings()
+        self._ids, self._traits = np.zeros(0, np.int64), np.zeros(0, np.uint8)
+        self._persons, self._speakers, self._turns = Postings(), Speakers(), Turns()
         self._words = Words()
         self._vectors = Vectors(model.dimensions if model else 1)
         self._without_vector: dict[int, None] = {}  # Ids, in their order.
@@ -79,11 +92,12 @@ class MemorySearch:
             self._items[row] = item
             self._rows[item.id] = row
             self._persons.add(item.person, row)
-            self._sessions.add(item.session, row)
-        self._ids, self._at_s = grown(self._ids, len(self._items)), grown(self._at_s, len(self._items))
+            self._turns.add(row, item)
+        self._ids, self._traits = grown(self._ids, len(self._items)), grown(self._traits, len(self._items))
         rows = [self._rows[item.id] for item in items]
         self._ids[rows] = [item.id for item in items]
-        self._at_s[rows] = [item.at_s for item in items]
+        self._traits[rows] = [ranking.traits_of(item) for item in items]
+        self._speakers.add(zip(rows, items, strict=True))
         self._words.add([(row, item.text) for row, item in zip(rows, items, strict=True)])
         if self._model is not None:
             self._without_vector.update(dict.fromkeys(item.id for item in items))
@@ -102,17 +116,16 @@ class MemorySearch:
 
     def remove(self, ids: Collection[int]) -> None:
         """Remove the items that are there."""
-        for id in ids:
-            if (row := self._rows.pop(id, None)) is None:
-                continue
-            item = self._item(row)
+        gone = [(row, self._item(row)) for id in ids if (row := self._rows.pop(id, None)) is not None]
+        for row, item in gone:
             self._items[row] = None
             self._free.append(row)
-            self._persons.remove(item.person, row)
-            self._sessions.remove(item.session, row)
-            self._words.remove(row, item.text)
-            self._vectors.remove(row)
-            self._without_vector.pop(id, None)
+            self._turns.remove(item)
+            self._without_vector.pop(item.id, None)
+        self._persons.remove((item.person, row) for row, item in gone)
+        self._speakers.remove(gone)
+        self._words.remove([(row, item.text) for row, item in gone])
+        self._vectors.remove([row for row, _ in gone])
 
     def _item(self, row: int) -> Item:
         item = self._items[row]
@@ -144,109 +157,147 @@ class MemorySearch:
         """The best hits, the best one first."""
         if query.limit < 1:
             raise InvalidPayload(f"limit {query.limit} is out of range", hint=f"ask for 1 to {HITS_MAX} hits")
-        if not self._rows:
-            return []
         limit = min(query.limit, HITS_MAX)
-        allowed = self._allowed(query)
-        words, meaning = self._alike(query.text, allowed, max(CANDIDATES_MIN, CANDIDATES * limit))
-        asked = words + meaning
-        candidates = np.flatnonzero(asked)
-        best = candidates[_best(asked[candidates], self._ids[candidates], TALKING)]
-        conversation = self._conversation(asked, best)
-        relation, path_to = self._related(query, asked, best[:LINKING])
-        if allowed is not None:
-            conversation[~allowed] = 0
-            relation[~allowed] = 0
-        rows = np.flatnonzero(asked + conversation + relation)
-        if not len(rows):
+        allowed = self._turns.allowed(query)
+        if query.person:
+            allowed &= self._flags(self._persons.rows(query.person)).take(self._turns.rows)
+        scored = self._scored(query, allowed, limit) if allowed.any() else None
+        if scored is None:
             return []
-        age_s = self._at_s[rows].max() - self._at_s[rows]
-        shares = {
-            "words": words[rows],
-            "meaning": meaning[rows],
-            "conversation": conversation[rows],
-            "relation": relation[rows],
-            "time": TIME * 0.5 ** (age_s / TIME_HALVED_S),
-        }
-        # Rounded, so that the order does not depend on how often the memory was changed.
-        scores = np.round(sum(shares.values()) / WHOLE, 4)
-        return [
-            Found(
-                id=int(self._ids[rows[hit]]),
-                score=min(1.0, float(scores[hit])),
-                weak=bool(asked[row] < STRONG and meaning[row] < STRONG_MEANING and not path_to(row)),
-                reasons={
-                    why: round(float(share[hit]) / WHOLE, 4)
-                    for why, share in shares.items()
-                    if share[hit] > 0
-                },
-                path=path_to(row),
-            )
-            for hit in _best(scores, self._ids[rows], limit)
-            for row in (int(rows[hit]),)
-        ]
+        rows, shares = scored.around[REACH], scored.shares
+        hits = self._ranked(scored)
+        if self._reranker is not None:
+            best = hits[:RERANKED]
+            odds = self._reranker(query.text, [self._passage(scored.around[:, hit]) for hit in best])
+            shares["reranker"] = np.zeros(len(rows), np.float32)
+            shares["reranker"][best] = RERANKER * np.clip(1 + odds / LOG_ODDS_MAX, 0, 2)
+            hits = self._ranked(scored)
+        return [self._found(scored, hit) for hit in hits[:limit]]
 
-    def _allowed(self, query: Query) -> npt.NDArray[np.bool_] | None:
-        """The rows that pass the filters; None: all."""
-        allowed = None
-        for postings, key in ((self._persons, query.person), (self._sessions, query.session)):
-            if key:
-                having = np.zeros(len(self._items), np.bool_)
-                having[postings.rows(key)] = True
-                allowed = having if allowed is None else allowed & having
-        at_s = self._at_s[: len(self._items)]
-        for limit_s, within in ((query.since_s, np.greater_equal), (query.until_s, np.less)):
-            if limit_s is not None:
-                allowed = within(at_s, limit_s) & (True if allowed is None else allowed)
-        return allowed
-
-    def _alike(
-        self, question: str, allowed: npt.NDArray[np.bool_] | None, count: int
-    ) -> tuple[Scores, Scores]:
-        """The shares of words and meaning in each row: of the best by words, and of the best by meaning."""
-        words = self._words.scores(question)[: len(self._items)]
-        if allowed is not None:
-            words[~allowed] = 0
-        meaning = np.zeros(len(self._items), np.float32)
-        rows = np.flatnonzero(words).astype(np.int32)
-        if len(rows) > count:
-            rows = rows[np.argpartition(words[rows], -count)[-count:]]
+    def _read(self, query: Query, allowed: Flags) -> Asked:
+        count, at_s = len(self._items), self._turns.at_s
+        newest_s = float(at_s[allowed].max())
+        dates = dates_in(query.text, newest_s if query.now_s is None else query.now_s, newest_s)
+        dated = (dates.closeness(at_s) * allowed).astype(np.float32)
+        text = query.text
+        if dates.words and dated.any():  # Otherwise the date is a word like any other.
+            told = self._words.match(dates.words, {}, count).exact ** 2  # "The rent is due on 3 June".
+            text, dated = dates.rest, np.maximum(dated, told.take(self._turns.rows))
+        named, topic = self._speakers.named(text)
+        if not any(map(str.isalnum, topic)):
+            topic = query.text
         if self._model is None or not len(self._vectors):
-            return _only(rows, words), meaning
-        vector = self._model.embed([question])[0]
-        rows = np.union1d(rows, self._vectors.nearest(vector, count, allowed)).astype(np.int32)
-        meaning[rows] = MEANING * np.maximum(0, self._vectors.likeness(vector, rows))
-        words = _only(rows, words)
-        words *= np.where(self._vectors.has(len(words)), WORDS, 1)
-        return words, meaning
+            return Asked(named, dated, self._words.match(topic, {}, count), None)
+        match = self._words.match(topic, synonyms(topic), count)
+        return Asked(named, dated, match, question_vector(self._model, topic))
 
-    def _conversation(self, asked: Scores, best: npt.NDArray[np.intp]) -> Scores:
-        """The share that the rest of a conversation has in each row. An item without one stands for itself."""
-        lifted = CONVERSATION * asked
-        for session in {self._item(int(row)).session for row in best} - {""}:
-            rows = self._sessions.rows(session)
-            rows = rows[np.argsort(self._ids[rows])]
-            scores = asked[rows]
-            around = np.zeros(len(rows), np.float32)
-            for place in np.flatnonzero(scores[:-1]):
-                if self._item(int(rows[place])).text.endswith("?"):
-                    around[place + 1] += (ANSWER - NEXT) * scores[place]
-            for distance, share in ((1, NEXT), (2, NEXT_BUT_ONE)):
-                around[distance:] += share * scores[:-distance]
-                around[:-distance] += share * scores[distance:]
-            whole = np.sort(scores)[-CONVERSATION_BEST:].mean()
-            lifted[rows] = around + CONVERSATION * whole * (around + scores > 0)
-        return lifted
+    def _scored(self, query: Query, allowed: Flags, limit: int) -> Scored | None:
+        asked, row_of = self._read(query, allowed), self._turns.rows
+        words = ranking.WORDS * asked.match.exact
+        words[~self._vectors.has(len(words))] *= 1 + ranking.MEANING / ranking.WORDS
+        meaning = ranking.WORDS * asked.match.similar
+        best = self._candidates(asked, allowed, words, meaning, limit)
+        own = words + meaning
+        relation, path_to = self._related(query, own, row_of[best[:LINKING]])
+        chosen = (relation > 0).take(row_of)
+        chosen[best] = True
+        chosen[self._turns.around(best[:TALKING], REACH)] = True
+        turns = np.flatnonzero(chosen & allowed).astype(np.int32)
+        if not len(turns):
+            return None
+        neighbours = self._turns.around(turns, REACH)
+        around = row_of.take(neighbours) * allowed.take(neighbours)
+        rows, sessions = around[REACH], self._turns.sessions[turns]
+        alone = np.where(sessions == 0, ranking.ALONE, 1).astype(np.float32)
+        shares = {
+            "words": words[rows] * alone,
+            "meaning": meaning[rows] * alone,
+            "conversation": ranking.context(around, sessions, own, asked.match, self._traits),
+            "relation": relation[rows],
+        }
+        relevance, traits = ranking.BASE + np.sum(list(shares.values()), 0), self._traits[rows]
+        shares["speaker"] = relevance * ranking.speaker_lift(asked.named, around, self._words, traits)
+        by_time = ranking.time_lift(query.text, asked.dated[turns], traits)
+        shares["time"] = relevance * by_time + ranking.recency(self._turns.at_s[turns])
+        support = own.take(around[REACH - 1 : REACH + 2]).max(0) + STRONG / 2 * asked.dated[turns]
+        return Scored(around, shares, support, path_to)
+
+    def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
+        """The best turns without their context, in order. Adds the likeness of the compared vectors to `meaning`."""
+        row_of, count = self._turns.rows, max(CANDIDATES_MIN, CANDIDATES * limit)
+        by_name = np.zeros_like(words)
+        for name, rows in asked.named:
+            by_name[rows] += ranking.SAID
+            by_name[self._words.having(name)] += ranking.MENTIONED / 2
+        lift = ranking.DATED * asked.dated + by_name.take(row_of)
+
+        def best(count: int) -> Rows:
+            scores = (words + meaning).take(row_of) * (1 + lift) + ranking.BASE / ranking.ALONE * lift
+            turns = np.flatnonzero((scores > 0) & allowed).astype(np.int32)
+            return turns[_best(scores[turns], self._ids[row_of[turns]], count)]
+
+        if asked.vector is not None:
+            is_filtered = np.count_nonzero(allowed) < np.count_nonzero(row_of)
+            among = self._flags(row_of[allowed]) if is_filtered else None
+            compared = self._flags(self._vectors.nearest(asked.vector, count, among))
+            compared[row_of[best(count)]] = True
+            rows = np.flatnonzero(compared).astype(np.int32)
+            meaning[rows] += ranking.MEANING * np.maximum(0, self._vectors.likeness(asked.vector, rows))
+        turns = best(count)
+        # A text that was said many times counts once, and leaves room for others.
+        while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:
+            turns = best(count := count * CANDIDATES)
+        return turns[: firsts[limit + SCORED]] if len(firsts) > limit + SCORED else turns
+
+    def _ranked(self, scored: Scored) -> npt.NDArray[np.intp]:
+        """The place of each item's best turn, the best item first."""
+        rows = scored.around[REACH]
+        order = _best(_score(np.sum(list(scored.shares.values()), 0)), self._ids[rows], len(rows))
+        return order[_firsts(rows[order])]
+
+    def _found(self, scored: Scored, hit: int) -> Found:
+        row = int(scored.around[REACH, hit])
+        total = sum(share[hit] for share in scored.shares.values())
+        score, path = float(_score(np.asarray(total))), scored.path_to(row)
+        return Found(
+            id=int(self._ids[row]),
+            score=round(score, 4),
+            weak=bool(scored.support[hit] < STRONG and not path),
+            reasons={
+                why: round(score * float(share[hit] / total), 4)
+                for why, share in scored.shares.items()
+                if share[hit] > 0
+            },
+            path=path,
+        )
+
+    def _passage(self, around: Rows) -> str:
+        """A turn as the reranker reads it: with its speaker, after the question that it answers."""
+        before, item = int(around[REACH - 1]), self._item(int(around[REACH]))
+        said = f"{name}: {item.text}" if (name := name_of(item)) else item.text
+        if before != NONE and self._traits[before] & ranking.ASKS:
+            return f"{self._item(before).text[-CONTEXT_CHARS_MAX:]} {said}"
+        return said
+
+    def _flags(self, rows: Rows) -> Flags:
+        flags = np.zeros(len(self._items), np.bool_)
+        flags[rows] = True
+        return flags
 
     def _related(
-        self, query: Query, asked: Scores, best: npt.NDArray[np.intp]
+        self, query: Query, asked: Scores, best: Rows
     ) -> tuple[Scores, Callable[[int], tuple[str, ...]]]:
         """The share of relations in each row, and the path that leads to a row."""
         lifted = np.zeros(len(asked), np.float32)
         if len(best):
             texts = [self._item(int(row)).text for row in best]
             for row, (rows, shares) in zip(best, self._words.linked(texts, query.text), strict=True):
-                lift = np.minimum(LINKED * shares, LINKED_MOST) * asked[row] * (rows != row)
+                lift = (
+                    np.minimum(LINKED * shares, LINKED_MOST)
+                    * asked[row]
+                    * (LINKED_IN_SESSION if self._item(int(row)).session else 1)
+                    * (rows != row)
+                )
                 lifted[rows] = np.maximum(lifted[rows], lift)
         things = self._relations.near([query.near] if query.near else self._relations.named(query.text))
         led_by = np.full(len(asked) if things else 0, -1)
@@ -259,11 +310,14 @@ class MemorySearch:
         return lifted, lambda row: things[led_by[row]].path if things and led_by[row] >= 0 else ()
 
 
-def _only(rows: Rows, scores: Scores) -> Scores:
-    """The scores of these rows, and 0 for the others."""
-    kept = np.zeros_like(scores)
-    kept[rows] = scores[rows]
-    return kept
+def _score(total: Scores) -> Scores:
+    """A sum of shares as a score. Rounded, so that the order does not depend on how often the memory was changed."""
+    return np.round(-np.expm1(-total / WHOLE), 5)
+
+
+def _firsts(rows: Rows) -> npt.NDArray[np.intp]:
+    """The places where each row occurs first, in order."""
+    return np.sort(np.unique(rows, return_index=True)[1])
 
 
 def _best(scores: Scores, ids: npt.NDArray[np.int64], limit: int) -> npt.NDArray[np.intp]:

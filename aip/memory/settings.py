@@ -27,3 +27,10 @@ class MemorySettings(Section):
             description="Model that compares meanings: static, none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.",
         ),
     ] = STATIC
+    reranker: Annotated[
+        str,
+        Field(
+            min_length=1,
+            description="Cross-encoder that orders the best hits again: none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.",
+        ),
+    ] = NONE

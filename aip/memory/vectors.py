@@ -28,7 +28,7 @@ class Vectors:
         # Half of the precision changes no order that matters.
         self._vectors = np.zeros((0, dimensions), np.float16)
         self._has = np.zeros(0, np.bool_)
-        self._index = faiss.IndexIDMap2(faiss.IndexFlatIP(dimensions))
+        self._index = faiss.IndexIDMap(faiss.IndexFlatIP(dimensions))
         self._is_coded = False
 
     def __len__(self) -> int:
@@ -52,16 +52,16 @@ class Vectors:
         rows = np.flatnonzero(self._has)
         index = faiss.IndexRaBitQ(self._vectors.shape[1], faiss.METRIC_INNER_PRODUCT)
         index.train(self._vectors[rows].astype(np.float32))
-        self._index = faiss.IndexIDMap2(index)
+        self._index = faiss.IndexIDMap(index)
         self._index.add_with_ids(self._vectors[rows].astype(np.float32), rows)
         self._is_coded = True
 
-    def remove(self, row: int) -> None:
-        """Remove the vector of a row, if it has one."""
-        if row < len(self._has) and self._has[row]:
-            self._index.remove_ids(np.array([row], np.int64))
-            self._has[row] = False
-            self._vectors[row] = 0
+    def remove(self, rows: Sequence[int]) -> None:
+        """Remove the vectors that these rows have. A call passes over the whole index, however few they are."""
+        if having := [row for row in rows if row < len(self._has) and self._has[row]]:
+            self._index.remove_ids(np.array(having, np.int64))
+            self._has[having] = False
+            self._vectors[having] = 0
 
     def has(self, count: int) -> npt.NDArray[np.bool_]:
         """Which of the first rows have a vector."""

@@ -11,21 +11,22 @@ from __future__ import annotations
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import reduce
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from .terms import name_terms, question_terms, terms
+from .terms import STOP_WEIGHT, name_terms, question_terms, terms
 
 Rows = npt.NDArray[np.int32]
 Scores = npt.NDArray[np.float32]
 Number = TypeVar("Number", bound=np.generic)
 
 SHARED_BY_MAX = 30  # Texts with a term. If more have it, it links none of them.
-LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.75  # k1 and b of BM25, with their usual values.
+# k1 and b of BM25. The usual b of 0.75 prefers small talk: a message worth finding tends to be long.
+LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.2
 
 
 class Postings:
@@ -40,11 +41,18 @@ class Postings:
         else:
             known.append(row)
 
-    def remove(self, key: str, row: int) -> None:
-        known = self._rows[key]
-        known.pop(int(np.flatnonzero(self.rows(key) == row)[0]))
-        if not known:
-            del self._rows[key]
+    def remove(self, pairs: Iterable[tuple[str, int]]) -> None:
+        """Remove rows from keys, with one pass for each key."""
+        gone: defaultdict[str, list[int]] = defaultdict(list)
+        for key, row in pairs:
+            gone[key].append(row)
+        for key, rows in gone.items():
+            known = self.rows(key)
+            if len(known) == len(rows):
+                del self._rows[key]
+            else:
+                kept = known != rows[0] if len(rows) == 1 else ~np.isin(known, rows)
+                self._rows[key] = array("i", known[kept].tobytes())
 
     def count(self, key: str) -> int:
         return len(self._rows.get(key, ()))
@@ -53,6 +61,21 @@ class Postings:
         """A view: an array cannot grow while one is in use."""
         known = self._rows.get(key)
         return np.empty(0, np.int32) if known is None else np.frombuffer(known, np.int32)
+
+
+class Match(NamedTuple):
+    """For each row the share of a question's information that is in its text, less in a long text."""
+
+    exact: Scores
+    similar: Scores  # The further share that it has in synonyms.
+    terms: list[tuple[float, Rows, Scores]]  # The share of each term, its rows, and how well they match it.
+
+    def by_term(self, count: int) -> Iterator[tuple[float, Scores]]:
+        """The shares of the rarest terms, and how well each row matches them."""
+        for share, rows, likeness in sorted(self.terms, key=lambda term: -term[0])[:count]:
+            having = np.zeros_like(self.exact)
+            having[rows] = likeness
+            yield share, having
 
 
 class Words:
@@ -75,23 +98,36 @@ class Words:
             self._characters += len(text)
         self._count += len(texts)
 
-    def remove(self, row: int, text: str) -> None:
-        for term in terms(text):
-            self._postings.remove(term, row)
-        self._characters -= len(text)
-        self._count -= 1
+    def remove(self, texts: Sequence[tuple[int, str]]) -> None:
+        self._postings.remove((term, row) for row, text in texts for term in terms(text))
+        self._characters -= sum(len(text) for _, text in texts)
+        self._count -= len(texts)
 
-    def scores(self, question: str) -> Scores:
-        """For each row the share of the question's information that is in its text, less in a long text."""
-        scores = np.zeros(len(self._lengths), np.float32)
-        total = 0.0
-        for term, weight in question_terms(question, self._postings.count).items():
-            information = weight * self._information(term)
-            scores[self._postings.rows(term)] += information
-            total += information
-        rows = np.flatnonzero(scores).astype(np.int32)
-        scores[rows] = self._weighted(rows, scores[rows], total)
-        return scores
+    def match(self, question: str, synonyms: Mapping[str, Mapping[str, float]], count: int) -> Match:
+        """Match a question with all `count` rows. Of a term's synonyms in a text, the most alike one counts."""
+        weights = question_terms(question, self._postings.count)
+        information = {term: weight * self._information(term) for term, weight in weights.items()}
+        total = sum(information.values())
+        found = Match(np.zeros(count, np.float32), np.zeros(count, np.float32), [])
+        for term, part in information.items():
+            rows = self._postings.rows(term).copy()
+            likeness = np.ones(len(rows), np.float32)
+            found.exact[rows] += part
+            if similar := synonyms.get(term):
+                having = np.zeros(count, np.float32)
+                for other in sorted(similar, key=similar.__getitem__):
+                    having[self._postings.rows(other)] = similar[other]
+                having[rows] = 0
+                np.add(found.similar, part * having, out=found.similar)
+                having[rows] = 1
+                rows = np.flatnonzero(having > 0).astype(np.int32)
+                likeness = having[rows]
+            if len(rows) and weights[term] > STOP_WEIGHT:
+                found.terms.append((part / total, rows, likeness))
+        for scores in (found.exact, found.similar):
+            rows = np.flatnonzero(scores > 0).astype(np.int32)
+            scores[rows] = self._weighted(rows, scores[rows], total)
+        return found
 
     def linked(self, texts: Sequence[str], question: str) -> list[tuple[Rows, Scores]]:
         """For each of these texts the rows that share rare terms with it, and the share of its information in them.

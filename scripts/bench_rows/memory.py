@@ -1,7 +1,9 @@
 """The search of memories: what it finds, and what that costs.
 
-Quality is the share of the right texts among the first 5 and 10 hits, beside the parts of the search alone on the same texts:
-FTS5's own BM25, the vectors, and the sum of both. Costs of the search and its index are processor time, which other
+Quality is the share of the right texts among the first 5 and 10 hits for public questions (`memory_questions.py`), beside FTS5's
+own BM25 on the same texts, each after its speaker's name.
+
+Costs of the search and its index are processor time, which other
 work on the machine changes least. Other systems stand beside the rows of `memory_client`.
 """
 
@@ -12,6 +14,7 @@ import gc
 import json
 import os
 import random
+import re
 import sqlite3
 import tempfile
 import time
@@ -24,18 +27,20 @@ import numpy as np
 import numpy.typing as npt
 
 from aip.errors import Unavailable
-from aip.memory.embedding import EmbeddingModel, Embeddings, load
+from aip.memory import reranker
+from aip.memory.embedding import EmbeddingModel, load
 from aip.memory.items import Item, Query
 from aip.memory.search import CANDIDATES_MIN, MemorySearch
-from aip.memory.settings import STATIC
+from aip.memory.settings import NONE, STATIC
 from aip.memory.vectors import Vectors
 
 from . import memory_client, peers
-from .memory_questions import Questions, conversation, read
+from .memory_questions import Questions, read_all
 from .row import Row, quantile, spread
 
 BENCH = "memory"
-SEED = 1  # Weights were chosen with other conversations, and with questions of HotpotQA.
+SEED = 1
+QUESTIONS = "AIP_BENCH_QUESTIONS"  # Names the questions of a whole run.
 MINILM = "Xenova/all-MiniLM-L6-v2"
 SMALL, LARGE = 10_000, 100_000
 ASKED = 200
@@ -47,16 +52,15 @@ Ask = Callable[[str], Sequence[int]]
 
 
 def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
-    asked = [conversation(SEED)] if questions is None else [read(questions)]
-    for name in (STATIC, MINILM) if large else (STATIC,):
-        try:
-            model = load(name)
-        except Unavailable as error:
-            yield Row(BENCH, f"{name}: not run: {error.message}"[: peers.SAID_MAX], None, "")
-            continue
-        if model is not None:
-            for one in asked:
-                yield from quality(one, name, model)
+    if named := questions or os.environ.get(QUESTIONS):
+        for memories in read_all(Path(named)).values():
+            yield from quality(memories, STATIC)
+            if large:
+                yield from quality(memories, MINILM)
+                yield from quality(memories, STATIC, reranker.SUGGESTED)
+    else:
+        how = f"pass --questions, or set {QUESTIONS}, to the folder data of github.com/danny911kr/REALTALK"
+        yield Row(BENCH, "recall on real conversations: not run, no data", None, "", note=how)
     if questions is None:
         yield from costs(beside)
         yield idle_memory(MEMORIES_LARGE if large else MEMORIES)
@@ -65,62 +69,44 @@ def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
 # Quality
 
 
-def quality(questions: Questions, name: str, model: EmbeddingModel) -> Iterator[Row]:
-    current = [item for item in questions.items if item.id not in questions.replaced]
-    model = Once(model)
-    vectors = model.embed([item.text for item in current])
-    search = filled(current, model)
-    ids = np.array([item.id for item in current])
-    bm25 = bare_words(current)
-    of_words = np.array([_scores(bm25, question, ids) for question, _ in questions.asked])
-    of_vectors = np.array([vectors @ model.embed([question])[0] for question, _ in questions.asked])
-    alone = {
-        "FTS5's BM25": of_words,
-        "vectors": of_vectors,
-        "their sum": _scaled(of_words) + _scaled(of_vectors),
-    }
-    found = [[hit.id for hit in search.search(Query(question, limit=10))] for question, _ in questions.asked]
-    right = [ids_of for _, ids_of in questions.asked]
-    note = f"{len(right)} questions, {len(current)} texts"
-    for count in (5, 10):
-        ours = _recall(found, right, count)
-        for part, scores in alone.items():
-            best = ids[np.argsort(-scores, axis=1, kind="stable")[:, :count]].tolist()
-            yield Row(
-                BENCH,
-                f"{questions.name}, {name}: recall@{count}",
-                ours,
-                "",
-                reference=part,
-                reference_value=(theirs := _recall(best, right, count)),
-                goal=theirs,
-                more_is_better=True,
-                note=note,
-            )
-
-
-class Once:
-    """A model that embeds each text once."""
-
-    def __init__(self, model: EmbeddingModel) -> None:
-        self._model, self._known = model, dict[str, Embeddings]()
-        self.dimensions, self.texts_at_once = model.dimensions, model.texts_at_once
-
-    def embed(self, texts: Sequence[str]) -> Embeddings:
-        if new := [text for text in texts if text not in self._known]:
-            self._known.update(zip(new, self._model.embed(new), strict=True))
-        return np.array([self._known[text] for text in texts])
+def quality(memories: Sequence[Questions], embedding: str, reranking: str = NONE) -> Iterator[Row]:
+    name = f"{memories[0].name}, {embedding}{'' if reranking == NONE else ' with a reranker'}"
+    try:
+        model, rerank = load(embedding), reranker.load(reranking)
+    except Unavailable as error:
+        yield Row(BENCH, f"{name}: not run: {error.message}"[: peers.SAID_MAX], None, "")
+        return
+    ours, theirs, right, weak = [], [], [], []
+    for memory in memories:
+        search, bm25 = filled(memory.items, model, rerank), bare_words(memory.items)
+        for question, ids in memory.asked:
+            hits = search.search(Query(question, limit=WANTED))
+            ours.append([hit.id for hit in hits])
+            theirs.append([id for id, _ in _ask_words(bm25, question, WANTED)])
+            right.append(ids)
+            weak += [hit.weak for hit in hits if hit.id in ids]
+        bm25.close()
+    note = f"{len(right):,} questions, {sum(len(memory.items) for memory in memories):,} texts"
+    for count in (5, WANTED):
+        found, plain = _recall(ours, right, count), _recall(theirs, right, count)
+        yield Row(
+            BENCH,
+            f"{name}: recall@{count}",
+            found,
+            "",
+            "FTS5's BM25",
+            plain,
+            plain,
+            more_is_better=True,
+            note=note,
+        )
+    yield Row(BENCH, f"{name}: right hits marked weak", sum(weak) / max(1, len(weak)), "")
 
 
 def _recall(found: Sequence[Sequence[int]], right: Sequence[set[int]], count: int) -> float:
     return float(
         np.mean([len(ids & set(hits[:count])) / len(ids) for hits, ids in zip(found, right, strict=True)])
     )
-
-
-def _scaled(scores: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    least = scores.min(axis=1, keepdims=True)
-    return np.asarray((scores - least) / np.maximum(scores.max(axis=1, keepdims=True) - least, 1e-9))
 
 
 # Costs
@@ -233,8 +219,10 @@ def _resident_mib() -> float:
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
-def filled(items: Sequence[Item], model: EmbeddingModel | None) -> MemorySearch:
-    search = MemorySearch(model)
+def filled(
+    items: Sequence[Item], model: EmbeddingModel | None, rerank: reranker.Reranker | None = None
+) -> MemorySearch:
+    search = MemorySearch(model, rerank)
     search.add(items)
     while search.embed():
         pass
@@ -281,23 +269,17 @@ def bare_words(items: Sequence[Item]) -> sqlite3.Connection:
     database = sqlite3.connect(":memory:")
     database.execute("CREATE VIRTUAL TABLE texts USING fts5(text, tokenize='porter unicode61')")
     database.executemany(
-        "INSERT INTO texts (rowid, text) VALUES (?, ?)", ((item.id, item.text) for item in items)
+        "INSERT INTO texts (rowid, text) VALUES (?, ?)",
+        ((item.id, f"{item.person} {item.text}") for item in items),
     )
     return database
 
 
 def _ask_words(database: sqlite3.Connection, question: str, limit: int) -> list[tuple[int, float]]:
-    words = " OR ".join(f'"{word}"' for word in question.replace('"', " ").split())
+    words = " OR ".join(f'"{word}"' for word in re.findall(r"\w+", question) or [""])
     return database.execute(
         "SELECT rowid, -rank FROM texts WHERE texts MATCH ? ORDER BY rank LIMIT ?", (words, limit)
     ).fetchall()
-
-
-def _scores(
-    database: sqlite3.Connection, question: str, ids: npt.NDArray[np.int64]
-) -> npt.NDArray[np.float64]:
-    known = dict(_ask_words(database, question, len(ids)))
-    return np.array([known.get(int(id), 0.0) for id in ids])
 
 
 def bare_search(items: Sequence[Item], model: EmbeddingModel) -> Ask:

@@ -106,9 +106,10 @@ class NaiveStore:
             one.id: one.text
             for one in self.items.values()
             if (not query.person or one.person == query.person)
-            and (not query.session or one.session == query.session)
-            and (query.since_s is None or one.at_s >= query.since_s)
-            and (query.until_s is None or one.at_s < query.until_s)
+            for at_s, session in one.times
+            if (not query.session or session == query.session)
+            and (query.since_s is None or at_s >= query.since_s)
+            and (query.until_s is None or at_s < query.until_s)
         }
 
 
@@ -123,10 +124,11 @@ class SearchBesideNaiveStore(RuleBasedStateMachine):
         texts=st.lists(st.lists(st.sampled_from(WORDS), min_size=1, max_size=6).map(" ".join), max_size=4),
         person=st.sampled_from(PERSONS),
         session=st.sampled_from(["", "monday", "friday"]),
+        earlier=st.lists(st.tuples(st.integers(0, 9), st.sampled_from(["", "monday", "friday"])), max_size=2),
     )
-    def add(self, texts: list[str], person: str, session: str) -> None:
+    def add(self, texts: list[str], person: str, session: str, earlier: list[tuple[int, str]]) -> None:
         added = [
-            item(self.last_id + count, text, person=person, session=session)
+            item(self.last_id + count, text, person=person, session=session, earlier=tuple(earlier))
             for count, text in enumerate(texts, 1)
         ]
         self.last_id += len(texts)

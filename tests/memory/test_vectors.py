@@ -53,9 +53,8 @@ def test_the_nearest_vectors_are_found_among_those_allowed(
     index = Vectors(32)
     for start in range(0, 300, 50):
         index.add(range(start, start + 50), drawn[start : start + 50])
-    for row in range(0, 300, 7):
-        index.remove(row)
-        index.remove(row)
+    index.remove(range(0, 150, 7))
+    index.remove(range(0, 400, 7))
     there = np.arange(300) % 7 != 0
     for allowed in (None, np.arange(300) % 3 == 0):
         exact = np.where(there if allowed is None else there & allowed, drawn @ drawn[5], -1)

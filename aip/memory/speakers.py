@@ -1,0 +1,88 @@
+"""The speakers of a memory, and those that a question names.
+
+An item's speaker is its `speaker`, or else its `person`. "Ada" names `Ada Lovelace`, `user:ada` and `ada.lovelace@example.org`.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import regex
+
+from .items import Item
+from .terms import STOP_WEIGHT, question_terms
+from .words import Postings, Rows
+
+NAMED_MAX = 8  # In one question.
+UNSPACED_CHARS_MAX = 6  # Of a name in a script that has no spaces, or that attaches particles.
+
+_WORD = regex.compile(r"([\p{L}\p{M}\p{N}]{2,})(?:['\u2019]s\b|@[\w.-]+)?")
+_UNSPACED = regex.compile(r"[\p{Han}\p{Hiragana}\p{Katakana}\p{Hangul}\p{Thai}]")
+_AROUND_NAME = re.compile(r"^\w+:|[@/].*")  # The kind of an id, a domain, the key of an agent.
+_ACCENTS = re.compile("[\u0300-\u036f]")
+
+
+class Named(NamedTuple):
+    name: str
+    rows: Rows  # Of the items that speakers of this name said.
+
+
+class Speakers:
+    """Rows by each part of their speaker's name."""
+
+    def __init__(self) -> None:
+        self._postings = Postings()
+
+    def add(self, items: Iterable[tuple[int, Item]]) -> None:
+        for part, row in _parts(items):
+            self._postings.add(part, row)
+
+    def remove(self, items: Iterable[tuple[int, Item]]) -> None:
+        self._postings.remove(_parts(items))
+
+    def named(self, question: str) -> tuple[list[Named], str]:
+        """The speakers that a question names, and the question without their names."""
+        names: dict[str, None] = {}
+
+        def without_name(match: regex.Match[str]) -> str:
+            word = match[1]
+            if _UNSPACED.search(word):
+                names.update(dict.fromkeys(filter(self._postings.count, _pieces(_folded(word)))))
+            elif self._postings.count(_folded(word)):
+                is_common = max(question_terms(word).values(), default=0) <= STOP_WEIGHT
+                if is_common and (word.islower() or not match.start()):  # "Will it rain?"
+                    return match[0]
+                names[_folded(word)] = None
+                if not word.islower():  # "the bill" may not be about Bill.
+                    return ""
+            return match[0]
+
+        rest = " ".join(_WORD.sub(without_name, question).split())
+        return [Named(name, self._postings.rows(name).copy()) for name in list(names)[:NAMED_MAX]], rest
+
+
+def name_of(item: Item) -> str:
+    """The name of an item's speaker, as a question would have it."""
+    return _AROUND_NAME.sub("", item.speaker or item.person)
+
+
+def _parts(items: Iterable[tuple[int, Item]]) -> Iterator[tuple[str, int]]:
+    known: dict[str, set[str]] = {}
+    for row, item in items:
+        if (speaker := item.speaker or item.person) not in known:
+            known[speaker] = set(_WORD.findall(_folded(name_of(item))))
+        for part in known[speaker]:
+            yield part, row
+
+
+def _pieces(word: str) -> Iterator[str]:
+    for count in range(2, UNSPACED_CHARS_MAX + 1):
+        for start in range(len(word) - count + 1):
+            yield word[start : start + count]
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", name).casefold()))
