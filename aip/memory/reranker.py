@@ -15,6 +15,7 @@ from ..errors import Unavailable
 from ..settings import Home
 from ..settings.file import section
 from .settings import NAME, NONE, MemorySettings
+from .terms import is_foreign
 from .transformer import Transformer
 from .words import Scores
 
@@ -48,7 +49,9 @@ def load(name: str) -> Reranker | None:
         )
 
     def rerank(question: str, texts: Sequence[str]) -> Scores:
-        scores = np.zeros(len(texts), np.float32)
+        scores = np.full(len(texts), -np.inf, np.float32)
+        if model.english_only and is_foreign(question):
+            return scores  # Lifts no text.
         order = np.argsort([len(text) for text in texts], kind="stable")
         for start in range(0, len(texts), BATCH_TEXTS):
             batch = order[start : start + BATCH_TEXTS]

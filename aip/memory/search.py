@@ -29,6 +29,7 @@ from .relations import Relations
 from .reranker import Reranker
 from .speakers import Named, Speakers, name_of
 from .synonyms import synonyms
+from .terms import is_foreign
 from .turns import NONE, Flags, Turns
 from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
@@ -47,7 +48,8 @@ RERANKED, RERANKER = 40, 1.0
 LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
 CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
 WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
-STRONG = 0.2
+# Less is weak. On the tuning data that marks 1 to 13 % of the right hits, and 92 % of the best hits for unrelated questions.
+STRONG = 0.25
 
 
 class Asked(NamedTuple):
@@ -62,7 +64,8 @@ class Asked(NamedTuple):
 class Scored(NamedTuple):
     """Candidate turns, with a place for each in all columns."""
 
-    around: Rows
+    turns: Rows
+    around: Rows  # The rows of their neighbours, as in `Turns.around`.
     shares: dict[str, Scores]
     support: Scores  # Below STRONG, a hit is weak.
     path_to: Callable[[int], tuple[str, ...]]
@@ -188,7 +191,7 @@ class MemorySearch:
             topic = query.text
         if self._model is None or not len(self._vectors):
             return Asked(named, dated, self._words.match(topic, {}, count), None)
-        match = self._words.match(topic, synonyms(topic), count)
+        match = self._words.match(topic, {} if is_foreign(topic) else synonyms(topic), count)
         return Asked(named, dated, match, question_vector(self._model, topic))
 
     def _scored(self, query: Query, allowed: Flags, limit: int) -> Scored | None:
@@ -220,7 +223,7 @@ class MemorySearch:
         by_time = ranking.time_lift(query.text, asked.dated[turns], traits)
         shares["time"] = relevance * by_time + ranking.recency(self._turns.at_s[turns])
         support = own.take(around[REACH - 1 : REACH + 2]).max(0) + STRONG / 2 * asked.dated[turns]
-        return Scored(around, shares, support, path_to)
+        return Scored(turns, around, shares, support, path_to)
 
     def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
         """The best turns without their context, in order. Adds the likeness of the compared vectors to `meaning`."""
@@ -234,7 +237,7 @@ class MemorySearch:
         def best(count: int) -> Rows:
             scores = (words + meaning).take(row_of) * (1 + lift) + ranking.BASE / ranking.ALONE * lift
             turns = np.flatnonzero((scores > 0) & allowed).astype(np.int32)
-            return turns[_best(scores[turns], self._ids[row_of[turns]], count)]
+            return turns[self._best(scores[turns], turns, count)]
 
         if asked.vector is not None:
             is_filtered = np.count_nonzero(allowed) < np.count_nonzero(row_of)
@@ -252,8 +255,16 @@ class MemorySearch:
     def _ranked(self, scored: Scored) -> npt.NDArray[np.intp]:
         """The place of each item's best turn, the best item first."""
         rows = scored.around[REACH]
-        order = _best(_score(np.sum(list(scored.shares.values()), 0)), self._ids[rows], len(rows))
+        order = self._best(_score(np.sum(list(scored.shares.values()), 0)), scored.turns, len(rows))
         return order[_firsts(rows[order])]
+
+    def _best(self, scores: Scores, turns: Rows, limit: int) -> npt.NDArray[np.intp]:
+        """The places of the best scores in order; of equal ones the later turn comes first."""
+        among = np.arange(len(scores))
+        if limit < len(scores):
+            among = np.flatnonzero(scores >= np.partition(scores, -limit)[-limit])
+        ids, at_s = self._ids[self._turns.rows[turns[among]]], self._turns.at_s[turns[among]]
+        return among[np.lexsort((-ids, -at_s, -scores[among]))][:limit]
 
     def _found(self, scored: Scored, hit: int) -> Found:
         row = int(scored.around[REACH, hit])
@@ -318,11 +329,3 @@ def _score(total: Scores) -> Scores:
 def _firsts(rows: Rows) -> npt.NDArray[np.intp]:
     """The places where each row occurs first, in order."""
     return np.sort(np.unique(rows, return_index=True)[1])
-
-
-def _best(scores: Scores, ids: npt.NDArray[np.int64], limit: int) -> npt.NDArray[np.intp]:
-    """The places of the best scores in order; of equal ones the newer id comes first."""
-    among = np.arange(len(scores))
-    if limit < len(scores):
-        among = np.flatnonzero(scores >= np.partition(scores, -limit)[-limit])
-    return among[np.lexsort((-ids[among], -scores[among]))][:limit]

@@ -31,6 +31,6 @@ class MemorySettings(Section):
         str,
         Field(
             min_length=1,
-            description="Cross-encoder that orders the best hits again: none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.",
+            description="Cross-encoder that reorders the best hits: none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.",
         ),
     ] = NONE

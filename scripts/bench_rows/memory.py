@@ -34,8 +34,8 @@ from aip.memory.search import CANDIDATES_MIN, MemorySearch
 from aip.memory.settings import NONE, STATIC
 from aip.memory.vectors import Vectors
 
-from . import memory_client, peers
-from .memory_questions import Questions, read_all
+from . import importance, languages, memory_client, peers
+from .memory_questions import HELD_OUT, Questions, read_all
 from .row import Row, quantile, spread
 
 BENCH = "memory"
@@ -55,6 +55,9 @@ def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
     if named := questions or os.environ.get(QUESTIONS):
         for memories in read_all(Path(named)).values():
             yield from quality(memories, STATIC)
+            if memories[0].name == HELD_OUT:
+                chats = [(one.items, [ids for _, ids in one.asked]) for one in memories]
+                yield importance.retention_row(BENCH, chats)
             if large:
                 yield from quality(memories, MINILM)
                 yield from quality(memories, STATIC, reranker.SUGGESTED)
@@ -62,6 +65,7 @@ def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
         how = f"pass --questions, or set {QUESTIONS}, to the folder data of github.com/danny911kr/REALTALK"
         yield Row(BENCH, "recall on real conversations: not run, no data", None, "", note=how)
     if questions is None:
+        yield from languages.rows(large=large)
         yield from costs(beside)
         yield idle_memory(MEMORIES_LARGE if large else MEMORIES)
 

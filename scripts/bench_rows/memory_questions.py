@@ -23,6 +23,7 @@ from typing import Any
 from aip.errors import UsageError
 from aip.memory.items import Item
 
+TUNING, HELD_OUT = "REALTALK, tuning half", "REALTALK, held-out half"
 FORMS = "name a file of REALTALK, FriendsQA or MuSiQue, or a folder with such files"
 
 
@@ -69,7 +70,7 @@ def read(path: Path) -> Questions:
 
 def _realtalk(name: str, data: dict[str, Any]) -> Questions:
     if number := re.match(r"Chat_(\d+)", name):
-        name = "REALTALK, tuning half" if int(number[1]) % 2 else "REALTALK, held-out half"
+        name = TUNING if int(number[1]) % 2 else HELD_OUT
     found, ids = Questions(name), dict[str, int]()
     for session in filter(re.compile(r"session_\d+").fullmatch, data):
         for turn in data[session]:

@@ -80,6 +80,10 @@ def test_texts_that_were_said_often_leave_room_for_others() -> None:
     assert ids([Item(1, "tea", 500, earlier=often), Item(2, "tea and some cake", 0)], "tea") == [1, 2]
 
 
+def test_of_equal_texts_the_one_said_last_comes_first() -> None:
+    assert ids([Item(1, "tea", 3, earlier=((1, ""),)), Item(2, "tea", 2)], "tea") == [1, 2]
+
+
 def test_words_have_synonyms_and_names_have_none() -> None:
     (similar,) = synonyms("the movie in Paris").values()
     assert "film" in similar
@@ -91,10 +95,10 @@ def test_a_reranker_orders_a_fixed_number_of_the_allowed_hits(count: int) -> Non
 
     def rerank(question: str, texts: Sequence[str]) -> Scores:
         read.extend(texts)
-        return np.array([9 if text == f"ada: tea {count - 5}" else -9 for text in texts], np.float32)
+        return np.array([9 if text == f"ada: tea {count - 5:03}" else -9 for text in texts], np.float32)
 
     search = MemorySearch(None, rerank)
-    search.add([Item(id, f"tea {id}", 0, "ada" if id < count else "bob") for id in range(1, count + 1)])
+    search.add([Item(id, f"tea {id:03}", 0, "ada" if id < count else "bob") for id in range(1, count + 1)])
     (best,) = search.search(Query("tea", limit=1, person="ada"))
     assert best.id == count - 5
     assert best.reasons["reranker"] > 0
