@@ -97,6 +97,7 @@
 # Settings of memories. Changes apply to each memory from its next start.
 #memory:
 #  embedding: static                      # Model that compares meanings: static, none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.
+#  reranker: none                         # Cross-encoder that reorders the best hits: none, a folder, or OWNER/NAME[@REVISION] on huggingface.co.
 
 # Encryption at rest of secrets, keys, runs and journals. It begins with the next `aip up`, or with `aip keys seal`.
 #at_rest:

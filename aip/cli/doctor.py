@@ -38,6 +38,7 @@ from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
 from aip.governance.policy import opa_client
+from aip.memory import reranker
 from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
 from aip.runtime.disk import open_journals
@@ -413,7 +414,7 @@ def _headquarters(facts: Facts) -> Finding:
 def _embedding(facts: Facts) -> Finding:
     """Whether memories find by meaning, too."""
     if facts.embedding_problem:
-        hint = "memories find by words and relations alone: see docs/guides/memory.md"
+        hint = "memories search without this model: see docs/guides/memory.md"
         return Finding("embedding", Status.WARN, facts.embedding_problem, hint)
     return Finding("embedding", Status.OK, f"memories compare meanings with the model `{facts.embedding}`")
 
@@ -581,8 +582,9 @@ def _opa_server(home: Home) -> tuple[str, str]:
 
 def _embedding_of(home: Home) -> tuple[str, str]:
     try:
-        name = section(home, memory_settings.NAME, memory_settings.MemorySettings).embedding
-        load(name)
+        settings = section(home, memory_settings.NAME, memory_settings.MemorySettings)
+        load(name := settings.embedding)
+        reranker.load(settings.reranker)
         return name, "" if name != memory_settings.NONE else "no embedding model is set"
     except SettingsInvalid:
         return "", ""  # The check of the settings reports it.

@@ -85,10 +85,9 @@ class AgentSearch:
         entry = self._entry(row)
         self._entries[row] = None
         self._free.append(row)
-        self._words.remove(row, entry.text)
-        self._records.remove(entry.record, row)
-        for capability in entry.capabilities:
-            self._capabilities.remove(capability, row)
+        self._words.remove([(row, entry.text)])
+        self._records.remove([(entry.record, row)])
+        self._capabilities.remove((capability, row) for capability in entry.capabilities)
 
     def _entry(self, row: int) -> Entry:
         entry = self._entries[row]
@@ -119,7 +118,7 @@ class AgentSearch:
     ) -> list[FoundAgent]:
         """The best hits first. `reputation` is asked for the records of rated agents."""
         count, limit = len(self._entries), max(0, min(limit, FOUND_MAX))
-        told = self._words.scores(words)[:count] if words.strip() else self._all()
+        told = self._words.match(words, {}, count).exact if words.strip() else self._all()
         if capability:
             rows = np.sort(self._capabilities.rows(capability))
             rows = rows[told[rows] > 0]

@@ -35,14 +35,14 @@ from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
 
 HITS_MAX = 1_000  # More than a model or a person reads.
-# Candidates by words, and as many by meaning, for each hit but at least so many: 99.8 % of the best ten are among them.
+# Candidates by meaning, and half as many by words, for each hit but at least so many: 99.8 % of the best ten are among them.
 CANDIDATES, CANDIDATES_MIN = 4, 400
 
 SCORED = 100  # So many more candidates than hits are scored,
 TALKING = 30  # with the turns around the best of them.
 # The best hits lift the items that share names with them, up to a part of their own score.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
-LINKED_IN_SESSION = 0.3  # The rare words of a message are less often names.
+LINKED_IN_SESSION = 0.3  # The rare words of a message are less often names, so only the best hit links.
 NEAR = 1.4  # The thing that is closest to one that was asked about.
 RERANKED, RERANKER = 40, 1.0
 LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
@@ -81,7 +81,7 @@ class MemorySearch:
         self._free: list[int] = []
         self._ids, self._traits = np.zeros(0, np.int64), np.zeros(0, np.uint8)
         self._persons, self._speakers, self._turns = Postings(), Speakers(), Turns()
-        self._words = Words()
+        self._words = Words(ranking.LENGTH_WEIGHT)
         self._vectors = Vectors(model.dimensions if model else 1)
         self._without_vector: dict[int, None] = {}  # Ids, in their order.
         self._relations = Relations()
@@ -201,7 +201,8 @@ class MemorySearch:
         meaning = ranking.WORDS * asked.match.similar
         best = self._candidates(asked, allowed, words, meaning, limit)
         own = words + meaning
-        relation, path_to = self._related(query, own, row_of[best[:LINKING]])
+        linking = best[:LINKING][(self._turns.sessions[best[:LINKING]] == 0) | (best[:LINKING] == best[:1])]
+        relation, path_to = self._related(query, own, row_of[linking])
         chosen = (relation > 0).take(row_of)
         chosen[best] = True
         chosen[self._turns.around(best[:TALKING], REACH)] = True
@@ -243,10 +244,10 @@ class MemorySearch:
             is_filtered = np.count_nonzero(allowed) < np.count_nonzero(row_of)
             among = self._flags(row_of[allowed]) if is_filtered else None
             compared = self._flags(self._vectors.nearest(asked.vector, count, among))
-            compared[row_of[best(count)]] = True
+            compared[row_of[best(count // 2)]] = True
             rows = np.flatnonzero(compared).astype(np.int32)
             meaning[rows] += ranking.MEANING * np.maximum(0, self._vectors.likeness(asked.vector, rows))
-        turns = best(count)
+        turns = best(count := limit + SCORED)
         # A text that was said many times counts once, and leaves room for others.
         while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:
             turns = best(count := count * CANDIDATES)
@@ -303,12 +304,8 @@ class MemorySearch:
         if len(best):
             texts = [self._item(int(row)).text for row in best]
             for row, (rows, shares) in zip(best, self._words.linked(texts, query.text), strict=True):
-                lift = (
-                    np.minimum(LINKED * shares, LINKED_MOST)
-                    * asked[row]
-                    * (LINKED_IN_SESSION if self._item(int(row)).session else 1)
-                    * (rows != row)
-                )
+                part = LINKED_IN_SESSION if self._item(int(row)).session else 1
+                lift = part * np.minimum(LINKED * shares, LINKED_MOST) * asked[row] * (rows != row)
                 lifted[rows] = np.maximum(lifted[rows], lift)
         things = self._relations.near([query.near] if query.near else self._relations.named(query.text))
         led_by = np.full(len(asked) if things else 0, -1)
@@ -323,7 +320,7 @@ class MemorySearch:
 
 def _score(total: Scores) -> Scores:
     """A sum of shares as a score. Rounded, so that the order does not depend on how often the memory was changed."""
-    return np.round(-np.expm1(-total / WHOLE), 5)
+    return np.asarray(np.round(-np.expm1(-total / WHOLE), 5), np.float32)
 
 
 def _firsts(rows: Rows) -> npt.NDArray[np.intp]:

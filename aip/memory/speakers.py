@@ -48,17 +48,17 @@ class Speakers:
         names: dict[str, None] = {}
 
         def without_name(match: regex.Match[str]) -> str:
-            word = match[1]
+            whole, word = str(match[0]), match[1]
             if _UNSPACED.search(word):
                 names.update(dict.fromkeys(filter(self._postings.count, _pieces(_folded(word)))))
             elif self._postings.count(_folded(word)):
                 is_common = max(question_terms(word).values(), default=0) <= STOP_WEIGHT
                 if is_common and (word.islower() or not match.start()):  # "Will it rain?"
-                    return match[0]
+                    return whole
                 names[_folded(word)] = None
                 if not word.islower():  # "the bill" may not be about Bill.
                     return ""
-            return match[0]
+            return whole
 
         rest = " ".join(_WORD.sub(without_name, question).split())
         return [Named(name, self._postings.rows(name).copy()) for name in list(names)[:NAMED_MAX]], rest

@@ -25,8 +25,7 @@ Scores = npt.NDArray[np.float32]
 Number = TypeVar("Number", bound=np.generic)
 
 SHARED_BY_MAX = 30  # Texts with a term. If more have it, it links none of them.
-# k1 and b of BM25. The usual b of 0.75 prefers small talk: a message worth finding tends to be long.
-LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.2
+LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.75  # k1 and b of BM25, with their usual values.
 
 
 class Postings:
@@ -81,7 +80,8 @@ class Match(NamedTuple):
 class Words:
     """Which rows have which terms."""
 
-    def __init__(self) -> None:
+    def __init__(self, length_weight: float = LENGTH_WEIGHT) -> None:
+        self._length_weight = length_weight
         self._postings = Postings()
         self._lengths = np.zeros(0, np.float32)  # Characters of each row's text.
         self._count = self._characters = 0
@@ -175,7 +175,7 @@ class Words:
     def _weighted(self, rows: Rows, information: npt.NDArray[Any], total: float) -> Scores:
         """The share of the total that each row has: more in a text that is shorter than the mean, and 1 at most."""
         length = self._lengths[rows] * (self._count / max(1, self._characters))
-        saturation = 1 + LENGTH_SATURATION * (1 - LENGTH_WEIGHT + LENGTH_WEIGHT * length)
+        saturation = 1 + LENGTH_SATURATION * (1 + self._length_weight * (length - 1))
         return np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation).astype(
             np.float32
         )
