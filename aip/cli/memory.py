@@ -51,7 +51,7 @@ PERSON = Column("PERSON", lambda row: row.get("person", ""))
 TEXT = Column("TEXT", lambda row: row["text"])
 ITEMS = (ID, AT, PERSON, Column("SESSION", lambda row: row.get("session", "")), Column("", _flag), TEXT)
 HITS = (ID, Column("SCORE", lambda row: f"{row['score']:.2f}{'?' if row['weak'] else ''}"), AT, PERSON, TEXT)
-REASONS = ("words", "meaning", "conversation", "relation", "time")
+REASONS = ("words", "meaning", "conversation", "speaker", "relation", "time", "reranker")
 
 
 def _reason(name: str) -> Column:
@@ -170,7 +170,7 @@ def add(
 @click.option(
     "--explain",
     is_flag=True,
-    help="Show why each item was found: its words, meaning, conversation, relations, time.",
+    help="Show why each item was found: its words, meaning, conversation, speaker, relations, time, reranker.",
 )
 def search(name: str, question: str, explain: bool, **filters: Any) -> None:
     """Find items by a question. A question mark after the score marks a weak match."""

@@ -65,7 +65,7 @@ class Remembered(TypedDict):
 
 
 class Hit(Remembered):
-    """A found item. `reasons` has the shares of words, meaning, relation and time in its score."""
+    """A found item. `reasons` has the shares of words, meaning, conversation, speaker, relation, time and reranker."""
 
     score: float
     weak: bool  # It is the best there is, and has little to do with the question.
@@ -451,9 +451,11 @@ def _stored(home: Home, project: str) -> list[Stored]:
 
 def _index() -> Any:
     from .embedding import embedding_model
+    from .reranker import reranker
     from .search import MemorySearch  # Its libraries are imported where memories live, and nowhere else.
 
-    return MemorySearch(embedding_model(Home.find()))
+    home = Home.find()
+    return MemorySearch(embedding_model(home), reranker(home))
 
 
 def _within(limit: int, most: int) -> int:

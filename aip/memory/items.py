@@ -66,5 +66,5 @@ class Found(msgspec.Struct, frozen=True):
     id: int
     score: float  # 0 to 1
     weak: bool = False  # Close to nothing that was asked, but the best there is.
-    reasons: dict[str, float] = {}  # The shares of words, meaning, relation and time in the score.
+    reasons: dict[str, float] = {}  # The shares in the score, such as `words`, `speaker` and `time`.
     path: tuple[str, ...] = ()  # The things and relations that lead to it from those of the question.
