@@ -34,6 +34,7 @@ LAST = "last"  # The newest run, on the command line.
 OWN_CODE = "aip."  # AIP's own classes, in the `use:` of a plan's agents.
 WELL_KNOWN = {"memory": "aip.memory:Memory"}  # Own agents with well-known addresses: type -> class.
 QUEUE, TOPIC = "queue", "topic"  # Receivers of messages beside agents: `queue/NAME`, `topic/NAME`.
+GUARDED = "guard."
 PROJECT_PAYS = "project:"
 CALLS = "calls"  # The part of a project's account that all calls share.
 _OF_RUN = re.compile(r"[^/]*/r-[0-9a-hjkmnp-tv-z]{18}\.")
@@ -201,6 +202,11 @@ def base_type(address: str) -> str:
 def plain_type(address: str) -> str:
     """The type part without the digests of code and configuration: the name of the class."""
     return _CONFIGURED.sub("", base_type(address))
+
+
+def is_guarded(address: str) -> bool:
+    """Whether this is a program under `aip guard`, or a key of the model proxy. Deployed types have a digest."""
+    return address.startswith(GUARDED) and "@" not in address
 
 
 def name_in_plan(address: str) -> str:

@@ -84,6 +84,7 @@ from .leftovers import keep_removing
 from .membership import MembershipPublisher
 from .pools import Pools
 from .project_quotas import ProjectQuotas
+from .proxy_budgets import ProxyBudgets
 from .readiness import Readiness
 from .schedules import Schedules
 from .service_updates import ServiceUpdates
@@ -229,6 +230,7 @@ class Orchestrator(Process):
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
+            **handlers_of(ProxyBudgets(self.site.home, self.quotas, self.membership.clients)),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
             **OrchestratorClient.want_broker.by(partial(self._on_demand, BROKER)),
             **OrchestratorClient.want_bank.by(partial(self._on_demand, BANK)),

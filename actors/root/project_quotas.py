@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 
 from aip.at_rest import read_file
-from aip.errors import AIPError, ErrorRecord, NotFound, to_record
+from aip.errors import AIPError, ErrorRecord, NotFound, from_record, to_record
 from aip.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
 from aip.orchestration.budget import AMOUNT_MAX, Amounts
 from aip.orchestration.run_lifecycle import ENDED
@@ -66,6 +66,7 @@ from ..runs.budget import RunLedger, cell_of
 # Agents of an ended run stop within moments, so that the next submission need not be refused.
 LEAVES_WITHIN_S = 3.0
 LOOK_AGAIN_S = 0.2
+PROXY = "proxy"  # The holder for calls through the model proxy, which settles its lost holds itself.
 
 
 class ProjectQuotas:
@@ -170,6 +171,8 @@ class ProjectQuotas:
 
     def _is_there(self, holder: str) -> bool:
         """Whether the cell that holds a budget lease is still running, in that generation."""
+        if holder == PROXY:
+            return True
         name, _, generation = holder.partition("#")
         pool = self._pools.get(pool_of(name))
         record = None if pool is None else pool.members.get(name)
@@ -274,7 +277,20 @@ class ProjectQuotas:
 
     @handles(PayerClient.hold)
     async def _hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
-        project, tenant = self._payer(account, cell_of(name))
+        return await self._hold_of(*self._payer(account, cell_of(name)), name, account, amounts)
+
+    async def hold_for_proxy(self, name: str, account: str, amounts: Amounts) -> None:
+        """Reserve for a call through the model proxy (`proxy_budgets.py`). Raises `QuotaExceeded`."""
+        if refusal := await self._hold_of(*_owner_of(account), f"{PROXY}+{name}", account, amounts):
+            raise from_record(refusal)
+
+    def settle_for_proxy(self, name: str, account: str, spent: Amounts) -> None:
+        with self._call_ledgers.changing(_owner_of(account)[0], time.time()) as ledger:
+            ledger.unhold(f"{PROXY}+{name}", account, spent)
+
+    async def _hold_of(
+        self, project: str, tenant: str, name: str, account: str, amounts: Amounts
+    ) -> ErrorRecord | None:
         usage, now = await self._usage(tenant), time.time()
         with self._call_ledgers.within(project, now, self._left(tenant, usage, now)) as ledger:
             refusal = ledger.hold(name, account, amounts)
@@ -314,8 +330,7 @@ class ProjectQuotas:
 
     def _payer(self, account: str, holder: str) -> tuple[str, str]:
         """The project of this account, and its tenant. Only its own cells may spend from it, each under its own name."""
-        project = account.partition("/")[0].removeprefix(PROJECT_PAYS)
-        tenant = "" if project == DEFAULT else project
+        project, tenant = _owner_of(account)
         peer = PEER.get()
         if peer is not None and (str(peer) != holder or project_of_pool(pool_of(peer.name)) != tenant):
             raise SenderNotAllowed(f"{peer} may not spend from {account} as {holder}")
@@ -326,6 +341,12 @@ class ProjectQuotas:
         usage, now = await self._usage(tenant), time.time()
         called = self._call_ledgers.taken(tenant or DEFAULT, now)
         return usage.use(now, self._living(tenant), called)
+
+
+def _owner_of(account: str) -> tuple[str, str]:
+    """The project of an account, and its tenant."""
+    project = account.partition("/")[0].removeprefix(PROJECT_PAYS)
+    return project, "" if project == DEFAULT else project
 
 
 def runs_of(home: Home, tenant: str) -> Iterator[str]:

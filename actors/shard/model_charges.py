@@ -25,7 +25,8 @@ def charge_of(home: Home, begun: StepBegun, ended: StepEnded) -> Charge | None:
     if told is None:
         return None
     name = model_name(begun.target)
-    if ended.error is None and isinstance(told.get("model"), str):  # It may be a fallback.
+    is_proxied = begun.target.startswith("models.") and "@" not in begun.target
+    if (ended.error is None or is_proxied) and isinstance(told.get("model"), str):  # It may be a fallback.
         name = told["model"]
     run = begun.target.partition("/")[2].partition(".")[0]
     return Charge.of(_models(home, run).get(name, name)[:NAME_CHARS_MAX], told["usage"])

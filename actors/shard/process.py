@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import Sequence
 
 from aip.errors import AIPError, to_record
-from aip.ids import project_of
+from aip.ids import is_guarded, project_of
 from aip.runtime.checkpoint import FORM, Record, ShardState, encode_record
 from aip.runtime.conversations import is_of, owner_name
 from aip.runtime.disk import DiskStorage
@@ -66,7 +66,7 @@ class CheckpointShard(Process):
             self.site.home,
             storage_holder,
             self.clock,
-            lambda agent: _only(agent, self._table.holder(agent)),
+            lambda agent: _only(agent, VISITOR.name if is_guarded(agent) else self._table.holder(agent)),
             self.task,
             self.feed.note,
         )

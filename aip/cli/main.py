@@ -178,6 +178,7 @@ SECTIONS = {
         "mcp": Listed("mcp:mcp", "Connect MCP clients, such as chat applications and editors."),
     },
     "Governance": {
+        "guard": Listed("guard:guard", "Run any program with a budget, kill switch, policy and transcript."),
         "kill": Listed("kill:kill", "Stop agents, runs, plans, tenants, nodes or the whole platform, now."),
         "policy": Listed(
             "policy:policy",
@@ -250,6 +251,8 @@ def find_format(args: Sequence[str]) -> Format | None:
     """The format in a command line that is not parsed yet, so that an error in it is printed in that format."""
     found = None
     for word, following in zip_longest(args, args[1:], fillvalue=""):
+        if word == "--":  # The rest belongs to another program.
+            break
         if word == "--json":
             found = Format.JSON
         for option in ("-o", "--output"):

@@ -18,7 +18,7 @@ from .framework.output import show_value
 from .framework.session import Session, current_session
 
 if TYPE_CHECKING:
-    from aip.actors.serving.guarded_server import GuardCell
+    from aip.actors.serving.guarded_server import GuardedServer
 
     from ..client.local_agents import LocalAgents
 
@@ -207,24 +207,24 @@ async def _guard(session: Session, name: str, budget: Mapping[str, int], command
     relay = Relay(command)
     await relay.start()
 
-    def open_cell() -> GuardCell:
+    def make_server() -> GuardedServer:
         # Half a second of imports, while the server starts and the client has its first answers.
-        from aip.actors.serving.guarded_server import GuardCell
+        from aip.actors.serving.guarded_server import GuardedServer
 
-        return GuardCell(session.home, name, budget, relay.exchange)
+        return GuardedServer(session.home, name, budget, relay.exchange)
 
-    async def opened() -> GuardCell:
-        cell = await asyncio.to_thread(open_cell)
-        cell.open()
-        return cell
+    async def opened() -> GuardedServer:
+        server = await asyncio.to_thread(make_server)
+        server.cell.open()
+        return server
 
     opening = asyncio.create_task(opened())
 
     async def dispatch(call: Call) -> None:
-        cell = opening.result() if opening.done() else await asyncio.shield(opening)
-        await cell.dispatch(call, relay.conversation.client)
+        server = opening.result() if opening.done() else await asyncio.shield(opening)
+        await server.dispatch(call, relay.conversation.client)
 
     try:
         return await relay.run(dispatch)
     finally:
-        await (await opening).leave()
+        await (await opening).cell.leave()

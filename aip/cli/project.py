@@ -8,9 +8,10 @@ import click
 import msgspec
 
 from ..errors import NotFound, UsageError
+from ..formats.amounts import spending
 from .audit.log import recorder
 from .framework import text
-from .framework.arguments import AMOUNT, DOLLARS, DURATION
+from .framework.arguments import AMOUNT, DOLLARS, DURATION, budget_of
 from .framework.command import CommandGroup
 from .framework.output import Column, show_rows, show_value
 from .framework.session import Json, Session, person
@@ -100,10 +101,12 @@ def list_projects(session: Session) -> None:
 @click.argument("name")
 def show(session: Session, name: str) -> None:
     """Show a project: its use of the quota, its members and its keys."""
-    page = _store(session).page()
+    from aip.actors.root.proxy_budgets import stored_accounts
+
+    page, accounts = _store(session).page(), stored_accounts(session.home)
     found = page.project(name)
     use = _use(session, found.tenant)
-    keys = [
+    keys: list[Json] = [
         {
             "id": key.id,
             "role": str(key.role),
@@ -113,6 +116,7 @@ def show(session: Session, name: str) -> None:
             "may": list(key.may),
             "expires_at_s": key.expires_at or None,
             "console": bool(key.code),
+            **({"budget": key.budget, "spent": accounts.used(key.account)} if key.budget else {}),
         }
         for key in page.keys.values()
         if key.project == name
@@ -139,6 +143,8 @@ def show(session: Session, name: str) -> None:
             write(f"sells    {sold}  {one['agent']}.{one['capability']}  {price} a call{stake}{whom}")
         for key in keys:
             used = "  in a browser" if key["console"] else ""
+            if "budget" in key:
+                used = f"  spent {spending(key['spent'], key['budget'])}"
             write(f"key      {key['id']}  {key['role']}  {key['person']}  {key['state']}{used}")
 
     show_value(session, result, render)
@@ -257,6 +263,7 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     aip project key acme --role user --for user:bob
     aip project key acme --role viewer --scope runs
     aip project key acme --may historian.ask --may 'tools.git.*'
+    aip project key acme --for user:ada --budget usd=50
     aip project key acme --revoke 3f2a9c01d2e4
     """,
 )
@@ -282,6 +289,12 @@ def grant(session: Session, name: str, what: str, role: str | None, take_back: b
     metavar="AGENT.CAPABILITY",
     help="Restrict its calls to this capability; repeatable.",
 )
+@click.option(
+    "--budget",
+    type=AMOUNT,
+    multiple=True,
+    help="Make it a key of the model proxy, which may spend this in all, such as usd=50; repeatable.",
+)
 @click.option("--revoke", default="", metavar="ID", help="Revoke this key, now.")
 def key(
     session: Session,
@@ -291,16 +304,25 @@ def key(
     expires: float | None,
     scopes: tuple[str, ...],
     may: tuple[str, ...],
+    budget: tuple[tuple[str, int], ...],
     revoke: str,
 ) -> None:
     """Create a key for the gateway, which is shown only once, or revoke one."""
     from ..projects import Role
-    from ..projects.project import check_member, mint
+    from ..projects.project import PROXY_SCOPE, check_member, mint
     from ..runtime.credential import CALL, condition
 
     if revoke:
         _revoke(session, name, revoke)
         return
+    limits = budget_of(budget, ("usd_micro", "tokens", "model_calls"))
+    if limits and (set(scopes) - {PROXY_SCOPE} or role != "operator"):
+        raise UsageError(
+            "a key with a budget is only for the model proxy",
+            hint="leave out --scope and --role, or make two keys",
+        )
+    if (limits or PROXY_SCOPE in scopes) and "usd_micro" not in limits:
+        raise UsageError("a key of the model proxy needs a budget of money", hint="add --budget usd=50")
     if role == "user" and not whom:
         raise UsageError(
             "an end user's key needs a person, or it would open your own conversations",
@@ -315,7 +337,8 @@ def key(
         whom,
         session.clock(),
         lasts_s=expires or KEY_LIFE_S,
-        scopes=_known(scopes),
+        scopes=(PROXY_SCOPE,) if limits else _known(scopes),
+        budget=limits,
         may=may,
     )
     with _store(session).changed(recorder(session)) as page:
@@ -323,8 +346,13 @@ def key(
         uses = page.project(name).uses
     result = {"id": record.id, "key": shown, "project": name, "role": role, "person": whom}
     show_value(session, result, lambda: session.write(shown))
+    then = (
+        "use it as the API key, with the base URL URL/proxy/openai/v1 or URL/proxy/anthropic"
+        if limits
+        else "aip login URL --key KEY"
+    )
     session.say(
-        f"copy it now: it is not shown again. It expires {text.moment(record.expires_at)}; next  aip login URL --key KEY"
+        f"copy it now: it is not shown again. It expires {text.moment(record.expires_at)}; next  {then}"
     )
     if role == "user" and not any(use.startswith("chat:") for use in uses):
         session.say(f"{name} offers no agent to end users yet: aip project grant {name} chat:SERVICE.AGENT")

@@ -6,7 +6,7 @@ Money is counted in micro-dollars (`usd_micro`) and shown in dollars.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from decimal import Decimal
 from typing import Protocol
@@ -35,6 +35,19 @@ def dollars(usd_micro: int) -> str:
     """`$4.25`, to the last micro-dollar."""
     text = figure("usd_micro", usd_micro)
     return f"-${text[1:]}" if usd_micro < 0 else f"${text}"
+
+
+def spending(spent: Mapping[str, int], limits: Mapping[str, int]) -> str:
+    """`$0.25 of $2.00, 1,200 tokens, 1 model call`: money, and each other unit that is spent or limited."""
+    parts = []
+    for unit in dict.fromkeys(("usd_micro", *(unit for unit in spent if spent[unit]), *limits)):
+        amounts = [spent.get(unit, 0), *([limits[unit]] if unit in limits else ())]
+        if unit == "usd_micro":
+            parts.append(" of ".join(map(dollars, amounts)))
+        else:
+            name = (unit.removesuffix("s") if amounts[-1] == 1 else unit).replace("_", " ")
+            parts.append(f"{' of '.join(figure(unit, one) for one in amounts)} {name}")
+    return ", ".join(parts)
 
 
 def per_million(total: int) -> int:

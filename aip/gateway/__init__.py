@@ -7,6 +7,7 @@ rate_limits       how many requests a caller may send, and how many an unauthent
 routes            `/v1`: runs, agents, status, kill orders; openapi describes them
 mount             the declaration of another protocol, and its checks; protocols has all that are served
 mcp               MCP over HTTP; a2a, acp and anp those protocols
+model_proxy       the vendors' APIs for keys with a budget; proxy_http is their HTTP side, also for `aip guard`
 replicas          requests that only one replica can answer
 service           the platform, restricted to one project
 messages          the broker, for one caller; chat their conversations

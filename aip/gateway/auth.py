@@ -284,9 +284,11 @@ class AuthMiddleware:
 
 
 def bearer_of(headers: Headers) -> str:
-    """The key or token of a request; "" where it has none."""
+    """The key or token of a request; "" where it has none. Anthropic's clients send a key as `X-Api-Key`."""
     scheme, _, credential = headers.get("authorization", "").partition(" ")
-    return credential if scheme.lower() == "bearer" else ""
+    if scheme.lower() == "bearer":
+        return credential
+    return key if is_key(key := headers.get("x-api-key", "")) else ""
 
 
 def certified_person(scope: Scope) -> str:

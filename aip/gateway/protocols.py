@@ -8,6 +8,7 @@ from .anp import ANP
 from .auth import REST_SCOPES
 from .front_ends import AG_UI, OPENAI
 from .mcp import MCP
+from .model_proxy import PROXY
 
-MOUNTS = (MCP, A2A, ACP, ANP, OPENAI, AG_UI)
+MOUNTS = (MCP, A2A, ACP, ANP, OPENAI, AG_UI, PROXY)
 SCOPES = (*REST_SCOPES, *(scope for mount in MOUNTS for scope in mount.scopes))

@@ -95,6 +95,7 @@ class Service:
         self.issuer = Issuer(home, url)
         self._public = chosen.public
         self.payments = chosen.payments
+        self.proxy = chosen.proxy
         self.configured_url = chosen.url  # "" if gateway.yaml names none.
         self._exchange = CredentialExchange(chosen.credentials, self.projects, url)
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="gateway")

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 from ..protocols.x402.payment import ADDRESS, NETWORK, Terms
+from ..secret import is_reference
 from ..settings import Home
 from ..settings.file import SettingsInvalid, read_whole
 
@@ -35,6 +36,14 @@ class _Section(BaseModel):
 
 def _network(text: str) -> str:
     ip_network(text)
+    return text
+
+
+def _secret(text: str) -> str:
+    if text and not is_reference(text):
+        raise ValueError(
+            "write secret:NAME and keep the key with `aip secret set NAME`; never the key itself"
+        )
     return text
 
 
@@ -153,6 +162,36 @@ class Payments(_Section):
         return Terms(self.network, self.asset, str(usd_micro), self.pay_to, lasts_s, token.model_dump())
 
 
+class Vendor(_Section):
+    """An endpoint behind the model proxy. `base_url` is written as in plans, with its `/v1`."""
+
+    base_url: Annotated[str, Field(pattern=r"^https?://[^/?#@\s]+(/[^?#\s]*)?$")] | None = None
+    api_key: Annotated[str, AfterValidator(_secret)] | None = None  # "" for a server that asks for none.
+
+
+Dollars = Annotated[float, Field(ge=0, le=10_000)]
+
+
+class Price(_Section):
+    """USD per million tokens."""
+
+    input: Dollars
+    output: Dollars
+    cached_input: Dollars | None = None
+    cache_write: Dollars | None = None
+    cache_write_1h: Dollars | None = None
+
+
+class Proxy(_Section):
+    """The model proxy (docs/guides/guard.md)."""
+
+    openai: Vendor = Vendor()
+    anthropic: Vendor = Vendor()
+    prices: dict[str, Price] = {}  # By model, before those of the catalogue.
+    max_output_tokens: Annotated[int, Field(ge=1, le=100_000_000)] | None = None
+    record_text: bool = True
+
+
 class Limits(_Section):
     """Of one replica. `requests_per_s` counts by key or person; `strangers_per_s` by address, without a valid key or token."""
 
@@ -184,6 +223,7 @@ class GatewaySettings(_Section):
         tuple[Annotated[str, AfterValidator(_origin)], ...], Field(max_length=ORIGINS_MAX)
     ] = ()
     payments: Payments | None = None  # Without it nobody buys without a key.
+    proxy: Proxy = Proxy()
     limits: Limits = Limits()
 
     def with_public(self, types: Sequence[str]) -> GatewaySettings:

@@ -92,9 +92,9 @@ class ApiKey:
             await self._wait(reading, wait_s)
         return self._token.value != refused
 
-    def hide(self, text: str) -> str:
+    def hide(self, text: str, chars_min: int = 1) -> str:
         """Remove this key and its predecessors from a text."""
-        for value in sorted(filter(None, self._hidden), key=len, reverse=True):
+        for value in sorted((one for one in self._hidden if len(one) >= chars_min), key=len, reverse=True):
             # An endpoint may quote the token of `Bearer TOKEN` alone.
             text = text.replace(value.rpartition(" ")[2] or value, "[secret]")
         return text

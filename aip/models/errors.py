@@ -14,6 +14,7 @@
     EmptyAnswer         model.empty          no                  as reported: no text and no tool call
     Unstructured        model.unstructured   one repair before   yes, and its usage is known
     Unpriced            model.unpriced       no                  nothing was sent
+    Unbounded           model.unbounded      no                  nothing was sent
 
 An endpoint may say how long to wait. The exchange waits that long, or, for a longer pause, the retry of the plan, which reads
 `details["retry_after_s"]`. No error holds a request, a response or a header: endpoints are quoted in part, without the key.
@@ -178,6 +179,12 @@ class Unstructured(ModelFailed):
     code = "model.unstructured"
     retryable = False
     default_hint = "make the schema simpler, raise max_output_tokens, or use a larger model"
+
+
+class Unbounded(Refused):
+    """A request through the model proxy has no known highest cost, and its budget is limited. It was not sent."""
+
+    code = "model.unbounded"
 
 
 class Unpriced(Refused):

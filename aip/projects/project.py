@@ -176,6 +176,7 @@ def origin_of(url: str) -> str:
 
 
 MARK = "aip"
+PROXY_SCOPE = "proxy"
 ID_BYTES = 6
 SECRET_BYTES = 32
 TEXT_CHARS_MAX = 200
@@ -206,6 +207,11 @@ class AccessKey(msgspec.Struct, frozen=True):
     presentation: str = ""  # The presentation of a credential for which it was given, as a digest.
     code: str = ""  # The one-time code of a console for which it is given, as a digest (`sign_in.py`).
     parent: str = ""  # The id of the key with which that code was asked for. This key ends with it.
+    budget: dict[str, int] = {}  # For all its calls through the model proxy. Without one it makes none.
+
+    @property
+    def account(self) -> str:
+        return f"key:{self.id}"
 
     def state(self, now: float) -> str:
         if self.revoked_at:
@@ -224,6 +230,7 @@ def mint(
     may: tuple[str, ...] = (),
     attributes: Mapping[str, Any] = MappingProxyType({}),
     presentation: str = "",
+    budget: Mapping[str, int] = MappingProxyType({}),
 ) -> tuple[AccessKey, str]:
     """A new key: its record, and the text that is shown once."""
     name, secret = secrets.token_hex(ID_BYTES), secrets.token_urlsafe(SECRET_BYTES)
@@ -240,6 +247,7 @@ def mint(
         may=may,
         attributes=dict(attributes),
         presentation=presentation,
+        budget=dict(budget),
     )
     return record, f"{MARK}_{name}_{secret}"
 

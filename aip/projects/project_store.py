@@ -216,6 +216,7 @@ def _of_key(old: AccessKey | None, new: AccessKey) -> Iterator[ProjectChange]:
         "scopes": list(new.scopes),
         "may": list(new.may),
         "expires_at": new.expires_at,
+        **({"budget": new.budget} if new.budget else {}),
     }
     yield ProjectChange("credential.issued", new.person, _where(new.project) | detail)
 

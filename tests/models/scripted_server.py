@@ -89,12 +89,14 @@ class Server:
         self._lock = threading.Lock()
         self.requests: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
+        self.bodies: list[bytes] = []
         self.paths: list[str] = []
         self.at_once_most = 0
         self._at_once = 0
         self.closed_early = threading.Event()  # A client went away while it was being answered.
         self.ending = threading.Event()
         self.http = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self))
+        self.http.socket.listen(512)
         self.http.daemon_threads = True
         self.url = f"http://127.0.0.1:{self.http.server_address[1]}/v1"
 
@@ -122,7 +124,8 @@ def _handler(server: Server) -> type[BaseHTTPRequestHandler]:
         protocol_version = "HTTP/1.1"
 
         def do_POST(self) -> None:
-            body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            server.bodies.append(data := self.rfile.read(int(self.headers["content-length"])))
+            body = json.loads(data)
             server.paths.append(self.path)
             entry = server.next(body, {name.lower(): value for name, value in self.headers.items()})
             with server.counted():

@@ -355,6 +355,25 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
         return unit, int(digits)
 
 
+def budget_of(given: tuple[tuple[str, int], ...], units: tuple[str, ...]) -> dict[str, int]:
+    """The values of a repeated `--budget`, of which only these units are counted. Raises `UsageError`."""
+    from ...formats.amounts import unit_name
+    from ...orchestration.budget import AMOUNT_MAX
+
+    if len(dict(given)) < len(given):
+        raise UsageError("a unit of the budget is given twice", hint="give each --budget unit once")
+    for unit, amount in given:
+        if unit not in units:
+            raise UsageError(
+                f"{unit!r} is not counted here", hint=f"choose from {', '.join(map(unit_name, units))}"
+            )
+        if amount > AMOUNT_MAX:
+            raise UsageError(
+                f"the budget of {unit_name(unit)} is too large", hint="leave it out for no limit"
+            )
+    return dict(given)
+
+
 class DollarsType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer click only.
     """An amount of money in dollars, such as `2.50`, in micro-dollars."""
 

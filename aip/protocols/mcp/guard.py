@@ -102,6 +102,7 @@ class Call:
     is_task: bool  # Whether its answer describes a task, and not what the tool returned.
     given: msgspec.Raw = field(repr=False)
     is_sent: bool = False
+    answer: bytes = field(default=b"", repr=False)  # The server's line.
 
     def arguments(self) -> Any:
         """The arguments as plain values. What a message cannot hold (half a surrogate pair, a number of 70 bits) is their JSON.
@@ -331,6 +332,7 @@ class Conversation:
                 call = self._open.pop(message.id, None)
                 yield ToClient(message.line)
                 if call is not None:
+                    call.answer = message.line
                     yield Over(call)
 
     def _long_answer(self, line: LongLine) -> Iterator[Action]:

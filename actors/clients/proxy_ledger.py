@@ -1,0 +1,131 @@
+"""Budgets of guarded programs and of gateway keys, at the orchestrator's ledger (`root/proxy_budgets.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import count
+
+import msgspec
+
+from aip.errors import AIPError, BudgetExceeded, ErrorRecord, from_record, to_record
+from aip.runtime.batcher import Batcher
+
+from ..ipc.peers import Peers
+from ..ipc.request import Client, idempotent
+from .orchestrator import OrchestratorClient
+
+ASK_AGAIN_S = 0.2  # For room that calls of another process may have left.
+WAITS = "can_wait"  # In the details of a refusal: the amount fits, unless calls in progress use theirs up.
+
+
+class Account(msgspec.Struct, frozen=True, array_like=True):
+    """`payer`: the account of a project whose quota also applies. After `kept_until_s` the spending is forgotten; 0: never."""
+
+    name: str
+    limits: dict[str, int] = {}
+    payer: str = ""
+    kept_until_s: float = 0.0
+
+
+class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
+    name: str  # `cell+number`.
+    account: Account
+    amounts: dict[str, int]
+
+
+class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
+    name: str
+    spent: dict[str, int]
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
+    account: str
+
+
+Change = Hold | Settle | Forget
+
+
+class ProxyLedgerClient(Client):
+    process = OrchestratorClient.process
+
+    @idempotent
+    async def change_budgets(self, changes: list[Change], /) -> list[ErrorRecord | None]:
+        """Journal changes in their order. Each hold is granted or refused on its own."""
+
+    @idempotent
+    async def budget_used(self, account: str) -> dict[str, int]:
+        """The spending of an account, with its open holds."""
+
+
+class ProxyLedger:
+    """The changes of one cell, which travel together and in their order."""
+
+    def __init__(self, peers: Callable[[], Peers], cell: str) -> None:
+        self.names = map(f"{cell}+{{}}".format, count(1))
+        self._peers = peers
+        self._changes: Batcher[Change, ErrorRecord | None] = Batcher(self._send, lambda _: 1)
+        self._last: asyncio.Future[ErrorRecord | None] | None = None
+
+    async def _send(self, changes: list[Change]) -> list[ErrorRecord | None]:
+        try:
+            return await ProxyLedgerClient(self._peers()).change_budgets(changes)
+        except AIPError as error:  # A hold that cannot be settled counts in full.
+            return [to_record(error)] * len(changes)
+
+    def submit(self, change: Change) -> asyncio.Future[ErrorRecord | None]:
+        self._last = self._changes.submit(change)
+        return self._last
+
+    async def flush(self) -> None:
+        if self._last is not None:
+            await asyncio.wait([self._last])
+
+
+class SharedBudget:
+    """One account, for the calls of one process. `cure` says how to raise it."""
+
+    def __init__(self, ledger: ProxyLedger, account: Account, cure: str) -> None:
+        self.account = account.name
+        self.limits: Mapping[str, int] = account.limits
+        self.terms = account
+        self._ledger = ledger
+        self._cure = cure
+        self._queue = asyncio.Lock()  # Of the calls that wait for room, only the first asks the ledger.
+        self._settled = asyncio.Event()
+
+    async def hold(self, amounts: dict[str, int], *, waits: bool = True) -> str:
+        """Reserve durably, and return the name of the hold. Raises `BudgetExceeded`."""
+        if not (waits and self._queue.locked()) and (name := await self._ask(amounts, waits)):
+            return name
+        async with self._queue:
+            while True:
+                self._settled.clear()
+                if name := await self._ask(amounts, waits):
+                    return name
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ASK_AGAIN_S):
+                        await self._settled.wait()
+
+    async def _ask(self, amounts: dict[str, int], waits: bool) -> str:
+        """The name of the hold, or "" if it is worth asking again."""
+        name = next(self._ledger.names)
+        try:
+            refusal = await self._ledger.submit(Hold(name, self.terms, amounts))
+        except asyncio.CancelledError:
+            self.settle(name, {})  # The ledger may have granted it.
+            raise
+        if refusal is None:
+            return name
+        if waits and refusal.details.get(WAITS):
+            return ""
+        error = from_record(refusal)
+        if error.code == BudgetExceeded.code:
+            is_bound = error.details.get("unit") in ("usd_micro", "tokens")
+            error.hint = self._cure + ("; a lower limit of output tokens reserves less" if is_bound else "")
+        raise error
+
+    def settle(self, hold: str, spent: dict[str, int]) -> None:
+        self._ledger.submit(Settle(hold, spent))
+        self._settled.set()

@@ -1,0 +1,420 @@
+"""The cell of a process that guards outside systems: `aip mcp guard`, `aip guard`, and the gateway's model proxy.
+
+The process is a client of the platform, like a program that calls agents (`clients/client_cell.py`), and hosts one agent for each
+outside system:
+
+    request ──► this process: envelope ──► kill orders, principal, policy, budget ──► mailbox ──► the agent ──► server
+
+So a call takes the road of every message, and costs no request to another process. The platform is there for the rest: it
+distributes policy and kill orders, keeps the audit log, and lists the agent (`aip agents list`, `aip top`).
+
+    the platform        calls
+    answers             take the road
+    is restarted        wait until it is back
+    is not running      start one, and wait. It gets no environment of ours, which holds the secrets of the server
+
+No call reaches the server while the platform does not answer: what nobody could stop, and no log would show, does not happen.
+While this process is joined, the platform does not end itself as idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+
+from aip.agent import Agent, Context
+from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, Refused
+from aip.governance.audit import Batch
+from aip.governance.audit.feed import AuditFeed
+from aip.governance.kill import Fence, KillCheck
+from aip.orchestration.budget import Amounts, BudgetCheck
+from aip.results.agents import AgentView, BreakerView
+from aip.runtime import codec
+from aip.runtime.activation import AgentType
+from aip.runtime.cell import Cell
+from aip.runtime.checkpoint import MemoryCheckpoints
+from aip.runtime.credential import CALL, OWNER_ROLE, Claims, condition, end_after
+from aip.runtime.guard import Check, Guard, Permit
+from aip.runtime.mailbox import PASSED_ON
+from aip.runtime.placement import CellRecord, Membership, Placement
+from aip.settings import Home, Limits
+
+from ..clients.audit import APPEND_WITHIN_S, AuditClient
+from ..clients.cell import CellClient, PeerTransport
+from ..clients.ledger import Grant, LedgerClient, PayerClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.proxy_ledger import ProxyLedger
+from ..clients.ready_gate import ReadyGate
+from ..clients.steps import ShardSteps
+from ..guard.local_policy import LocalPolicy
+from ..guard.principal import PrincipalCheck
+from ..ipc.link import Endpoint
+from ..ipc.paths import CONTROL
+from ..ipc.peers import Peers
+from ..ipc.request import handlers_of, handles
+from ..launch.detached import start_detached
+from ..records.membership import decode
+from ..records.platform import PlatformRecord, check_client_version
+from ..records.running import find, sockets_of
+from ..runs.budget import RunLedger
+
+RENEW_EVERY_S = 5.0
+JOIN_TIMEOUT_S = 10.0  # An orchestrator that was killed is back within some seconds.
+LEAVE_TIMEOUT_S = 0.5  # The client waits for the end of this process.
+
+Action = Callable[[], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The source of a call. Without a `person` it is the home's owner. Kill orders on the address `program` cover it."""
+
+    conversation: str
+    program: str = ""
+    person: Claims | None = None
+    may: Sequence[str] = ()
+    labels: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(slots=True)
+class _OpenCall:
+    action: Action
+    cost: Mapping[str, int]
+    ended: asyncio.Event | None = None  # From the beginning of its turn on.
+
+
+class OutsideAgent(Agent):
+    """Carries out admitted calls. The client has the answer before the turn ends."""
+
+    reentrant: ClassVar[bool] = True
+    open_ended: ClassVar[bool] = True
+
+    async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> None:
+        call: _OpenCall = self.config["calls"][ctx.idempotency_key]
+        call.ended = asyncio.Event()
+        try:
+            if call.cost:
+                await ctx.spend(**call.cost)
+            await call.action()
+        finally:
+            call.ended.set()
+
+
+class GuardCell:
+    """A client cell with an `OutsideAgent` of each of these types, and its connection to the platform.
+
+    `budget` is that of this process alone. `starts`: whether a call starts a platform if none runs.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        kinds: Sequence[str],
+        budget: Mapping[str, int] | None = None,
+        *,
+        starts: bool = True,
+    ) -> None:
+        self._home = home
+        self._kinds = kinds
+        self._starts = starts
+        self.methods = handlers_of(self)  # Of its endpoint.
+        self._calls: dict[str, _OpenCall] = {}  # By number, until they are over.
+        self._numbers = map(str, count(1))
+        self.name = f"client-{os.getpid()}-{random.getrandbits(24):06x}"
+        self._budget = dict(budget or {})
+        self._feed = AuditFeed(self.name, self._send_audit, time.time)
+        self._cell: Cell | None = None
+        self._peers: Peers | None = None
+        self._membership = Membership(epoch=0)  # Only to know whether calls may begin.
+        self._endpoint: Endpoint | None = None
+        self._reaching: asyncio.Task[None] | None = None
+        self._joining = asyncio.Lock()
+        self._tasks: list[asyncio.Task[None]] = []
+        self.ledger = ProxyLedger(self.peers, self.name)
+        self.note = self._feed.note
+
+    def address(self, kind: str) -> str:
+        return f"{kind}/{os.getpid()}"
+
+    def peers(self) -> Peers:
+        if self._peers is None:
+            raise PlatformUnavailable("no platform has been reached yet")
+        return self._peers
+
+    def steps(self) -> ShardSteps:
+        return ShardSteps(self.peers())
+
+    @property
+    def owner(self) -> str:
+        return self._policy.credentials.owner
+
+    # Calls ----------------------------------------------------------------------------------------------------------
+
+    def encoded(self, arguments: Any) -> bytes:
+        """The arguments for `call`, once the cell has `joined`. Raises `InvalidPayload`."""
+        assert self._cell is not None
+        return codec.encode(arguments, self._cell.limits)
+
+    async def call(
+        self,
+        origin: Origin,
+        kind: str,
+        capability: str,
+        arguments: bytes,
+        action: Action,
+        timeout_s: float,
+        cost: Mapping[str, int] | None = None,
+    ) -> None:
+        """Send a call through the guard, and run `action` as its turn. Ends after the action; raises the refusal."""
+        assert self._cell is not None
+        await self._gate.admit(timeout_s)
+        key = next(self._numbers)
+        claims = msgspec.structs.replace(
+            origin.person or Claims(self.owner, (OWNER_ROLE,)),
+            epoch=self._kill_check.epoch(),
+            expires_at=end_after(time.time() + timeout_s),
+        )
+        envelope = self._cell.request(
+            f"client/{self.name}",
+            PASSED_ON,  # Calls of a client are in no order.
+            self.address(kind),
+            capability,
+            msgspec.Raw(arguments),
+            timeout_s=timeout_s,
+            credential=self._policy.credentials.issue(
+                claims, [condition(CALL, origin.may)] if origin.may else []
+            ),
+            tenant=claims.project,
+            budget=self._account,
+            conversation=origin.conversation,
+            chain=(origin.program,) if origin.program else (),
+            idempotency_key=key,
+            labels=origin.labels,
+        )
+        call = self._calls[key] = _OpenCall(action, cost or {})
+        try:
+            await self._cell.dispatch(envelope)
+        except ApprovalNeeded as needed:
+            needed.hint = (
+                "a guarded call cannot wait for an approval: a person has to do it, or the policy to allow it"
+            )
+            raise
+        except Refused as refusal:
+            if call.ended is not None:  # The guard has noted its own refusals.
+                detail = {
+                    "sender": envelope.sender,
+                    "capability": capability,
+                    "code": refusal.code,
+                    "run": "",
+                }
+                tenant = {"tenant": claims.project} if claims.project else {}
+                self.note(
+                    "message.refused", envelope.recipient, {**detail, **tenant, "person": claims.person}
+                )
+            raise
+        finally:
+            del self._calls[key]
+            if call.ended is not None:
+                await call.ended.wait()
+
+    async def _open_cell(self, limits: Limits) -> None:
+        fence = Fence(self._home.state / "kill", self.name)
+        self._kill_check = KillCheck.at(fence, (f"node:{CONTROL}",))
+        # This cell reaches its own agents only. As their servers have processes of their own, they are pinned like such agents.
+        pool = self._kinds[0]
+        membership = Membership(
+            epoch=1,
+            pools={pool: (CellRecord(self.name, pool, CONTROL, 1),)},
+            types=dict.fromkeys(self._kinds, pool),
+            pins=dict.fromkeys(map(self.address, self._kinds), self.name),
+            outside=frozenset(self._kinds),
+        )
+        placement = Placement(membership)
+        ledger = LedgerClient(_OwnLedger(self.name, self._budget), self.name)
+        self._account = f"{self.name}/calls" if self._budget else ""
+        self._policy = LocalPolicy(
+            self._home,
+            self._feed.note,
+            placement.isolation,
+            known=placement.known,
+            budget=ledger.left,
+            level=self._kill_check.level,
+            epoch=self._kill_check.epoch,
+        )
+        await self._policy.open()
+        checks: list[Check | Permit] = [
+            PrincipalCheck(self._policy.credentials, self._kill_check.credential),
+            self._policy.check,
+            BudgetCheck(ledger.leases),
+        ]
+        config = {"calls": self._calls}
+        assert self._peers is not None
+        cell = Cell(
+            self.name,
+            1,
+            types={kind: AgentType(kind, "", cls=OutsideAgent, config=config) for kind in self._kinds},
+            locator=placement,
+            transport=PeerTransport(self._peers),
+            checkpoints=MemoryCheckpoints(),
+            audit=self._feed,
+            guard=Guard(self._kill_check, checks),
+            clock=time.time,
+            rng=random.Random(os.urandom(16)),
+            budgets=ledger,
+            credentials=self._policy.credentials,
+            limits=limits.but(idle_passivate_s=float("inf")),  # The server lives as long as its client.
+        )
+        cell.start()
+        self._cell = cell
+        self._tasks += [asyncio.create_task(self._feed.run()), asyncio.create_task(self._policy.follow())]
+
+    # The platform ---------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Begin to look for the platform, and start one if there is none."""
+        self._tasks.append(asyncio.create_task(self._keep_joined()))
+
+    async def joined(self) -> None:
+        """Return while the platform answers. Raises `PlatformUnavailable` where it cannot be started."""
+        if (
+            self._cell is not None
+            and self._peers is not None
+            and self._peers.is_connected(OrchestratorClient.process)
+        ):
+            return
+        if self._reaching is None or self._reaching.done():
+            self._reaching = asyncio.create_task(self._join_or_start())
+        await asyncio.shield(self._reaching)
+
+    async def _keep_joined(self) -> None:
+        """Join, and renew that. A platform that was ended is started again by the next call, not by this."""
+        with contextlib.suppress(AIPError):  # The first call reports it.
+            await self.joined()
+        while True:
+            await asyncio.sleep(RENEW_EVERY_S)
+            with contextlib.suppress(AIPError):
+                await self._join_running()
+
+    async def _join_or_start(self) -> None:
+        if await self._join_running():
+            return
+        if not self._starts:
+            raise PlatformUnavailable(
+                f"the platform in {self._home.root} does not answer", hint="see `aip status`"
+            )
+        await start_detached(self._home, self._join_running)
+        if not await self._join_running():
+            raise PlatformUnavailable(f"the platform in {self._home.root} has started, and does not answer")
+
+    async def _join_running(self) -> bool:
+        """Join the platform of this home. False if none runs, or none that answers."""
+        record = find(self._home)
+        if record is None:
+            return False
+        check_client_version(record)
+        async with self._joining:
+            try:
+                await self._join(record)
+            except PlatformUnavailable:
+                return False
+            if self._cell is None:
+                await self._open_cell(record.in_force)
+                await self._start_agents()
+        return True
+
+    async def _join(self, record: PlatformRecord) -> None:
+        """Tell the platform that this process is here, with its agent."""
+        sockets, peers = sockets_of(record), self._peers
+        if peers is None or peers.socket(self.name).parent != sockets:  # Another platform than before.
+            peers = Peers(sockets)
+        self._membership = decode(
+            await OrchestratorClient(peers).join.within(JOIN_TIMEOUT_S)(self.name, agents=len(self._kinds))
+        )
+        if peers is not self._peers:
+            endpoint = Endpoint(self.methods)
+            await endpoint.open(peers.socket(self.name))
+            await self._leave_platform()
+            self._peers, self._endpoint = peers, endpoint
+            self._gate = ReadyGate(peers, lambda: self._membership)
+
+    @handles(CellClient.membership)
+    async def _take_membership(self, membership: bytes) -> None:
+        self._membership = decode(membership)
+
+    async def _start_agents(self) -> None:
+        """Have the agents listed before their first calls. A refusal is the first call's, too."""
+        assert self._cell is not None
+        for kind in self._kinds:
+            start = self._cell.request(f"client/{self.name}", PASSED_ON, self.address(kind), "aip.start", {})
+            with contextlib.suppress(AIPError):
+                await self._cell.dispatch(start)
+
+    async def _send_audit(self, batch: Batch) -> None:
+        await AuditClient(self.peers(), timeout_s=APPEND_WITHIN_S).append(batch)
+
+    @handles(CellClient.agents)
+    async def _agents(self, run: str = "", limit: int = 1) -> list[AgentView]:
+        agents = [] if self._cell is None or run else self._cell.host.agents.values()
+        return [activation.describe(self.name) for activation in agents][:limit]
+
+    @handles(CellClient.agent)
+    async def _agent(self, address: str) -> AgentView | None:
+        found = None if self._cell is None else self._cell.host.agents.get(address)
+        return None if found is None else found.describe(self.name)
+
+    @handles(CellClient.breakers)
+    async def _breakers(self) -> list[BreakerView]:
+        """This cell has none, since the model sees at once that a server fails."""
+        return []
+
+    async def leave(self, timeout_s: float = LEAVE_TIMEOUT_S) -> None:
+        for task in self._tasks:
+            task.cancel()
+        with contextlib.suppress(AIPError, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.ledger.flush()
+                await self._feed.flush()
+                if self._peers is not None and self._peers.is_connected(OrchestratorClient.process):
+                    await OrchestratorClient(self._peers).part.once(self.name)
+        if self._cell is not None:
+            await self._cell.tasks.stop()
+        await self._leave_platform()
+
+    async def _leave_platform(self) -> None:
+        if self._endpoint is not None:
+            await self._endpoint.close()
+        if self._peers is not None:
+            self._peers.close()
+
+
+class _OwnLedger(Peers):
+    """The ledger of this one connection, in the place of a run's process."""
+
+    def __init__(self, name: str, limits: Mapping[str, int]) -> None:
+        super().__init__(Path())
+        self._methods = handlers_of(self)
+        self._ledger = RunLedger(name, 1, limits, {})
+        self._ledger.begin(f"{name}/calls", 0, {})
+
+    async def request(self, name: str, method: str, payload: bytes = b"") -> bytes:
+        return await self._methods[method](payload)
+
+    @handles(PayerClient.draw)
+    async def _draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
+        return self._ledger.draw(account, holder, spent, wanted, at_least)
+
+    @handles(PayerClient.settle)
+    async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
+        self._ledger.settle(account, holder, reservation, spent)

@@ -1,0 +1,77 @@
+"""A program that runs under `aip guard`, and how the `aip mcp guard` processes below it find what they share with it.
+
+    kill order    each call has the program's address, `guard.NAME/PID`, in its chain
+    labels        each call names one conversation
+    budget        each process spends from one account at the orchestrator
+    transcript    `aip guard` writes it, and the others send it their steps
+
+MCP clients start their servers with a reduced environment. So the variable is also looked for in that of each ancestor.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from itertools import count
+
+import msgspec
+import psutil
+
+from aip.errors import ErrorRecord, UsageError
+from aip.system import process_errors
+
+from ..clients.program import ProgramClient
+from ..clients.proxy_ledger import Account
+from ..ipc.request import handles
+from .proxy_transcript import Part, ProxyTranscript
+
+VARIABLE = "AIP_GUARD"
+CURE = "raise `--budget` of `aip guard`"
+OPEN_STEPS_MAX = 10_000  # Those of killed servers never end.
+
+
+class GuardedProgram(msgspec.Struct, frozen=True):
+    """The value of the variable. `cell` is that of `aip guard`, and also names the conversation."""
+
+    home: str
+    cell: str
+    address: str
+    account: Account
+
+
+def enclosing_program() -> GuardedProgram | None:
+    """The guarded program that this process is a part of. Raises `UsageError`."""
+    found = os.environ.get(VARIABLE)
+    for ancestor in () if found else psutil.Process().parents():
+        with suppress(*process_errors()):  # It has ended, or is another user's.
+            if found := ancestor.environ().get(VARIABLE):
+                break
+    try:
+        return msgspec.json.decode(found, type=GuardedProgram) if found else None
+    except msgspec.DecodeError:
+        raise UsageError(f"{VARIABLE} was not set by this version of `aip guard`", hint="unset it") from None
+
+
+class ToolSteps:
+    """Writes the steps of a program's MCP servers to its transcript."""
+
+    def __init__(self, transcript: ProxyTranscript) -> None:
+        self.paid = 0
+        self._transcript = transcript
+        self._numbers = count()
+        self._open: dict[int, tuple[Part, int]] = {}
+
+    @handles(ProgramClient.begin_step)
+    async def _begin(self, target: str, capability: str, arguments: bytes) -> int:
+        part, number = await self._transcript.part(), next(self._numbers)
+        self._open[number] = part, await part.begin_call(target, capability, arguments)
+        if len(self._open) > OPEN_STEPS_MAX:
+            del self._open[next(iter(self._open))]
+        return number
+
+    @handles(ProgramClient.end_step)
+    async def _end(self, number: int, result: bytes | None, error: ErrorRecord | None, is_paid: bool) -> None:
+        self.paid += is_paid
+        if number in self._open:
+            part, step = self._open.pop(number)
+            part.end_step(step, result, error)

@@ -1,0 +1,129 @@
+"""The transcript of a guarded program or a gateway key, in the format of durable work (`aip/runtime/transcript.py`).
+
+It is only read, never replayed. A tool's step is on record before it starts; a model's is recorded at its end. A transcript that
+is full, or whose entry was lost or erased, is followed by a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from aip.errors import ErrorRecord
+from aip.runtime.ports import Steps
+from aip.runtime.recorder import STEP_BYTES_MAX, STEPS_MAX
+from aip.runtime.transcript import (
+    EMBED,
+    Attempt,
+    Entry,
+    Outcome,
+    Request,
+    State,
+    StepBegun,
+    StepEnded,
+    Work,
+    encode_entry,
+    work_id,
+)
+
+PART_BYTES_MAX = 32 * 2**20  # The shard keeps a transcript in memory while it grows.
+
+_log = logging.getLogger("aip.proxy")
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Part:
+    """One stored transcript."""
+
+    def __init__(self, steps: Steps, id: str, attempt: int) -> None:
+        self.id = id
+        self._steps = steps
+        self._attempt = attempt
+        self._count = self._number = self._size_bytes = 0
+        self._request = Request()
+        self._state: State = "running"
+        self._is_lost = False
+
+    @property
+    def has_room(self) -> bool:
+        return not self._is_lost and self._number < STEPS_MAX and self._size_bytes < PART_BYTES_MAX
+
+    def model(
+        self, at_s: float, target: str, capability: str, request: Any, result: Any, error: ErrorRecord | None
+    ) -> None:
+        self._number += 1
+        asked = Request.of(self._number, _encode(request))
+        added = asked.added_to(Request() if capability == EMBED else self._request)
+        if capability != EMBED:
+            self._request = asked
+        name = f"{target}.{capability}"
+        self.write(StepBegun(self._number, at_s, "model", name, b"", target, capability, request=added))
+        self.end_step(self._number, None if error else _encode(result), error)
+
+    async def begin_call(self, target: str, capability: str, arguments: bytes) -> int:
+        number = self._number = self._number + 1
+        name = f"{target}.{capability}"
+        begun = StepBegun(number, time.time(), "call", name, b"", target, capability, request=arguments)
+        await asyncio.shield(self.write(begun))
+        return number
+
+    def end_step(self, number: int, result: bytes | None, error: ErrorRecord | None) -> None:
+        if result is not None and len(result) > STEP_BYTES_MAX:
+            result = _encode(f"{len(result):,} bytes, too many to record")
+        self.write(StepEnded(number, time.time(), result, error, replays=False))
+
+    def end(self, state: State, result: Any) -> asyncio.Future[Any]:
+        """Steps in progress may still end afterwards."""
+        self._state = state
+        return self.write(Outcome(time.time(), state, _encode(result)))
+
+    def write(self, entry: Entry) -> asyncio.Future[Any]:
+        data = encode_entry(entry)
+        written = self._steps.append(self.id, self._attempt, self._count, data, self._state)
+        written.add_done_callback(self._written)
+        self._count += 1
+        self._size_bytes += len(data)
+        return written
+
+    def _written(self, written: asyncio.Future[Any]) -> None:
+        if not written.cancelled() and (error := written.exception()) and not self._is_lost:
+            self._is_lost = True
+            _log.warning("the transcript %s ends early: %s", self.id, error)
+
+
+class ProxyTranscript:
+    """`work` describes each part, but for its id."""
+
+    def __init__(self, steps: Callable[[], Steps], work: Work) -> None:
+        self.last_id = ""
+        self._steps = steps
+        self._work = work
+        self._part: Part | None = None
+        self._opening = asyncio.Lock()
+
+    async def part(self) -> Part:
+        """The part for the next step."""
+        if self._part is not None and self._part.has_room:
+            return self._part
+        async with self._opening:
+            if self._part is None or not self._part.has_room:
+                id, steps = work_id(secrets.token_bytes()), self._steps()
+                attempt, _ = await steps.open(msgspec.structs.replace(self._work, id=id))
+                if self._part is not None:
+                    self._part.end("succeeded", {"continued_in": id})
+                self._part = Part(steps, id, attempt)
+                given = {"continues": self.last_id} if self.last_id else {}
+                self._part.write(Attempt(time.time(), self._work.agent, "", arguments=_encode(given)))
+                self.last_id = id
+            return self._part
+
+    async def end(self, state: State = "succeeded", result: Any = None) -> None:
+        part, self._part = self._part, None
+        if part is not None:
+            await asyncio.wait([part.end(state, result)])

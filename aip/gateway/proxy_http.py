@@ -1,0 +1,153 @@
+"""The HTTP side of the model proxy, for `aip guard` and for the gateway's mount.
+
+The vendor's answers pass unchanged, its errors too. AIP's own errors take the vendor's form, so that its client raises them: as a
+status, or as the last event of a stream that has begun. An answer that is no stream is sent once it is complete.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from ..errors import AIPError, BudgetExceeded, NotFound, from_record, to_record
+from ..projects.project import KeyRefused
+from ..settings import DEFAULT_LIMITS
+from .body import read_bytes
+from .disconnect import while_connected
+from .problem import headers_of, problem_response, status_of
+
+if TYPE_CHECKING:
+    from ..models.proxy.request import ProxyRequest
+
+Forward = Callable[["ProxyRequest", "HttpReply"], Awaitable[None]]
+
+SPENT = 402  # Frameworks retry a 429 whatever the header says, and a spent budget does not return.
+STATUS = {"model.unbounded": 400, "model.unpriced": 400, "payload.invalid": 400}
+# Anthropic's names. OpenAI's clients choose the exception by the status alone.
+TYPES = {
+    401: "authentication_error",
+    402: "billing_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    504: "timeout_error",
+}
+# Headers of one connection (RFC 9110, 7.6.1), of one encoding of the body, and of one site.
+_OF_HOP = b"connection keep-alive te trailer transfer-encoding upgrade content-length content-encoding "
+NOT_SENT = frozenset(
+    (
+        _OF_HOP
+        + b"host expect accept-encoding content-type authorization proxy-authorization x-api-key api-key cookie "
+        b"aip-project forwarded x-forwarded-for x-forwarded-host x-forwarded-proto x-real-ip"
+    ).split()
+)
+NOT_RETURNED = frozenset(
+    (
+        _OF_HOP + b"date server set-cookie alt-svc strict-transport-security access-control-allow-origin"
+    ).split()
+)
+
+
+class HttpReply:
+    """The response to one request."""
+
+    def __init__(self, send: Send) -> None:
+        self.has_begun = False
+        self._send = send
+        self._body = b""
+
+    async def begin(self, status: int, headers: Iterable[tuple[bytes, bytes]], *, is_stream: bool) -> None:
+        self._headers = [(low, value) for name, value in headers if (low := name.lower()) not in NOT_RETURNED]
+        self._start = {"type": "http.response.start", "status": status, "headers": self._headers}
+        if is_stream:
+            await self._send(self._start)
+            self.has_begun = True
+
+    async def write(self, data: bytes) -> None:
+        if not self.has_begun:
+            self._body += data
+        elif data:
+            await self._send({"type": "http.response.body", "body": data, "more_body": True})
+
+    async def end(self) -> None:
+        if not self.has_begun:
+            self._headers.append((b"content-length", b"%d" % len(self._body)))
+            await self._send(self._start)
+        await self._send({"type": "http.response.body", "body": self._body})
+
+
+async def pass_on(forward: Forward, request: Request, path: str, body: bytes, send: Send) -> None:
+    """Answer a request for `/VENDOR/v1/…`. Raises errors before the response's start, and `ClientDisconnect`."""
+    from ..models.proxy.request import ROUTES, ProxyRequest  # Most gateways serve no models.
+
+    vendor, _, rest = path[1:].partition("/v1/")
+    if vendor not in ROUTES or not rest:
+        raise NotFound(
+            f"there is no {path[:200]}",
+            hint="the base URL ends in /openai/v1 for OpenAI's clients, and in /anthropic for Anthropic's",
+        )
+    scope, reply = request.scope, HttpReply(send)
+    headers = [
+        (name.decode(), value.decode("latin-1")) for name, value in scope["headers"] if name not in NOT_SENT
+    ]
+    query = scope["query_string"].decode("latin-1")
+    asked = ProxyRequest.read(vendor, scope["method"], f"/{rest}", query, headers, body)
+    try:
+        await while_connected(request, forward(asked, reply))
+    except AIPError as error:
+        if not reply.has_begun:
+            raise
+        said = _error_body(error)  # OpenAI's Responses has the error's fields at the top of the event.
+        await reply.write(b"event: error\ndata: %s\n\n" % msgspec.json.encode({**said["error"], **said}))
+    await reply.end()
+
+
+def keyed_app(forward: Forward, key: str) -> ASGIApp:
+    """Serves `/openai/v1` and `/anthropic/v1` to the holders of one key."""
+    wanted = {b"authorization": f"Bearer {key}".encode(), b"x-api-key": key.encode()}
+
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        request = Request(scope, receive)
+        try:
+            if not any(
+                hmac.compare_digest(value, wanted[name]) for name, value in scope["headers"] if name in wanted
+            ):
+                raise KeyRefused(
+                    "the API key is not the one that `aip guard` has set",
+                    hint="export the vendor's key as OPENAI_API_KEY or ANTHROPIC_API_KEY before `aip guard`, "
+                    "and have the program read that variable",
+                )
+            body = await read_bytes(request, DEFAULT_LIMITS.payload_bytes_max)
+            await pass_on(forward, request, scope["path"], body, send)
+        except AIPError as error:
+            await vendor_error(error)(scope, receive, send)
+        except ClientDisconnect:
+            return  # The transcript has it.
+
+    return app
+
+
+def vendor_error(error: BaseException) -> Response:
+    """An error of AIP in the vendors' form. Their clients obey `X-Should-Retry`."""
+    known = from_record(to_record(error))
+    status, headers = _status(known), headers_of(problem_response(error))
+    headers["X-Should-Retry"] = "true" if known.retryable and status != SPENT else "false"
+    return Response(msgspec.json.encode(_error_body(known)), status, headers, "application/json")
+
+
+def _error_body(error: AIPError) -> dict[str, Any]:
+    status = _status(error)
+    kind = TYPES.get(status, "api_error" if status >= 500 else "invalid_request_error")
+    message = f"AIP: {error.message}" + (f" ({error.hint})" if error.hint else "")
+    return {"type": "error", "error": {"type": kind, "message": message, "param": None, "code": error.code}}
+
+
+def _status(error: AIPError) -> int:
+    return SPENT if isinstance(error, BudgetExceeded) else STATUS.get(error.code) or status_of(error.code)

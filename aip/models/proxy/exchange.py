@@ -1,0 +1,189 @@
+"""One request through the proxy: its bound is reserved before a byte is sent, and settled however it ends.
+
+    the request                                            is charged
+    is answered with a plausible usage                     that usage
+    is answered with an error status, or never left        nothing
+    is cut off by anyone, or answered without a usage      its whole reservation
+
+The proxy adds two fields to a request, where it could not keep the budget without them:
+
+    `stream_options.include_usage`    to a streamed chat completion; the usage is taken out of the answer again
+    a limit of the output             to a request without one, if the budget has no room for the model's whole window
+
+Retries are the client's: each is a request with its own reservation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+import aiohttp
+
+from ...errors import BudgetExceeded
+from .. import meter
+from ..chat import as_mapping
+from ..errors import QUOTE_CHARS_MAX, CutOff, ModelFailed, Rejected, Unpriced
+from ..meter import Bound, Usage
+from .answer import AnswerReader
+from .request import LIMIT_FIELDS, Json, PromptBound, ProxyRequest
+from .upstream import KEY_CHARS_MIN, Upstream
+
+
+class Budget(Protocol):
+    """The account that pays."""
+
+    account: str
+    limits: Mapping[str, int]
+
+    async def hold(self, amounts: dict[str, int], *, waits: bool = True) -> str:
+        """Reserve durably; with `waits`, as soon as other calls leave room. Raises `BudgetExceeded`."""
+
+    def settle(self, hold: str, spent: dict[str, int]) -> None: ...
+
+
+class Reply(Protocol):
+    """The response to the client, which its owner ends."""
+
+    async def begin(
+        self, status: int, headers: Iterable[tuple[bytes, bytes]], *, is_stream: bool
+    ) -> None: ...
+    async def write(self, data: bytes) -> None: ...
+
+
+class ProxyExchange:
+    """After `run`, however it has ended, `used` is the charge and `failure` the vendor's own error."""
+
+    def __init__(self, upstream: Upstream, request: ProxyRequest, budget: Budget, reply: Reply) -> None:
+        self.used = Usage()
+        self.failure: ModelFailed | None = None
+        self.added: Json = {}  # Fields of the request.
+        self._upstream = upstream
+        self._request = request
+        self._budget = budget
+        self._reply = reply
+        self._reader: AnswerReader | None = None
+        self._is_whole = self._is_free = False
+
+    async def run(self) -> None:
+        if self._request.api == "free":
+            await self._pass()
+            return
+        self._config = self._upstream.config(self._request.model)
+        hold, bound = await self._reserve()
+        try:
+            await self._pass()
+        finally:
+            self.used = self._measured(bound)
+            self._budget.settle(hold, _amounts(self.used))
+
+    def result(self) -> dict[str, Any]:
+        """The answer for a transcript, as far as it has come."""
+        reader = self._reader
+        answer = reader.answer if reader else None
+        return {
+            "model": self._request.model,
+            "text": answer.text if answer else "".join(reader.texts if reader else ()),
+            "tool_calls": [call.as_json() for call in answer.tool_calls] if answer else [],
+            "finish": answer.finish if answer else "",
+            "usage": self.used.as_json(),
+        }
+
+    async def _reserve(self) -> tuple[str, Bound]:
+        request, config, budget = self._request, self._config, self._budget
+        if config.prices is None and "usd_micro" in budget.limits:
+            raise Unpriced(
+                f"{config.model} has no known price, and money is limited",
+                hint=f"give its USD per million tokens: `aip guard --price {config.model}=INPUT,OUTPUT`, "
+                "or `proxy.prices` in gateway.yaml",
+            )
+        prompt = PromptBound(request, partial(self._upstream.stored, budget.account), config.context_tokens)
+        is_limited = "usd_micro" in budget.limits or "tokens" in budget.limits
+        if prompt.fault is not None and is_limited:
+            raise prompt.fault
+
+        async def held(limit: int, *, waits: bool = True) -> tuple[str, Bound]:
+            output = request.output_tokens_max(limit)
+            most = meter.most_usd_micro(config.prices, prompt.tokens, output)
+            bound = Bound(prompt.tokens, output, prompt.tokens + output, most)
+            return await budget.hold(_amounts(bound.as_usage()), waits=waits), bound
+
+        if (limit := request.output_limit()) is not None:
+            return await held(limit)
+        if not is_limited:
+            return await held(config.max_output_tokens)
+        if config.context_tokens is not None:
+            with suppress(BudgetExceeded):
+                return await held(config.context_tokens, waits=False)
+        found = await held(config.max_output_tokens)
+        field = config.output_limit_field if request.api == "chat" else LIMIT_FIELDS[request.api][0]
+        self.added[field] = config.max_output_tokens
+        return found
+
+    async def _pass(self) -> None:
+        try:
+            if not await self._attempt(asks_usage=self._request.lacks_usage):
+                await self._attempt(asks_usage=False)
+        except (aiohttp.ClientError, OSError) as error:
+            raise CutOff(
+                f"the connection to {self._upstream.base_url} broke off: {type(error).__name__}",
+                hint="try again",
+            ) from None
+
+    async def _attempt(self, *, asks_usage: bool) -> bool:
+        """Send the request and pass its answer on. False if the endpoint refuses to be asked for the usage."""
+        request, reply, added = self._request, self._reply, self.added
+        if asks_usage:
+            options = as_mapping(request.document.get("stream_options")) or {}
+            added = {**added, "stream_options": {**options, "include_usage": True}}
+        self._is_free = False
+        try:
+            response = await self._upstream.send(request, request.with_fields(added))
+        except ModelFailed:
+            self._is_free = True
+            raise
+        try:
+            self._is_free = not response.ok
+            is_stream = response.ok and response.headers.get("content-type", "").lower().startswith(
+                "text/event-stream"
+            )
+            reader = self._reader = AnswerReader(request.api, is_stream=is_stream, hides_usage=asks_usage)
+            await reply.begin(response.status, response.raw_headers, is_stream=is_stream)
+            while data := await response.content.readany():
+                if events := reader.feed(data):
+                    await reply.write(events)
+        finally:
+            response.close()  # A connection whose answer was read is back in its pool already.
+        rest = bytes(reader.rest)
+        if not response.ok:
+            if asks_usage and response.status in (400, 422) and b"stream_options" in rest:
+                return False
+            rest = self._upstream.key.hide(rest.decode("latin-1"), KEY_CHARS_MIN).encode("latin-1")
+            said = rest[:QUOTE_CHARS_MAX].decode(errors="replace")
+            self.failure = Rejected(f"the vendor answered {response.status}: {said}", status=response.status)
+        self._is_whole = True
+        await reply.write(rest)
+        return True
+
+    def _measured(self, bound: Bound) -> Usage:
+        if self._is_free:
+            return Usage()
+        if (reader := self._reader) is None:
+            return bound.as_usage()
+        used = meter.measured(reader.usage(is_whole=self._is_whole), bound, self._config)
+        if (failure := reader.failure) is not None:
+            failure.message = self._upstream.key.hide(failure.message)[:QUOTE_CHARS_MAX]
+            self.failure = failure
+            return used if failure.cost_unknown else Usage()
+        for id in reader.ids:
+            is_item = id.startswith((b"rs_", b"msg_", b"fc_"))
+            self._upstream.remember(
+                self._budget.account, id.decode(), used.output_tokens if is_item else used.tokens
+            )
+        return used
+
+
+def _amounts(usage: Usage) -> dict[str, int]:
+    return {"usd_micro": usage.usd_micro, "tokens": usage.tokens, "model_calls": usage.requests}

@@ -1,0 +1,293 @@
+"""A request in a vendor's own format, read only as far as its cost depends on it. Pure.
+
+The bytes of the body bound the tokens of the prompt, as in `meter.py`. Unknown fields pass, and count with their bytes. Unknown
+paths and unknown kinds of tools do not pass: the vendor may bill them in other units.
+
+Sources: the types of parameters in the packages `openai` 3.76 and `anthropic` 2.25.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import msgspec
+
+from ...errors import InvalidPayload, NotFound
+from ..config import TOKENS_MAX
+from ..embeddings import TEXT_TOKENS
+from ..errors import Unbounded
+from ..meter import MESSAGE_TOKENS, PICTURE_TOKENS, REQUEST_TOKENS, TOOL_TOKENS
+
+Json = dict[str, Any]
+Api = Literal["chat", "responses", "messages", "embeddings", "free"]
+
+# The API and the capability of each path that takes a POST.
+ROUTES: Mapping[str, Mapping[str, tuple[Api, str]]] = {
+    "openai": {
+        "/chat/completions": ("chat", "chat"),
+        "/responses": ("responses", "chat"),
+        "/embeddings": ("embeddings", "embed"),
+        "/responses/input_tokens": ("free", "count_tokens"),
+    },
+    "anthropic": {"/messages": ("messages", "chat"), "/messages/count_tokens": ("free", "count_tokens")},
+}
+LIMIT_FIELDS = {
+    "chat": ("max_completion_tokens", "max_tokens"),
+    "responses": ("max_output_tokens",),
+    "messages": ("max_tokens",),
+}
+MODEL_CHARS_MAX = 200
+CHOICES_MAX = 128  # OpenAI's own limit of `n`.
+BUILT_IN_TOOL_TOKENS = 16_384  # An allowance for the definition of a tool that the vendor adds to the prompt.
+
+_MODELS = re.compile(r"/models(/\w[\w.:-]{0,199})?\Z", re.ASCII)
+# Tools that the vendor defines and the program runs.
+_BUILT_IN = re.compile(r"(apply_patch|local_shell|computer(_\w+)?|(bash|text_editor|memory)_[0-9]{8})\Z")
+_STORED = "refers to text that the vendor has stored", "send the text itself"
+_MORE_WORK = "has the vendor do further work", "leave it out"
+_OTHER_RATES = "is billed at other rates than the listed ones", "leave it out"
+# Fields without a bound, with cause and cure. `models` and `plugins` are OpenRouter's.
+_FIELDS = {
+    **dict.fromkeys(("conversation", "prompt", "thread"), _STORED),
+    **dict.fromkeys(("web_search_options", "mcp_servers", "container", "compaction"), _MORE_WORK),
+    **dict.fromkeys(("fallbacks", "models", "plugins", "best_of"), _MORE_WORK),
+    "audio": _OTHER_RATES,
+    "background": ("lets the work go on where no kill order reaches it", "leave it out"),
+}
+# Settings, and those of their values that cost the listed rates at most.
+_USUAL = {
+    ("service_tier",): ("auto", "default", "flex", "standard_only"),
+    ("speed",): ("standard",),
+    ("inference_geo",): ("global",),
+    ("modalities",): (["text"],),
+    ("reasoning", "mode"): ("standard",),
+    ("prompt_cache_options", "ttl"): ("30m",),
+}
+_PICTURES = ("image", "image_url", "input_image", "computer_screenshot")
+_FILES = ("file", "input_file", "input_audio", "input_video", "video_url", "container_upload")
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyRequest:
+    """`path` is below the vendor's base URL. `document` is the parsed `body`."""
+
+    vendor: str
+    method: str
+    path: str
+    query: str
+    headers: list[tuple[str, str]]
+    body: bytes
+    document: Json
+    api: Api
+    capability: str
+
+    @classmethod
+    def read(
+        cls, vendor: str, method: str, path: str, query: str, headers: list[tuple[str, str]], body: bytes
+    ) -> ProxyRequest:
+        """Raises `NotFound` or `InvalidPayload`."""
+        if method == "GET" and _MODELS.match(path):
+            return cls(vendor, method, path, query, headers, b"", {}, "free", "list")
+        if method != "POST" or path not in ROUTES[vendor]:
+            raise NotFound(
+                f"{method} {path[:200]} is not passed on, because its cost is not known",
+                hint=f"the proxy takes GET /models, and POST to {', '.join(ROUTES[vendor])}",
+            )
+        return cls(vendor, method, path, query, headers, body, _parsed(body), *ROUTES[vendor][path])
+
+    @property
+    def model(self) -> str:
+        return str(self.document.get("model", ""))
+
+    @property
+    def lacks_usage(self) -> bool:
+        """Whether this asks for a stream that reports no usage."""
+        is_stream = self.api == "chat" and self.document.get("stream") is True
+        return is_stream and not _at(self.document, "stream_options", "include_usage")
+
+    def output_limit(self) -> int | None:
+        """The limit of one choice; None if the request has none."""
+        if self.api == "embeddings":
+            return 0
+        given = (self._count(name, TOKENS_MAX) for name in LIMIT_FIELDS[self.api])
+        return max(filter(None, given), default=None)
+
+    def output_tokens_max(self, limit: int) -> int:
+        """The output of all choices. Rejected tokens of a prediction are billed as output."""
+        predicted = len(json.dumps(self.document["prediction"])) if "prediction" in self.document else 0
+        return (limit + predicted) * (self._count("n", CHOICES_MAX) or 1)
+
+    def _count(self, name: str, most: int) -> int | None:
+        value = self.document.get(name)
+        if value is not None and (type(value) is not int or not 1 <= value <= most):
+            raise InvalidPayload(f"`{name}` is not a whole number from 1 to {most:,}")
+        return value
+
+    def with_fields(self, added: Json) -> bytes:
+        """The body with further fields. Its bytes stay, unless it has one of them."""
+        if not added:
+            return self.body
+        if added.keys() & self.document.keys():
+            return msgspec.json.encode(self.document | added)
+        return b"%s,%s" % (self.body.rstrip()[:-1], msgspec.json.encode(added)[1:])
+
+    def as_step(self) -> Json:
+        """The request for a transcript, which stores `messages` as their difference from the request before."""
+        given = self.document.get("input")
+        if self.api != "responses" or not isinstance(given, str | list):
+            return self.document
+        others = {name: value for name, value in self.document.items() if name != "input"}
+        return {
+            **others,
+            "messages": [{"role": "user", "content": given}] if isinstance(given, str) else given,
+        }
+
+
+def _parsed(body: bytes) -> Json:
+    try:
+        document = _decode(body.decode())
+    except (ValueError, RecursionError) as error:
+        raise InvalidPayload(f"the body is not valid JSON: {str(error)[:200]}") from None
+    model = _at(document, "model")
+    if not isinstance(model, str) or not 0 < len(model) <= MODEL_CHARS_MAX:
+        raise InvalidPayload(
+            f"the body is not an object with a `model` of up to {MODEL_CHARS_MAX} characters"
+        )
+    if len({name.casefold() for name in document}) < len(document):  # Go's reader ignores case.
+        raise InvalidPayload("two fields of the body differ only by case")
+    return dict(document)
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> Json:
+    """Refuse a repeated field: the vendor might read the other one."""
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("an object has a field twice")
+    return fields
+
+
+_decode = json.JSONDecoder(object_pairs_hook=_unique).decode
+
+
+def _at(value: Any, *path: str) -> Any:
+    for name in path:
+        value = value.get(name) if isinstance(value, dict) else None
+    return value
+
+
+def _objects(value: Any) -> Iterator[Json]:
+    return (one for one in (value if isinstance(value, list) else [value]) if isinstance(one, dict))
+
+
+class PromptBound:
+    """The most `tokens` of a prompt. If there is a `fault`, they bound only the rest of the request.
+
+    `stored` gives the tokens of an earlier response or item by its id, if they are known.
+    """
+
+    def __init__(
+        self, request: ProxyRequest, stored: Callable[[str], int | None], window: int | None
+    ) -> None:
+        self.tokens = len(request.body)
+        self.fault: Unbounded | None = None
+        self._stored = stored
+        self._window = window
+        document = request.document
+        if request.api == "embeddings":
+            self.tokens += TEXT_TOKENS * (
+                len(texts) if isinstance(texts := document.get("input"), list) else 1
+            )
+            return
+        self.tokens += REQUEST_TOKENS * (2 if document.get("tools") else 1)
+        self._settings(document)
+        self._tools(document.get("tools"))
+        for name in ("messages", "input", "system"):
+            self._parts(document.get(name))
+
+    def _refuse(self, what: str, cause: str, cure: str) -> None:
+        self.fault = self.fault or Unbounded(f"the cost has no bound: {what[:100]} {cause}", hint=cure)
+
+    def _settings(self, document: Json) -> None:
+        for name, value in document.items():
+            if name in _FIELDS and value not in (None, False, []):
+                self._refuse(f"`{name}`", *_FIELDS[name])
+        for path, usual in _USUAL.items():
+            if path[0] in document and (value := _at(document, *path)) is not None and value not in usual:
+                self._refuse(f"`{'.'.join(path)}: {value}`", *_OTHER_RATES)
+        managed = document.get("context_management")
+        for edit in _objects(_at(managed, "edits") or managed):
+            if str(edit.get("type")).startswith("compact"):
+                self._refuse("compaction in `context_management`", *_MORE_WORK)
+        if re.search("-search-|:online$", document["model"]):
+            self._refuse(document["model"], "is billed for its searches", "use another model")
+        if earlier := document.get("previous_response_id"):
+            self._add_stored("`previous_response_id`", earlier)
+
+    def _add_stored(self, what: str, id: Any) -> None:
+        tokens = self._stored(str(id))
+        if tokens is None:
+            self._refuse(
+                what, "refers to an answer of unknown size", "send the whole conversation as `input`"
+            )
+        self.tokens += tokens or 0
+
+    def _tools(self, tools: Any) -> None:
+        for tool in _objects(tools):
+            kind = str(tool.get("type") or "custom")
+            is_local = kind == "shell" and _at(tool, "environment", "type") in (None, "local")
+            if kind in ("function", "custom", "namespace"):
+                self.tokens += TOOL_TOKENS
+                self._tools(tool.get("tools"))
+            elif (
+                _BUILT_IN.match(kind)
+                or is_local
+                or (kind, tool.get("execution")) == ("tool_search", "client")
+            ):
+                self.tokens += BUILT_IN_TOOL_TOKENS
+            else:
+                self._refuse(
+                    f"the tool `{kind}`",
+                    "runs at the vendor",
+                    "use a function, or a server behind `aip mcp guard`",
+                )
+
+    def _parts(self, parts: Any) -> None:
+        """Count messages, items and the parts within them."""
+        for part in _objects(parts):
+            self.tokens += MESSAGE_TOKENS
+            kind = part.get("type")
+            if kind in _PICTURES:
+                data = _at(part, "source", "data") or _at(part, "image_url", "url") or part.get("image_url")
+                self.tokens += PICTURE_TOKENS - (len(data) if isinstance(data, str) else 0)
+            elif (
+                kind in _FILES
+                or part.get("audio")
+                or (kind == "document" and _at(part, "source", "type") not in ("text", "content"))
+            ):
+                self._refuse(
+                    f"a part of type `{kind or 'audio'}`", "has an unknown number of tokens", "send its text"
+                )
+            elif kind == "item_reference" or (kind is None and "id" in part and "role" not in part):
+                self._add_stored("an `item_reference`", part.get("id"))
+            elif kind == "reasoning" and not part.get("encrypted_content"):
+                self._reasoning(part.get("id"))
+            elif kind == "compaction_trigger":
+                self._refuse("`compaction_trigger`", *_MORE_WORK)
+            elif kind == "additional_tools":
+                self._tools(part.get("tools"))
+            elif kind == "tool_addition":
+                self._tools(_at(part, "tool", "definition"))
+            for name in ("content", "output", "source"):
+                if isinstance(inner := part.get(name), list | dict):
+                    self._parts(inner)
+
+    def _reasoning(self, id: Any) -> None:
+        """Count stored reasoning, which frameworks send back by its id. All of unknown size fits into one window."""
+        if self._window is not None and self._stored(str(id)) is None:
+            self.tokens, self._window = self.tokens + self._window, 0
+        else:
+            self._add_stored("a `reasoning` item", id)

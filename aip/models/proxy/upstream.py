@@ -1,0 +1,137 @@
+"""The endpoint of one vendor behind the proxy: its connections, its key, and the prices of its models.
+
+aiohttp sends the requests: a proxy's latency is mostly that of its HTTP client.
+"""
+
+from __future__ import annotations
+
+import time
+import urllib.request
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from urllib.parse import urlsplit
+
+import aiohttp
+import httpx2
+
+from ...errors import UsageError
+from ...providers import catalogue
+from ...providers.names import PROVIDERS, with_defaults
+from ..api_key import REFUSED, ApiKey
+from ..config import ModelConfig
+from ..endpoint import CONNECT_S_MAX
+from ..errors import Rejected, Unreachable
+from ..prices import Prices
+from .request import ProxyRequest
+
+SILENT_S_MAX = 600.0  # The vendors' own packages wait as long.
+# Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
+KEEP_ALIVE_S = 4.0
+KEY_CHARS_MIN = 12  # A shorter one is a placeholder such as `ollama`, which other texts may contain.
+MODELS_MAX = 1_000  # In the cache of their settings.
+STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 200 bytes each.
+
+
+class Upstream:
+    """Making one blocks: do it in a thread. `prices` go before the catalogue's.
+
+    `output_tokens_max` is for requests that need a limit and have none. `is_bearer`: Anthropic's key is a token.
+    """
+
+    def __init__(
+        self,
+        vendor: str,
+        base_url: str,
+        key: ApiKey,
+        prices: Mapping[str, Prices],
+        output_tokens_max: int | None = None,
+        *,
+        is_bearer: bool = False,
+    ) -> None:
+        self.key = key
+        self.base_url = base_url.rstrip("/")
+        self._is_bearer = is_bearer or vendor == "openai"
+        self._prices = prices
+        self._output_tokens_max = output_tokens_max
+        url = urlsplit(base_url)
+        same_host = (name for name, one in PROVIDERS.items() if urlsplit(one.base_url).netloc == url.netloc)
+        self._provider = next(same_host, vendor)
+        is_direct = urllib.request.proxy_bypass(url.netloc)
+        self._proxy = None if is_direct else urllib.request.getproxies().get(url.scheme)
+        self._tls = httpx2.create_ssl_context() if url.scheme == "https" else None
+        self._stored: dict[tuple[str, str], int] = {}
+        self.config = lru_cache(MODELS_MAX)(self._config)
+        catalogue.find(vendor, "")  # Loads the prices.
+
+    def _config(self, model: str) -> ModelConfig:
+        given = with_defaults({"provider": self._provider, "model": model, "base_url": self.base_url})
+        if model in self._prices:
+            given["prices"] = self._prices[model]
+        if self._output_tokens_max:
+            given["max_output_tokens"] = self._output_tokens_max
+        # OpenAI's reasoning models refuse `max_tokens`, and other servers ignore its successor.
+        if self._provider == "openai" and (
+            self.base_url == PROVIDERS["openai"].base_url or catalogue.find("openai", model)
+        ):
+            given["output_limit_field"] = "max_completion_tokens"
+        with suppress(UsageError):  # Without prices it is refused where money is limited.
+            given = catalogue.with_listed(given, time.time())
+        return ModelConfig(**{**given, "api": "chat"})
+
+    def stored(self, account: str, id: str) -> int | None:
+        """The most tokens of a response or item that this account has received here."""
+        return self._stored.get((account, id))
+
+    def remember(self, account: str, id: str, tokens: int) -> None:
+        self._stored[account, id] = tokens
+        if len(self._stored) > STORED_MAX:
+            self._stored = dict(list(self._stored.items())[STORED_MAX // 10 :])
+
+    @cached_property
+    def _session(self) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S, ssl=self._tls or True),
+            timeout=aiohttp.ClientTimeout(connect=CONNECT_S_MAX, sock_read=SILENT_S_MAX),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            proxy=self._proxy,
+        )
+
+    async def close(self) -> None:
+        if "_session" in vars(self):
+            await self._session.close()
+
+    async def send(self, request: ProxyRequest, body: bytes) -> aiohttp.ClientResponse:
+        """Wait for the head of the reply. Raises `ModelFailed` where that costs nothing, else errors of aiohttp."""
+        key = await self.key.current(CONNECT_S_MAX)
+        response = await self._send(request, body, key)
+        if response.status in REFUSED and await self.key.renewed(key, CONNECT_S_MAX):
+            response.close()
+            response = await self._send(request, body, await self.key.current(CONNECT_S_MAX))
+        if 300 <= response.status < 400:  # The client would follow it, around the proxy.
+            response.close()
+            raise Rejected(
+                f"{self.base_url} answers with a redirect", hint="use its final address as the base URL"
+            )
+        return response
+
+    async def _send(self, request: ProxyRequest, body: bytes, key: str) -> aiohttp.ClientResponse:
+        credential = ("authorization", f"Bearer {key}") if self._is_bearer else ("x-api-key", key)
+        headers = [*request.headers, ("content-type", "application/json"), *([credential] if key else ())]
+        url = f"{self.base_url}{request.path}{'?' if request.query else ''}{request.query}"
+        try:
+            return await self._session.request(
+                request.method, url, data=body or None, headers=headers, allow_redirects=False
+            )
+        except (
+            aiohttp.ClientConnectorError,
+            aiohttp.ConnectionTimeoutError,
+            aiohttp.ClientHttpProxyError,
+        ) as error:
+            why = getattr(error, "strerror", None) or type(error).__name__
+            raise Unreachable(f"no connection to {self.base_url}: {why}") from None
+        except ValueError:  # Its text may quote the key.
+            raise Rejected(
+                "a header has a character that HTTP does not allow",
+                hint="does the vendor's key have a line break?",
+            ) from None
