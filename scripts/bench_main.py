@@ -42,6 +42,7 @@ from bench_rows import (
     peers,
     plan_check,
     policy,
+    proxy,
     registry,
     run_machine,
     sealing,
@@ -139,6 +140,12 @@ def guarded_server(_: Options) -> Iterator[Plain]:
         yield from plain(guard.rows(platform))
 
 
+def model_proxy(options: Options) -> Iterator[Plain]:
+    with stage() as platform:
+        say("calling a model through each proxy in turn")
+        yield from plain(proxy.rows(platform, with_peer=options.peers))
+
+
 def first_second(_: Options) -> Iterator[Plain]:
     with stage() as platform:
         say("typing commands")
@@ -225,6 +232,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "gateway": http,
     "chat": chatting,
     "guard": guarded_server,
+    "proxy": model_proxy,
     "governance": governance,
     "identity": identities,
     "keys": threshold_keys,

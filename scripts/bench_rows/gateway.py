@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import cycle, repeat
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -235,16 +236,26 @@ def _request(
 
 
 async def load(
-    port: int, requests: Sequence[bytes], connections: int, seconds: float, expected: bytes = b"7"
+    port: int,
+    requests: Sequence[bytes],
+    connections: int,
+    seconds: float,
+    expected: bytes = b"7",
+    *,
+    in_turn: bool = False,
 ) -> Load:
-    """Send requests over several connections, one at a time on each. Raises for an answer without the `expected` bytes."""
+    """Send requests over several connections, one at a time on each. Raises for an answer without the `expected` bytes.
+
+    Each connection repeats one of the requests, unless they are all sent `in_turn`.
+    """
+    each = cycle(requests)
     links = [await _connected(port) for _ in range(connections)]  # The server may still be starting.
     took: list[float] = []
     began = time.perf_counter()
     await asyncio.gather(
         *(
-            _ask(link, requests[number % len(requests)], expected, began + seconds, took)
-            for number, link in enumerate(links)
+            _ask(link, each if in_turn else repeat(next(each)), expected, began + seconds, took)
+            for link in links
         )
     )
     per_s = len(took) / (time.perf_counter() - began)
@@ -253,17 +264,17 @@ async def load(
 
 async def _ask(
     link: tuple[asyncio.StreamReader, asyncio.StreamWriter],
-    request: bytes,
+    requests: Iterator[bytes],
     expected: bytes,
     until: float,
     took: list[float],
 ) -> None:
     reader, writer = link
     while (now := time.perf_counter()) < until:
-        writer.write(request)
+        writer.write(next(requests))
         head = await reader.readuntil(b"\r\n\r\n")
-        size = int(head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0])
-        answer = await reader.readexactly(size)
+        size = head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0]
+        answer = await (reader.readexactly(int(size)) if size else reader.readuntil(b"\r\n0\r\n\r\n"))
         if not head.startswith(b"HTTP/1.1 200") or expected not in answer:
             raise RuntimeError(f"{head.decode()}{answer.decode()}")
         took.append(time.perf_counter() - now)
