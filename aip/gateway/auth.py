@@ -284,7 +284,7 @@ class AuthMiddleware:
 
 
 def bearer_of(headers: Headers) -> str:
-    """The key or token of a request; "" where it has none. Anthropic's clients send a key as `X-Api-Key`."""
+    """The key or token of a request; "" where it has none. Some of Anthropic's clients send a key as `X-Api-Key`."""
     scheme, _, credential = headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         return credential

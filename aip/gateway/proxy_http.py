@@ -44,7 +44,7 @@ _OF_HOP = b"connection keep-alive te trailer transfer-encoding upgrade content-l
 NOT_SENT = frozenset(
     (
         _OF_HOP
-        + b"host expect accept-encoding content-type authorization proxy-authorization x-api-key api-key cookie "
+        + b"host expect accept-encoding content-type authorization proxy-authorization api-key cookie "
         b"aip-project forwarded x-forwarded-for x-forwarded-host x-forwarded-proto x-real-ip"
     ).split()
 )

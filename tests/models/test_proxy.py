@@ -226,6 +226,7 @@ async def test_embeddings_are_charged_and_counting_tokens_is_free():
         await proxy.post("/openai/v1/embeddings", input=["a", "b"])
         await proxy.post("/anthropic/v1/messages/count_tokens?beta=true")
     assert [one["usd_micro"] for one in proxy.spent] == [3]
+    assert [one.get("x-api-key") for one in proxy.server.headers] == [None, REAL]
     assert proxy.server.paths[1] == "/v1/messages/count_tokens?beta=true"
 
 

@@ -35,7 +35,11 @@ pytestmark = pytest.mark.ray
 AIP = [sys.executable, "-m", "aip.cli"]
 CLOCK = [*AIP, "mcp", "guard", "--name", "watch", "--", sys.executable, "-m", "mcp_server_time"]
 REAL = "sk-the-real-key-of-the-vendor"
-HELLO = {"model": "m", "max_tokens": 1_000, "messages": [{"role": "user", "content": "hello"}]}
+HELLO = {
+    "model": "m",
+    "max_tokens": 1_000,
+    "messages": [{"role": "user", "content": [{"type": "text", "text": "hello"}]}],
+}
 # A program that lends its environment to the test, and ends with the code that it reads.
 LENDS = "import json, os, sys; print(json.dumps(dict(os.environ)), flush=True); sys.exit(int(sys.stdin.read() or 0))"
 
@@ -247,9 +251,9 @@ async def test_each_key_of_the_gateway_has_its_budget_and_its_kill_order(platfor
                 await aip("kill", "--lift", f"guard.key/{ada['id']}")
             await aip("project", "quota", "proxied", "usd=0.018")
             assert await ask(bob) == "refused.quota"
-            async with aiohttp.ClientSession(headers={"authorization": f"Bearer {bob['key']}"}) as http:
+            async with aiohttp.ClientSession(headers={"x-api-key": bob["key"]}) as http:
                 assert (await http.get(f"{place.url}/v1/runs")).status == 403
-    assert {one["x-api-key"] for one in server.headers} == {REAL}
+    assert {one["authorization"] for one in server.headers} == {f"Bearer {REAL}"}
     shown = await aip("project", "show", "proxied")
     assert [key["spent"]["usd_micro"] for key in shown["keys"][:2]] == [10 * TOKENS, 20 * TOKENS]
     assert shown["use"]["usd_a_day"] == 30 * TOKENS

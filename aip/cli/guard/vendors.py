@@ -30,23 +30,19 @@ class Vendors:
 
     def __init__(self, home: Home, prices: Mapping[str, Prices], output_tokens_max: int | None) -> None:
         self.upstreams: dict[str, Upstream] = {}
-        self._keys = [os.environ.get(BEARER, "")]
+        self._keys: dict[str, str] = {}  # By variable.
         for vendor in BASE_URLS:
             usual, url = PROVIDERS[vendor], _base_url(vendor)
-            key = os.environ.get(usual.key, "")
-            token = os.environ.get(BEARER, "") if vendor == "anthropic" and not key else ""
-            if not key and not token:
+            names = (usual.key, BEARER) if vendor == "anthropic" else (usual.key,)
+            keys = {name: value for name in names if (value := os.environ.get(name, "").strip())}
+            if not keys:
                 with suppress(NotFound):
-                    key = secret.resolve(secret.PREFIX + usual.key, home)
-            if key or token or url:
-                self._keys.append(key := (key or token).strip())
+                    keys[usual.key] = secret.resolve(secret.PREFIX + usual.key, home)
+            if keys or url:
+                self._keys |= keys or {usual.key: ""}
+                key = ApiKey.fixed(next(iter(keys.values()), ""))
                 self.upstreams[vendor] = Upstream(
-                    vendor,
-                    url or usual.base_url,
-                    ApiKey.fixed(key),
-                    prices,
-                    output_tokens_max,
-                    is_bearer=bool(token),
+                    vendor, url or usual.base_url, key, prices, output_tokens_max
                 )
         if not self.upstreams:
             raise UsageError(
@@ -65,12 +61,10 @@ class Vendors:
     def environment(self, url: str, key: str) -> dict[str, str]:
         """Our environment, with the proxy's address and key in place of the vendors'."""
         found = {name: value for name, value in os.environ.items() if name not in WITHHELD}
-        for real in self._keys:
+        for real in self._keys.values():
             if len(real) >= KEY_CHARS_MIN:
                 found = {name: value.replace(real, key) for name, value in found.items()}
-        found |= {PROVIDERS[vendor].key: key for vendor in self.upstreams}
-        if BEARER in found:
-            found[BEARER] = key
+        found |= dict.fromkeys(self._keys, key)
         # Also of a vendor without a key: a program that has its own gets an error, and does not go around the proxy.
         found |= dict.fromkeys(BASE_URLS["openai"], f"{url}/openai/v1")
         found |= dict.fromkeys(BASE_URLS["anthropic"], f"{url}/anthropic")

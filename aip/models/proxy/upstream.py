@@ -25,6 +25,7 @@ from ..errors import Rejected, Unreachable
 from ..prices import Prices
 from .request import ProxyRequest
 
+KEY_HEADER = "x-api-key"
 SILENT_S_MAX = 600.0  # The vendors' own packages wait as long.
 # Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
 KEEP_ALIVE_S = 4.0
@@ -36,7 +37,7 @@ STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 
 class Upstream:
     """Making one blocks: do it in a thread. `prices` go before the catalogue's.
 
-    `output_tokens_max` is for requests that need a limit and have none. `is_bearer`: Anthropic's key is a token.
+    `output_tokens_max` is for requests that need a limit and have none.
     """
 
     def __init__(
@@ -46,12 +47,9 @@ class Upstream:
         key: ApiKey,
         prices: Mapping[str, Prices],
         output_tokens_max: int | None = None,
-        *,
-        is_bearer: bool = False,
     ) -> None:
         self.key = key
         self.base_url = base_url.rstrip("/")
-        self._is_bearer = is_bearer or vendor == "openai"
         self._prices = prices
         self._output_tokens_max = output_tokens_max
         url = urlsplit(base_url)
@@ -116,8 +114,11 @@ class Upstream:
         return response
 
     async def _send(self, request: ProxyRequest, body: bytes, key: str) -> aiohttp.ClientResponse:
-        credential = ("authorization", f"Bearer {key}") if self._is_bearer else ("x-api-key", key)
-        headers = [*request.headers, ("content-type", "application/json"), *([credential] if key else ())]
+        headers = [one for one in request.headers if one[0] != KEY_HEADER]
+        if key:  # Where the client has put its own: Anthropic's clients use either header.
+            is_bearer = request.vendor == "openai" or len(headers) == len(request.headers)
+            headers.append(("authorization", f"Bearer {key}") if is_bearer else (KEY_HEADER, key))
+        headers.append(("content-type", "application/json"))
         url = f"{self.base_url}{request.path}{'?' if request.query else ''}{request.query}"
         try:
             return await self._session.request(

@@ -1,0 +1,85 @@
+"""`aip guard` and keys with a budget, as far as they need no platform."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from aip.cli.framework.session import Session
+from aip.cli.guard.vendors import Vendors
+from aip.cli.main import aip, find_format
+from aip.settings import Home
+
+
+@pytest.fixture(autouse=True)
+def without_vendors(monkeypatch):
+    for name in [name for name in os.environ if name.startswith(("OPENAI_", "ANTHROPIC_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr("aip.secret.from_keyring", lambda name: "")
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("guard -- true", "export OPENAI_API_KEY"),
+        ("guard -- no-such-program", "there is no program"),
+        ("guard --budget eur=2 -- true", "choose from usd"),
+        ("guard --budget usd=1 --budget usd=2 -- true", "twice"),
+        ("guard --budget tokens=99999999999999999999 -- true", "too large"),
+        ("guard --account a -- true", "add --budget"),
+        ("guard --name a/b -- true", "a-z"),
+        ("guard --price m=1 -- true", "two prices"),
+        ("project key default --budget usd=1 --scope runs", "only for the model proxy"),
+        ("project key default --scope proxy", "add --budget"),
+        ("project key default --budget tool_calls=1", "not counted"),
+    ],
+)
+def test_a_wrong_option_starts_nothing(tmp_path, words, said):
+    done = CliRunner().invoke(aip, words.split(), obj=Session(home=Home(tmp_path)))
+    assert done.exit_code == 2
+    assert said in done.stderr
+    assert not Home(tmp_path).platform.exists()
+
+
+def test_options_of_the_program_are_not_ours():
+    assert find_format(["guard", "--", "crew", "--json"]) is None
+
+
+def test_the_program_gets_only_the_kinds_of_keys_that_it_had(tmp_path, monkeypatch):
+    for name in ("ANTHROPIC_AUTH_TOKEN", "OPENAI_ADMIN_KEY", "no_proxy"):
+        monkeypatch.setenv(name, "given")
+    found = Vendors(Home(tmp_path), {}, None).environment("http://here", "ours")
+    assert not found.keys() & {"ANTHROPIC_API_KEY", "OPENAI_API_KEY", "OPENAI_ADMIN_KEY"}
+    assert (found["ANTHROPIC_AUTH_TOKEN"], found["no_proxy"]) == ("ours", "given,127.0.0.1")
+    assert found["OPENAI_BASE_URL"] == "http://here/openai/v1"
+
+
+PARENT = """
+import os, sys, uvloop
+from aip.cli.guard.program import run_child
+os.login_tty(0)
+sys.exit(uvloop.run(run_child([sys.executable, "-c", sys.argv[1]], os.environ)))
+"""
+COUNTS_INTERRUPTS = """
+import os, signal, sys
+wanted, count = {signal.SIGINT, signal.SIGTERM}, 0
+signal.signal(signal.SIGINT, print)
+signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
+print(sys.stdin.isatty(), flush=True)
+while signal.sigwait(wanted) == signal.SIGINT:
+    count += 1
+    os.kill(os.getppid(), signal.SIGTERM)
+sys.exit(40 + count)
+"""
+
+
+def test_the_program_has_the_terminal_and_gets_ctrl_c_once():
+    keyboard, terminal = os.openpty()
+    with subprocess.Popen([sys.executable, "-c", PARENT, COUNTS_INTERRUPTS], stdin=terminal) as parent:
+        os.close(terminal)
+        with open(keyboard, "r+b", buffering=0) as typed:
+            assert typed.readline().strip() == b"True"
+            typed.write(b"\x03")
+            assert parent.wait() == 41
