@@ -30,7 +30,7 @@ SYSTEMS = [("Linux", "x86_64"), ("Linux", "aarch64"), ("Darwin", "arm64")]
 USERS = {
     "azure": ("aip/models/cloud.py",),
     "bedrock": ("aip/models/cloud.py",),
-    "embed": ("aip/memory/embedding.py",),
+    "embed": ("aip/memory/transformer.py",),
     "langgraph": ("aip/adapters/langgraph",),
     "openai": ("aip/adapters/chat_completions.py",),
     "openai-agents": ("aip/adapters/openai_agents.py",),

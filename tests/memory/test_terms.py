@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from aip.memory.embedding import load
 from aip.memory.items import Item, Query
 from aip.memory.search import MemorySearch
-from aip.memory.settings import NONE
+from aip.memory.settings import NONE, STATIC
 from aip.memory.terms import STOP_WEIGHT, is_foreign, name_terms, question_terms, terms
 
 FOUND_BY = {
@@ -36,7 +36,7 @@ FOUND_BY = {
 }
 
 
-@pytest.mark.parametrize("model", [NONE])
+@pytest.mark.parametrize("model", [NONE, STATIC])
 def test_a_word_finds_its_text_first(model: str) -> None:
     search = MemorySearch(load(model))
     search.add([Item(id, text, at_s=0.0) for id, text in enumerate(FOUND_BY, 1)])
