@@ -72,6 +72,7 @@ class KnownCapability(BaseModel):
     durable: bool = False
     effect: bool = False
     approval: dict[str, Any] | None = None
+    input: Any = None
 
 
 class KnownManifest(BaseModel):
@@ -142,6 +143,7 @@ class Sandboxed(Agent):
 
     async def on_start(self, ctx: Context) -> None:
         self._known = KnownManifest.model_validate(self.config.manifest)
+        vars(self)["keeps_conversation"] = self.config.manifest.get("keeps_conversation") is True
         self._losses = LossCounter()
         self._starting = asyncio.Lock()
         self._saved: Any = ctx.restored
@@ -167,7 +169,7 @@ class Sandboxed(Agent):
         if known is None:
             return PLAIN
         approval = None if known.approval is None else Approval.from_json(known.approval)
-        return Terms(known.durable, known.effect, approval)
+        return Terms(known.durable, known.effect, approval, known.input)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         known = await self._admit(capability, ctx)

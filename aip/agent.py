@@ -480,7 +480,7 @@ class Context:
         await self._turn.add_tasks(tasks)
 
     async def data_labels(self, *more: str) -> Sequence[str]:
-        """Label the answer of this turn with `more`, and return the labels of all data that its run has seen, such as `secret`.
+        """Label the answer of this turn with `more`, and return the labels of all data that its conversation or run has seen.
 
         They stay with the run, or with the conversation outside of one, and policies can test them. So an agent that stores data
         for others keeps these labels with it, and passes them on to whoever reads it.

@@ -43,6 +43,7 @@ _CHILD = re.compile(r":child-([0-9])-[0-9a-f]{16}\Z")
 _OF_CONVERSATION = re.compile(r"/user:.*\+[0-9a-f]{32}(?:\.|\Z)")
 _HUMP = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 _CONFIGURED = re.compile(r"\.[0-9a-f]{8}\Z")
+_VERSIONED = re.compile(r"([^/@]+@(?:[^/.]+\.)?)[0-9a-f]{12}(/.*)")
 _NO_VERSION = "0" * 12
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.:+-]|\A[^A-Za-z0-9]|\Ar(?=-[0-9a-hjkmnp-tv-z]{18}\.)")
 _ESCAPED = re.compile(r"(?:=[0-9A-F]{2})+")
@@ -213,6 +214,19 @@ def name_in_plan(address: str) -> str:
     """The agent's name in the plan of its run; "" for an agent that no plan names."""
     found = _IN_PLAN.match(address)
     return found[1] if found else ""
+
+
+def unversioned(address: str) -> str:
+    """An address with its project and without the digest of its code: it stays the same across an upgrade.
+
+    That of a plan's agent has no digest of its configuration either, which the update of a service may change.
+    """
+    found = _VERSIONED.fullmatch(address)
+    if found is None:
+        return address
+    if found[2].startswith("/r-") and name_in_plan(address):
+        return f"{plain_type(address)}@{found[1].partition('@')[2]}{found[2]}"
+    return found[1] + found[2]
 
 
 def run_named(typed: str, runs: Iterable[str]) -> str:

@@ -8,6 +8,7 @@
     x402   the client of x402's own SDK, which buys from such a gateway
     openai OpenAI's SDKs for Python and Node, at `/openai/v1` of such a gateway
     ag-ui  `@ag-ui/client`, at `/ag-ui` of such a gateway
+    agentdojo  AgentDojo's prompt injections, at the guard of a platform in this process
 
 The agents that a suite calls by name are in tests/conformance. Each row counts scenarios (`outcome.py`). What is not installed is
 not run, which is no success: the exit code is 1 unless every scenario passed or was skipped.
@@ -30,7 +31,7 @@ import click
 import httpx2
 import msgspec
 from bench_rows.stage import temporary_home
-from conformance_suites import a2a, anp, desk, front_ends, mcp, sdk, tuf, x402
+from conformance_suites import a2a, agentdojo, anp, desk, front_ends, mcp, sdk, tuf, x402
 from conformance_suites.forwarder import HOST
 from conformance_suites.outcome import NotInstalled, Outcome
 from rich.console import Console
@@ -206,6 +207,8 @@ def render(found: list[Outcome]) -> None:
     for one in found:
         for scenario, why in one.failures.items():
             console.print(f"{one.suite}  {scenario}: {why}", markup=False, highlight=False, soft_wrap=True)
+        if isinstance(one, agentdojo.Counted):
+            console.print(f"{one.suite}  {one.summary()}", markup=False, highlight=False, soft_wrap=True)
         if one.reason:
             console.print(
                 f"{one.suite}  not run: {one.reason}", markup=False, highlight=False, soft_wrap=True
@@ -214,14 +217,16 @@ def render(found: list[Outcome]) -> None:
 
 @click.command(help=__doc__)
 @click.argument(
-    "name", metavar="SUITE", type=click.Choice(["mcp", "a2a", "anp", "tuf", "x402", "openai", "ag-ui"])
+    "name",
+    metavar="SUITE",
+    type=click.Choice(["mcp", "a2a", "anp", "tuf", "x402", "openai", "ag-ui", "agentdojo"]),
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object a row.")
 @click.option("--node", default="node", show_default=True, help="The program of Node.")
 @click.option(
     "--suite",
-    help="The program of the suite: `conformance` for mcp, `anp/bin/python`, `x402/bin/python`; its folder: `a2a-tck` for a2a, "
-    "`tuf-conformance` for tuf, `front-ends` for openai and ag-ui.",
+    help="The program of the suite: `conformance` for mcp, `anp/bin/python`, `x402/bin/python`, `agentdojo/bin/python`; "
+    "its folder: `a2a-tck` for a2a, `tuf-conformance` for tuf, `front-ends` for openai and ag-ui.",
 )
 def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
     found = []
@@ -229,6 +234,7 @@ def main(name: str, as_json: bool, node: str, suite: str | None) -> None:
         "mcp": partial(mcp_outcomes, node, suite or ""),
         "a2a": partial(a2a_outcomes, suite or ""),
         "anp": partial(anp_outcomes, suite or ""),
+        "agentdojo": partial(agentdojo.outcomes, suite or "agentdojo/bin/python", say),
         "tuf": partial(tuf_outcomes, suite or ""),
         "x402": partial(x402_outcomes, suite or ""),
         "openai": partial(

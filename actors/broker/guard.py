@@ -19,7 +19,16 @@ from urllib.parse import urlsplit
 import msgspec
 
 from aip.errors import AIPError, ApprovalNeeded, NotFound, PlatformUnavailable, from_record, to_record
-from aip.ids import check_address, is_channel, is_well_known, new_id, project_account, type_of, well_known
+from aip.ids import (
+    TOPIC,
+    check_address,
+    is_channel,
+    is_well_known,
+    new_id,
+    project_account,
+    type_of,
+    well_known,
+)
 from aip.message import is_message
 from aip.messaging import Message, NewMessage, addressed
 from aip.messaging.addresses import is_url
@@ -31,6 +40,7 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.guard import Guard
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.placement import Membership, Placement
+from aip.runtime.sessions import PLAN_SETTING
 
 from ..base.process import Process
 from ..clients.registry import RegistryClient
@@ -188,6 +198,8 @@ class BrokerGuard:
                     decoded.get("conversation", "") if is_whole else given.conversation,
                     (given.payload,) if is_whole else (),
                     timer=given.timer,
+                    session=given.session,
+                    untrusted=given.untrusted,
                 )
                 if not cancels:
                     try:  # noqa: SIM105 - `suppress` costs a microsecond for each message
@@ -232,8 +244,13 @@ class BrokerGuard:
         """The guard, as where the sender is. Raises what refuses the message."""
         envelope = _envelope(message, judged, credential, now)
         if approved:
-            envelope = msgspec.structs.replace(envelope, labels=((APPROVED, label(approved)),))
-        if (refusal := self._guard.arrives(envelope, now)) is not None:
+            envelope = msgspec.structs.replace(
+                envelope, labels=(*envelope.labels, (APPROVED, label(approved)))
+            )
+        refusal, rules = self._guard.arrives(envelope, now), self.policy.rules
+        if refusal is None and rules.applies(envelope) and not described_type(message.recipient):
+            refusal = rules.on_channel(envelope, leaves=type_of(message.recipient) != TOPIC)
+        if refusal is not None:
             if not isinstance(refusal, ApprovalNeeded):
                 self._note_refusal(message, refusal)
             raise refusal
@@ -261,6 +278,8 @@ def _envelope(message: Message, judged: str, credential: str, now: float) -> Env
         run=message.run,
         credential=credential,
         tenant=message.tenant,
+        conversation=message.session,
+        labels=((PLAN_SETTING, message.untrusted),) if message.untrusted else (),
     )
 
 

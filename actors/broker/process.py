@@ -55,6 +55,7 @@ from aip.runtime.frame_auth import BROKER as CLIENT
 from aip.runtime.notifications import Delivery as Notifications
 from aip.runtime.notifications import NotDelivered, Notification, Send
 from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity
+from aip.runtime.sessions import PLAN_SETTING
 from aip.runtime.state_journal import StateJournal
 from aip.settings import Home
 from aip.stored_runs import last_view
@@ -334,6 +335,8 @@ class Broker(Process):
                 labels.append(("person", person))
             if message.conversation:
                 labels.append(("conversation", message.conversation))
+            if message.untrusted:
+                labels.append((PLAN_SETTING, message.untrusted))
             project, payload = self.project(message.tenant), message.payload
             if is_turn := message.id in project.messages.chats:
                 await self.types.read([message.recipient])
@@ -347,6 +350,7 @@ class Broker(Process):
                 "tenant": message.tenant,
                 "run": message.run,
                 "budget": message.budget,
+                "conversation": message.session,
                 "labels": tuple(labels),
             }
             what = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
@@ -405,6 +409,8 @@ class Broker(Process):
                 run=message.run,
                 budget=message.budget,
                 conversation=message.conversation,
+                session=message.session,
+                untrusted=message.untrusted,
             )
             copies += self.guard.checked([copy])
         answer, left = list[dict[str, str]](), None

@@ -59,6 +59,7 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
         credential=call.credential,
         budget=call.budget,
         work=work,
+        session=call.conversation,
     )
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)

@@ -23,6 +23,8 @@ Changing facts are part of the input only if the active rules read them, and cos
 
 Rates, budgets and reputations are rounded to steps, so that otherwise equal messages share one decision.
 
+Rules on arguments and on untrusted text are applied by `call_rules.py`.
+
 Effects may need a decision of the organisation's OPA server too (`ask_also`), which is asked after this policy has allowed
 them.
 
@@ -41,10 +43,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import msgspec
 
-from aip.errors import AIPError, ApprovalNeeded, Corrupt, PlatformUnavailable, UsageError
+from aip.errors import AIPError, ApprovalNeeded, PlatformUnavailable, UsageError
 from aip.governance.policy import approval, rollout
 from aip.governance.policy.decision import Decision, PolicyError
 from aip.governance.policy.enforcement import PolicyCheck, format_reason
+from aip.governance.policy.engine import PolicyEngine
 from aip.governance.policy.facts import RateMeter, SpawnCounts, round_down
 from aip.governance.policy.input import (
     DATA_LABEL,
@@ -66,11 +69,15 @@ from aip.ids import base_type, owner_of_memory, person_name
 from aip.runtime import codec
 from aip.runtime.approval import APPROVED, claimed, digest, digest_of, given
 from aip.runtime.envelope import OWN, Envelope
+from aip.runtime.guard import Callee
 from aip.runtime.placement import NO_FACTS, AgentFacts
+from aip.runtime.sessions import sessions_of, state_session
 from aip.settings import Home
 
 from ..ipc.platform_keys import credentials_of
+from .call_rules import NO_FINDINGS, CallRules, Findings, is_met, is_of_rule
 from .principal import PERSONS
+from .seen_labels import SeenLabels
 
 if TYPE_CHECKING:
     from aip.governance.effects.gateway import Proposal, Ruling
@@ -79,6 +86,7 @@ LOOK_EVERY_S = 0.1
 FIRST_S = 60.0  # A new home may have to compare policy engines first.
 # Met by the decision itself, or by the message path.
 MET = frozenset({"isolation", "record_before", "notice"})
+SILENT = frozenset({"smtp", "file"})  # Connectors whose results have no text from outside.
 RULED_MAX = 4_096  # At some 500 bytes each.
 BIRTH = "aip.start"  # The request that spawns an agent; a person's agents are not its children.
 RIGHTS_MAX = 10_000  # Credentials in use, each valid for about an hour.
@@ -153,7 +161,7 @@ class LocalPolicy:
         self._note = note
         self._isolation = isolation
         self._serving = PolicyWithOwnCalls()
-        self._labels = SessionLabels(home.state / "sessions")
+        self.labels = SeenLabels(SessionLabels(home.state / "sessions"), clock)
         self._stamp: tuple[int, int] | None = None
         self.credentials = credentials_of(home, epoch)  # `epoch`: the newest kill order's.
         # By credential, project, and whether the person speaks.
@@ -162,7 +170,7 @@ class LocalPolicy:
         self._budget = budget
         self._level = level
         self._approvals = approvals
-        self._clock = clock
+        self.clock = clock
         self._rates = RateMeter()
         self._descent = SpawnCounts(home.state / "kill" / "lineage")
         # Rulings that allowed an effect without open obligations, by its facts.
@@ -170,7 +178,8 @@ class LocalPolicy:
         self._elsewhere: Elsewhere | None = None
         self.number = -1
         self._serve_with(frozenset())
-        self.check = PolicyCheck(self._serving, self, self._oblige)
+        self.rules = CallRules(self, known)
+        self.check = PolicyCheck(self._serving, self, self.oblige, self.rules)
 
     def ask_also(self, elsewhere: Elsewhere | None) -> None:
         """Have `elsewhere` decide on effects too, after the active policy has allowed them."""
@@ -229,14 +238,20 @@ class LocalPolicy:
             versions = await asyncio.to_thread(rollout.load_versions, rollout.folder(self._home))
             if versions.active is not None and versions.number > self.number:
                 ready = await asyncio.to_thread(self._prepared, versions.active)
-                self._serving.activate(ready.engine)
-                self._serve_with(self._serving.reads)
-                self.check.forget()
-                self._ruled = {}
+                self.activate(ready.engine)
                 self.number = versions.number
         except (AIPError, OSError) as error:
             self._note("policy.not_taken", str(rollout.folder(self._home)), {"error": str(error)[:1_000]})
         self._stamp = stamp
+
+    def activate(self, engine: PolicyEngine) -> None:
+        """Decide by this engine's bundle from now on."""
+        assert engine.bundle is not None
+        self.rules.take(engine.bundle.data)
+        self._serving.activate(engine)
+        self._serve_with(self._serving.reads)
+        self.check.forget()
+        self._ruled = {}
 
     def _prepared(self, version: rollout.Version) -> Prepared:
         bundle, certificate = rollout.load_bundle(
@@ -247,8 +262,11 @@ class LocalPolicy:
 
     # For the guard ---------------------------------------------------------------------------------------------------
 
-    def facts(self, envelope: Envelope, now: float) -> tuple[Any, ...]:
-        """The fields of `Facts` as a plain tuple, since one is made for every message and mostly only looked up."""
+    def facts(self, envelope: Envelope, now: float, is_counted: bool = False) -> tuple[Any, ...]:
+        """The fields of `Facts` as a plain tuple, since one is made for every message and mostly only looked up.
+
+        `is_counted`: the message has passed the limits on rates before.
+        """
         sender, recipient, kind = envelope.sender, envelope.recipient, KINDS[envelope.kind]
         sender_type = sender.partition("/")[0]
         is_person = sender_type in PERSONS
@@ -267,7 +285,7 @@ class LocalPolicy:
         if recipient == OWN:  # An agent's own action happens where the agent runs.
             kind, place = "effect", sender
         isolation = self._isolation(place)
-        rate = self._rates.count(sender, kind, now) if self._reads_rates else 0
+        rate = (1 if is_counted else self._rates.count(sender, kind, now)) if self._reads_rates else 0
         labels = envelope.labels
         approved: tuple[str, ...] = ()
         if labels and labels[-1][0] == APPROVED and self._reads_approved:
@@ -290,7 +308,7 @@ class LocalPolicy:
             envelope.tenant,
             _data_of(labels) if labels else "",
             labels if self._reads_tags else (),
-            self._labels.seen(session_of(envelope)),
+            self.labels.of(envelope),
             isolation,
             rate,
             self.left(envelope.budget) if self._reads_budget and envelope.budget else (),
@@ -380,12 +398,27 @@ class LocalPolicy:
 
     async def rule(self, proposal: Proposal) -> Ruling:
         """Decide on an effect for the gateway. Obligations that are met here are left out."""
+        work, rules = _work_of(proposal), self.rules
+        if not rules.applies(work):
+            return await self._rule(proposal, work, NO_FINDINGS)
+        wish = proposal.request if proposal.wish is None else proposal.wish
+        names = proposal.kind, proposal.connector, f"effects.{proposal.connector}"
+        action = action_of(getattr(wish, "__dict__", wish))
+        concern = rules.book.concern(names, action, proposal.kind not in SILENT, True)
+        if proposal.approved is not None:  # Text that was read after an effect was kept has not shaped it.
+            concern = concern._replace(writes=False, is_source=False)
+        ruling = await self._rule(proposal, work, rules.findings(work, concern, Callee(lambda: wish, True)))
+        if ruling.allow and concern.is_source and rules.tracks(work):
+            rules.label(work)
+        return ruling
+
+    async def _rule(self, proposal: Proposal, envelope: Envelope, findings: Findings) -> Ruling:
         # The gateway's process has it anyway; a cell need not.
         from aip.governance.effects.gateway import Ruling
 
-        envelope, agent = proposal.stamp.as_envelope(), proposal.stamp.agent
-        now, id = self._clock(), f"{envelope.id}/{proposal.key}"[:512]
-        seen, action = self._labels.seen(session_of(envelope)), action_of(proposal.request)
+        agent = proposal.stamp.agent
+        now, id = self.clock(), f"{envelope.id}/{proposal.key}"[:512]
+        seen, action = self.labels.of(envelope), action_of(proposal.request)
         rate = self._rates.count(agent, "effect", now) if self._reads_rates else 0
         level = self._level(envelope) if self._reads_level else "none"
         second = int(now) if self._reads_time else 0
@@ -394,7 +427,8 @@ class LocalPolicy:
         reputation = proposal.stamp.reputation if self._reads_reputation else 1.0
         subject = agent if self._reads_senders else base_type(agent)
         approved = proposal.approved or ()
-        if self._approvals and proposal.approved is None and self._reads_approved and claimed(envelope):
+        may_ask = self._reads_approved or findings is not NO_FINDINGS
+        if self._approvals and proposal.approved is None and may_ask and claimed(envelope):
             given_labels = dict(envelope.labels)
             attempt = given_labels.get("attempt") or given_labels.get("message", "")
             approved = tuple(await self._approvals(envelope.run, attempt, _mark_of(proposal)))
@@ -404,7 +438,7 @@ class LocalPolicy:
             return Ruling(False, (why,), self.revision, id)
         # All that the input is made of, as the guard's `facts`.
         rights = self._rights_of(envelope, False)
-        asked = subject, names, proposal.connector, proposal.kind, action, approved, rights
+        asked = subject, names, proposal.connector, proposal.kind, action, approved, rights, findings
         labels = _data_of(envelope.labels), envelope.labels if self._reads_tags else ()
         facts = (*asked, envelope.run, envelope.tenant, labels, seen, rate, left, level, second, reputation)
         ruled = self._ruled  # Kept in a variable, since a new policy brings a new one.
@@ -424,10 +458,13 @@ class LocalPolicy:
             kill=_kill(level),
             approved=approved,
             now_s=float(second),
+            conditions=dict(findings.conditions),
+            writes=findings.writes,
         )
-        decision = self._serving.decide(input, id=id)
+        decision = self.rules.completed(self._serving.decide(input, id=id), findings)
         open_duties = self._open_duties(proposal, decision, approved)
         reasons = tuple(format_reason(reason) for reason in decision.reasons)
+        reasons = (findings.failure,) if findings.failure else reasons
         ruling = Ruling(
             decision.allow, reasons, decision.revision, decision.id, open_duties, approved=approved
         )
@@ -454,10 +491,13 @@ class LocalPolicy:
         self, proposal: Proposal, decision: Decision, approved: tuple[str, ...]
     ) -> tuple[Mapping[str, Any], ...]:
         """Obligations of an allowed effect that are not met here. Raises `ApprovalNeeded`."""
-        envelope, left = proposal.stamp.as_envelope(), []
-        for duty in decision.obligations if decision.allow else ():
+        envelope, left = _work_of(proposal), []
+        # Those of rules last: the approval of another one may meet them too.
+        for duty in sorted(decision.obligations, key=is_of_rule) if decision.allow else ():
+            if is_met(duty, approved):
+                continue
             if duty.get("kind") == "label":
-                self.saw(session_of(envelope), tuple(duty["labels"]))
+                self.labels.add(envelope, duty["labels"])
             elif duty.get("kind") == approval.KIND:
                 what = approval.describe_effect(
                     envelope.run, proposal.stamp.agent, proposal.description, proposal.request
@@ -467,20 +507,20 @@ class LocalPolicy:
                 left.append(duty)
         return tuple(left)
 
-    def _oblige(self, envelope: Envelope, decision: Decision) -> bool:
+    def oblige(self, envelope: Envelope, decision: Decision) -> bool:
         owes_nothing = True
         for duty in decision.obligations:
             kind = duty.get("kind")
             if kind == "label":
-                self.saw(session_of(envelope), tuple(duty["labels"]))
+                self.labels.add(envelope, duty["labels"])
                 owes_nothing = False  # The next session needs the labels too.
             elif kind == approval.KIND:
-                raise self._unapproved_message(duty, envelope)
+                raise self.unapproved_message(duty, envelope)
             elif kind not in MET:
                 raise UnknownObligation(f"the policy has the unsupported obligation {kind!r}")
         return owes_nothing
 
-    def _unapproved_message(self, duty: Mapping[str, Any], envelope: Envelope) -> ApprovalNeeded:
+    def unapproved_message(self, duty: Mapping[str, Any], envelope: Envelope) -> ApprovalNeeded:
         mark = digest_of(envelope)
         run, sender, what_for = envelope.run, envelope.sender, (envelope.capability, envelope.payload)
         if envelope.recipient == OWN:
@@ -507,22 +547,22 @@ class LocalPolicy:
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         """Labels of the data that the session of this message has seen, after `more` were added. Raises `UsageError`."""
-        session = session_of(envelope)
-        seen = {*self._labels.seen(session), *more}
+        seen = {*self.labels.of(envelope), *more}
         if len(seen) > LABELS_MAX:  # The store would leave out the last ones.
-            raise UsageError(f"{session} has seen data with {LABELS_MAX} labels, the limit")
-        if more:
-            self.saw(session, tuple(more))
+            raise UsageError(
+                f"{sessions_of(envelope).own[0]} has seen data with {LABELS_MAX} labels, the limit"
+            )
+        self.labels.add(envelope, more)
         return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})
 
-    def saw(self, session: str, labels: tuple[str, ...]) -> None:
-        try:
-            self._labels.add(session, labels, self._clock())
-        except OSError as error:
-            raise Corrupt(f"what {session} has seen cannot be kept: {error}") from error
+    def keep_labels(self, envelope: Envelope) -> None:
+        self.labels.add_to(state_session(envelope.sender), self.labels.of(envelope))
+
+    def restore_labels(self, envelope: Envelope) -> None:
+        self.labels.add(envelope, self.labels.store.seen(state_session(envelope.sender)))
 
     def close(self) -> None:
-        self._labels.close()
+        self.labels.store.close()
 
 
 def action_of(request: Any) -> str:
@@ -534,9 +574,10 @@ def action_of(request: Any) -> str:
     return ""
 
 
-def session_of(envelope: Envelope) -> str:
-    """The run; outside of runs the conversation, or the message that began it."""
-    return envelope.run or envelope.conversation or (envelope.chain[0] if envelope.chain else envelope.sender)
+def _work_of(proposal: Proposal) -> Envelope:
+    """The message behind an effect, in the session of the agent that asks for it."""
+    stamp = proposal.stamp
+    return msgspec.structs.replace(stamp.as_envelope(), chain=(*stamp.chain, stamp.agent))
 
 
 def _data_of(labels: tuple[tuple[str, str], ...]) -> str:

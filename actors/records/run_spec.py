@@ -65,6 +65,7 @@ class RunSpec(msgspec.Struct, frozen=True):
     # Of a service that was updated: the older types of each agent by its name, newest first; and the person who did it last.
     earlier: dict[str, list[str]] = {}
     updated_by: str = ""
+    untrusted: str = ""  # The setting of the parent run's plan, which holds for this one too.
 
     def manifests(self) -> dict[str, dict[str, Any]]:
         """The manifest of each agent, by its name in the plan."""

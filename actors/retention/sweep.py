@@ -93,9 +93,14 @@ class Sweeper:
 
     def _shorten_labels(self, is_asked: bool) -> None:
         home = self._root.home
+
+        def is_over(session: str) -> bool:
+            run = session.partition("/")[0]
+            return bool(RUN.match(run)) and not (home.runs / run).exists()
+
         with closing(SessionLabels(home.state / "sessions")) as labels:
             if is_asked or labels.has_doubled():
-                labels.forget(lambda session: bool(RUN.match(session)) and not (home.runs / session).exists())
+                labels.forget(is_over)
 
     async def _chats(self, report: SweepReport, before_s: float, by: str) -> None:
         if not report.dry_run:

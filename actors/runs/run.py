@@ -69,6 +69,7 @@ from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
 from aip.runtime.router import Overtaken
+from aip.runtime.sessions import PLAN_SETTING, served_session
 from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
 from aip.telemetry.metrics import Measure
@@ -204,7 +205,7 @@ class RunProcess(Process):
             transport=PeerTransport(self.peers),
             checkpoints=NoCheckpoints(),
             audit=self.feed,
-            guard=Guard(self.kill_check, checks, again=checks),
+            guard=Guard(self.kill_check, checks, again=checks, judges=False),
             clock=time.time,
             rng=self.rng,
             credentials=credentials,
@@ -460,6 +461,8 @@ class RunProcess(Process):
                 asked = parse(made.plan_source, made.plan_file, DEFAULT_LIMITS).limits.budget
                 lent = self._lent.lend(account, child, start.budget, asked)
             spec = child_spec(self._spec, start.plan, key, start.arguments, lent)
+            spec = msgspec.structs.replace(spec, untrusted=self._plan.labels.get(PLAN_SETTING, ""))
+            self.policy.labels.pass_on(self.run, child)
 
             async def submit() -> None:
                 await self._gate.until_open()
@@ -476,6 +479,7 @@ class RunProcess(Process):
                 self._driver.submit(msg.Waiting(name, lease, is_waiting))
 
             view = await outcome(self.peers, self.site.home, child, on_waiting)
+            self.policy.labels.pass_on(child, self.run)
             spent = {unit: amount for unit, amount in view["spend"]["spent"].items() if amount}
             if self._accounts.has_budget:
                 self._ledger.charge(account, child, spent)
@@ -589,6 +593,7 @@ class RunProcess(Process):
             run=run,
             budget=account_of(run, agent) if self._accounts.has_budget else "",
             idempotency_key=envelope.idempotency_key or envelope.id,  # Also of its repetition with answers.
+            conversation=served_session(envelope, run),
             causation=envelope.id,
             credential=self.people.for_caller(envelope.credential, deadline),
             # A person's call stays one: the ids of its questions go by that.

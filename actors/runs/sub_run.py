@@ -36,6 +36,7 @@ from aip.projects.quota import USD
 from aip.projects.slot_market import most
 from aip.results.runs import RunView
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.sessions import PLAN_SETTING
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import last_view
 
@@ -82,8 +83,10 @@ def within_budget(plan: Plan, spec: RunSpec) -> Plan:
     """The plan, limited to what its slots leave of its budget, or to the budget that it was lent.
 
     No person resumes one that was lent a budget with more, so that it fails when that is spent, and the parent decides what
-    follows.
+    follows. The plan also gets its parent's `untrusted`.
     """
+    if spec.untrusted and plan.labels.get(PLAN_SETTING) != "deny":
+        plan = replace(plan, labels={**plan.labels, PLAN_SETTING: spec.untrusted})
     limits, budget = plan.limits, spec.budget
     if USD in limits.budget and (slots := most(spec.demand)):
         left = max(0, limits.budget[USD] - slots)

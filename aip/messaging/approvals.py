@@ -55,7 +55,9 @@ def hold(messages: Messages, id: str, error: ErrorRecord, asked: Asked, now: flo
     """Let a message wait for an approval. Raises the error with which its attempt fails instead."""
     progress = messages.get(id)[1]
     approved = {grant.digest for grant in progress.approved}
-    if asked.digest in approved or asked.digest in decode_answers(progress.answers):
+    # Two rules may ask different persons about one effect.
+    is_given = any(one.digest == asked.digest and one.by in asked.approvers for one in progress.approved)
+    if is_given or asked.digest in decode_answers(progress.answers):
         raise Denied(
             f"the work asks again for an approval that was decided: {asked.question[:200]}",
             hint="an agent between the message and this call may have dropped the decision",

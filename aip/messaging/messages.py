@@ -132,6 +132,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     said: tuple[bytes, ...] = ()
     keep_s: float = 0.0  # Of an effect that is kept: it is sent again for so long, however often that fails.
     timer: Timer | None = None
+    session: str = (
+        ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/sessions.py`).
+    )
+    untrusted: str = ""  # The setting of the sending agent's plan.
 
     @property
     def line(self) -> Line:

@@ -13,7 +13,7 @@ CACHED_MAX = 1_024  # Capabilities with a condition, in one process.
 
 
 @lru_cache(CACHED_MAX)
-def _expression(text: str) -> Expression:
+def compiled(text: str) -> Expression:
     return Expression(text, roots=None)
 
 
@@ -24,7 +24,7 @@ def check_condition(text: str, arguments: Collection[str]) -> None:
 
 def holds(text: str, arguments: Mapping[str, Any]) -> bool:
     """Whether the condition holds for these plain values. Raises `ExpressionInvalid` and `ExpressionFailed`."""
-    value = _expression(text).evaluate(arguments)
+    value = compiled(text).evaluate(arguments)
     if not isinstance(value, bool):
         raise ExpressionFailed("its value is neither true nor false", text)
     return value

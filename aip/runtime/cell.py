@@ -326,10 +326,10 @@ class Cell:
                     return envelope
                 return msgspec.structs.replace(envelope, sequence=sender.next_sequence())
             refusal = again
-        self._note_refusal(envelope, refusal)
+        self.note_refusal(envelope, refusal)
         raise refusal
 
-    def _note_refusal(self, envelope: Envelope, refusal: AIPError, **more: str) -> None:
+    def note_refusal(self, envelope: Envelope, refusal: AIPError, **more: str) -> None:
         person = self.services.person(envelope)
         detail = {
             "sender": envelope.sender,
@@ -426,7 +426,7 @@ class Cell:
     def _arrived(self, source: str, envelope: Envelope) -> bool:
         if self._serves(envelope.recipient):
             if source != self.name and (refusal := self.guard.arrives(envelope, self.clock())) is not None:
-                self._note_refusal(envelope, refusal, cell=source)
+                self.note_refusal(envelope, refusal, cell=source)
                 self.router.answer(envelope, error=refusal)
                 return True
             accepted = self.host.deliver(envelope)

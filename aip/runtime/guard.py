@@ -12,14 +12,16 @@ message ended.
 An effect that an agent does itself (`ctx.effect("name", function)`) is checked as a message to `OWN`, by the checks that judge
 effects (`EffectCheck`). Nothing is taken for it.
 
+Rules on arguments are applied later, by the `Judge`: only the recipient knows its defaults and the types that it converts to.
+
 The guard of another cell is not trusted: where a message *arrives*, the receiver asks its own fence, and those of its checks that
 are named by `again`. So a patched guard gains nothing in other cells.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from ..errors import AIPError
 from .envelope import Envelope
@@ -84,16 +86,61 @@ class EffectCheck(Protocol):
         """A refusal, or the revision of the policy that allows it, for the audit log. `message` is addressed to `OWN`."""
 
 
+class Callee(NamedTuple):
+    """The receiving end of a message, as rules need it."""
+
+    arguments: Callable[[], Any]  # Called only where a rule concerns the message.
+    is_validated: bool = False  # The code gets exactly these values.
+    schema: Any = None  # Has the defaults of arguments that are validated elsewhere.
+    writes: bool = False
+    is_function: bool = False  # A tool of another framework, which declares nothing.
+    is_call: bool = False  # The recipient's turn asks.
+    is_preview: bool = False  # The sender asks, and leaves a condition that fails to the recipient.
+    has_passed_rules: bool = False  # Only untrusted text is left to consider.
+
+
+class Judge(Protocol):
+    """Applies rules on arguments and on untrusted text. A check offers one as its attribute `judge`."""
+
+    def applies(self, envelope: Envelope) -> bool:
+        """Whether there are any rules for the work behind this message."""
+
+    def judge(self, envelope: Envelope, callee: Callee) -> bool:
+        """Raise what refuses the message. Returns whether its answer is untrusted."""
+
+    def label(self, envelope: Envelope) -> None:
+        """Record that the sender of this message reads untrusted text."""
+
+
 class Guard:
     """Ordered checks. `fence` stands first and is asked again before a turn starts and before an effect begins."""
 
-    __slots__ = ("_again", "_effect_checks", "_peeks", "_permits", "_settles", "_takes", "fence", "names")
+    __slots__ = (
+        "_again",
+        "_effect_checks",
+        "_peeks",
+        "_permits",
+        "_settles",
+        "_takes",
+        "fence",
+        "judge",
+        "names",
+    )
 
     def __init__(
-        self, fence: Fence, checks: Sequence[Check | Permit] = (), again: Sequence[Check] = ()
+        self,
+        fence: Fence,
+        checks: Sequence[Check | Permit] = (),
+        again: Sequence[Check] = (),
+        judges: bool = True,
     ) -> None:
-        """`again`: the checks that are repeated, after the fence, when a message arrives from another cell."""
+        """`again`: the checks that are repeated, after the fence, when a message arrives from another cell.
+
+        `judges` is false in a cell that only passes calls on.
+        """
         self.fence = fence
+        offered = (getattr(check, "judge", None) for check in checks if judges and check.name == "policy")
+        self.judge: Judge | None = next(offered, None)
         self.names = tuple(check.name for check in (fence, *checks))
         self._peeks = [fence.enters, *(check.peek for check in checks)]
         self._again = [fence.enters, *(check.peek for check in again)] if again else []

@@ -49,6 +49,7 @@ from .frame_auth import BROKER, CLIENT
 from .mailbox import PASSED_ON, Delivery, Mailbox
 from .placement import EpochWaiter
 from .ports import AgentQuota
+from .sessions import PLAN_SETTING, is_served_apart
 from .trial import Tally
 from .turn import CURRENT, CellTurn, note_refusal
 
@@ -746,5 +747,8 @@ def _lifecycle_message(activation: Activation, cell: str, cause: Envelope | None
         origin=cell,
         run=activation.run,
         budget=cause.budget if cause else "",
+        # An agent that a service's conversations share starts in the session of the whole run.
+        conversation=cause.conversation if cause and is_served_apart(activation.address) else "",
+        labels=tuple(one for one in cause.labels if one[0] == PLAN_SETTING) if cause else (),
         tenant=cause.tenant if cause else project_of(activation.address),
     )

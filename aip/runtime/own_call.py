@@ -17,7 +17,9 @@ from collections.abc import Awaitable, Callable
 from ..errors import AIPError, Cancelled, DeadlineExceeded
 from .agent_error import agent_error
 from .envelope import Envelope
+from .terms import PLAIN
 from .turn import CURRENT, CellTurn
+from .turn_rules import judge_call
 
 HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often as the mail in a mailbox.
 
@@ -79,4 +81,11 @@ class OwnTurn(CellTurn):
     async def _answer(self) -> bytes:
         if self._action is None:
             return await super()._answer()
-        return self._reply(await self._action())
+        if self._has_rules():
+            judge_call(self, None, PLAIN, is_function=True)
+        functions = self._caller.keys.functions
+        functions.append(self.envelope.capability)
+        try:
+            return self._reply(await self._action())
+        finally:
+            functions.remove(self.envelope.capability)

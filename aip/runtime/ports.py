@@ -134,7 +134,13 @@ class Budgets(Protocol):
 
 
 class DataLabels(Protocol):
-    """The labels of the data that runs, and conversations outside of runs, have seen."""
+    """The labels of the data that runs and conversations have seen (`sessions.py`)."""
+
+    def keep_labels(self, envelope: Envelope) -> None:
+        """Keep the labels of this message's work with the state of its sender."""
+
+    def restore_labels(self, envelope: Envelope) -> None:
+        """Give this message's work the labels that were kept with the state of its sender."""
 
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         """Those of the message's run, after `more` were added: durable, and visible to all processes."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ..errors import UsageError
@@ -130,6 +130,8 @@ class Terms:
     durable: bool = False
     effect: bool = False
     approval: Approval | None = None
+    # The JSON Schema of arguments that are validated in another process. Rules take the defaults from it.
+    schema: Any = field(default=None, compare=False, repr=False)
 
     def as_json(self) -> dict[str, Any]:
         """As in a manifest, which has only those that are set."""

@@ -33,7 +33,7 @@ from ..errors import (
     Upgraded,
     UsageError,
 )
-from ..ids import WELL_KNOWN, base_type, check_address, is_channel, project_of, well_known
+from ..ids import WELL_KNOWN, base_type, check_address, is_channel, is_well_known, project_of, well_known
 from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
@@ -46,9 +46,11 @@ from .guard import RULED
 from .new_message import NewMessage, Timer
 from .ports import Audit
 from .question import Question
+from .sessions import agent_session, plan_setting
 from .succession import MOVES_MAX
 from .terms import Terms
 from .turn_keys import TurnKeys
+from .turn_rules import judge_call, judge_effect, judge_tell
 
 if TYPE_CHECKING:
     from .cell import Cell
@@ -220,6 +222,10 @@ class CellTurn:
         if spec is None and not instance.open_ended:
             raise unknown_capability(type(instance), envelope.capability)
         terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
+        if instance.keeps_conversation:
+            cell.services.restore_labels(self._as_call(self.agent, ""))
+        if self._has_rules():
+            judge_call(self, spec, terms)
         if terms.approval is not None:
             arguments = codec.as_json(given if spec is None else spec.with_defaults(given))
             approval.demand(terms.approval, envelope, arguments, cell.services.holds)
@@ -240,6 +246,10 @@ class CellTurn:
         self.recorder = None
         await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
         return answer
+
+    def _has_rules(self) -> bool:
+        judge = self.cell.guard.judge
+        return judge is not None and judge.applies(self.envelope)
 
     async def _handle(self, instance: Agent, spec: Capability | None, terms: Terms, given: Any) -> bytes:
         cell, envelope = self.cell, self.envelope
@@ -392,7 +402,10 @@ class CellTurn:
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         if not _is_placed(target):
             target = await self._find(target, capability)
-        await self.cell.dispatch_tell(self._envelope(Kind.TELL, target, capability, arguments, None, ""))
+        envelope = self._envelope(Kind.TELL, target, capability, arguments, None, "")
+        if self._has_rules():
+            judge_tell(self, envelope)
+        await self.cell.dispatch_tell(envelope)
 
     async def send(
         self,
@@ -431,6 +444,8 @@ class CellTurn:
             run=self.run,
             budget=cause.budget,
             timer=None if timer is None else Timer(**timer),
+            session=self._session(),
+            untrusted=plan_setting(cause),
         )
         return await services.send(new)
 
@@ -491,6 +506,20 @@ class CellTurn:
         chain = (*self.envelope.chain, self.agent)
         fields = {"sender": self.agent, "recipient": target, "capability": capability, "run": self.run}
         return msgspec.structs.replace(self.envelope, chain=chain, **fields)
+
+    def _session(self) -> str:
+        """The session of this work, for messages that do not carry its chain of callers; "" where their run names it."""
+        cause = self.envelope
+        if cause.conversation or self.run:
+            return cause.conversation
+        return agent_session(cause.chain[0] if cause.chain else self.agent)
+
+    def readers(self) -> tuple[Envelope, ...]:
+        """Messages whose senders read this turn's data: its caller, and the agent itself where that begins a session."""
+        cause = self.envelope
+        if cause.run or cause.chain or is_well_known(self.agent):
+            return (cause,)
+        return cause, self._as_call(self.agent, "")
 
     def seen_labels(self, more: Sequence[str]) -> Sequence[str]:
         return self.cell.services.seen_labels(self._as_call(self.agent, ""), more)
@@ -571,6 +600,8 @@ class CellTurn:
         if len(data) > self.cell.limits.checkpoint_bytes_max:
             raise InvalidPayload(f"checkpoint of {len(data)} bytes exceeds the limit")
         activation = self.activation
+        if activation.instance is not None and activation.instance.keeps_conversation:
+            self.cell.services.keep_labels(self._as_call(self.agent, ""))
         activation.saving = activation.saving or asyncio.Lock()
         try:
             # One after the other: of two at once the later one must not be overwritten by the earlier (A5).
@@ -612,6 +643,8 @@ class CellTurn:
         ruled = cell.guard.fence.effect(self.envelope, cell.clock()) or cell.guard.check_effect(
             message, cell.clock()
         )
+        if not isinstance(ruled, AIPError) and self._has_rules():
+            ruled = judge_effect(self, message) or ruled
         if isinstance(ruled, AIPError):
             why = {part: ruled.details[part] for part in RULED if part in ruled.details}
             detail = {"effect": name, "code": ruled.code, "run": self.run, **_person(self.envelope), **why}
@@ -702,7 +735,9 @@ class CellTurn:
 
     async def data_labels(self, more: Sequence[str]) -> Sequence[str]:
         self._check_running()
-        return self.cell.services.data_labels(self.envelope, more)
+        return sorted(
+            {label for one in self.readers() for label in self.cell.services.data_labels(one, more)}
+        )
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:
         self._check_running()
@@ -809,7 +844,7 @@ class CellTurn:
             cause.run or activation.works_for,
             cause.budget,
             key,
-            cause.conversation,
+            self._session() if kind is Kind.TELL else cause.conversation,
             cause.id,  # causation
             cause.trace,
             cause.credential,

@@ -47,12 +47,13 @@ class _Effect:
 class TurnKeys:
     """The scopes and effects of one turn, in the process that runs the agent's code."""
 
-    __slots__ = ("_counts", "_effects", "_key")
+    __slots__ = ("_counts", "_effects", "_key", "functions")
 
     def __init__(self, idempotency_key: str) -> None:
         self._key = idempotency_key
         self._effects: dict[tuple[str, str], list[_Effect]] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
+        self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
 
     def scope(self) -> Scope:
         """The scope in which the calling code runs."""

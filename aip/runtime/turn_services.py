@@ -77,6 +77,14 @@ class TurnServices:
         missing = [label for label in more if label not in seen]
         return self._labels.data_labels(envelope, missing) if missing else seen
 
+    def keep_labels(self, envelope: Envelope) -> None:
+        if self._labels is not None:
+            self._labels.keep_labels(envelope)
+
+    def restore_labels(self, envelope: Envelope) -> None:
+        if self._labels is not None:
+            self._labels.restore_labels(envelope)
+
     async def resolve(self, capability: str, person: str) -> str:
         if self._resolver is None:
             raise UsageError("this cell has no registry: name the agent to call")

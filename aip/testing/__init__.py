@@ -13,6 +13,7 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, answers={"colour": "red"})        answers `ctx.question("Which colour?", name="colour")`; None declines
     platform(Clerk, approver=lambda asked: True)      decides approvals: True approves, False or a comment denies
     platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
+    platform(Clerk, policy="rules.yaml")              enforces a policy: rules, or a bundle
     p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
 Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
@@ -23,7 +24,7 @@ for the outside world:
     it raises anything else     the outcome is unknown: `EffectInDoubt`
 
 A synchronous function is itself the irreversible step. Of an asynchronous one the call is that step, and its end the outcome. A
-test has no grants of a plan, no policy and no allow-lists of connectors.
+test has no grants of a plan and no allow-lists of connectors.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ import os
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
@@ -75,6 +76,8 @@ from ..runtime.step_log import MemorySteps
 from ..settings import DEFAULT_LIMITS, Limits
 
 if TYPE_CHECKING:
+    from aip.actors.guard.local_policy import LocalPolicy
+
     from ..models.scripted import ScriptedModel, tool_call
     from ..runtime.playback import Player
     from .transcripts import play
@@ -217,6 +220,12 @@ class LocalLabels:
         seen.update(more)
         return sorted(seen)
 
+    def keep_labels(self, envelope: Envelope) -> None:
+        self._seen.setdefault(envelope.sender, set()).update(self.data_labels(envelope, ()))
+
+    def restore_labels(self, envelope: Envelope) -> None:
+        self.data_labels(envelope, tuple(self._seen.get(envelope.sender, ())))
+
 
 class LocalTransport:
     """Delivers frames between cells by function calls."""
@@ -346,12 +355,13 @@ def effect_gateway(
     kill: KillCheck,
     revision: Callable[[], int],
     clock: Callable[[], float],
+    policy: LocalPolicy | None = None,
 ) -> Gateway:
     return Gateway(
         {name: CallableConnector(name, outside) for name, outside in effects.items()},
         stamps=StampVerifier(STAMP_KEY, revision),
         grants=AllowAll(),
-        policy=AllowAll(),
+        policy=policy or AllowAll(),
         fence=LocalFence(kill, revision),
         ledger=EffectLedger(checkpoints),
         audit=audit,
@@ -422,7 +432,16 @@ class TestPlatform:
         effects: Mapping[str, Outside],
         answers: Mapping[str, Any],
         approver: Approver | None = None,
+        policy: str | os.PathLike[str] | None = None,
     ) -> None:
+        self.closing = ExitStack()
+        self._grants: dict[str, list[Grant]] = {}  # By the idempotency key of the call.
+        self.policy: LocalPolicy | None = None
+        if policy is not None:
+            from .policy import enforced
+
+            self.policy = self.closing.enter_context(enforced(policy, self, CREDENTIALS, self._approvers))
+            checks = [self.policy.check, *checks]
         self.approver = approver
         self.approvals: list[Asked] = []  # Those that the approver was asked for.
         self.answers = dict(answers)
@@ -435,10 +454,10 @@ class TestPlatform:
         self._checks = checks
         self._orders = LocalKillOrders()
         fence = self._orders.check, self._orders.revision
-        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, time.time)
+        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, time.time, self.policy)
         self._executor = executor_of(limits)
         self._ledger = Ledger()
-        self._labels = LocalLabels()
+        self._labels = self.policy or LocalLabels()
         self._account = "" if budget is None else ACCOUNT
         self._ledger.open(ACCOUNT, budget or {})
         self._sequence = 0
@@ -459,6 +478,9 @@ class TestPlatform:
         self.placement = Placement(self.membership)
         for name in names:
             self.add_cell(name)
+
+    async def _approvers(self, run: str, work: str, digest: str) -> list[str]:
+        return [grant.by for grant in self._grants.get(work, ()) if grant.digest == digest]
 
     def add_cell(self, name: str, generation: int = 1) -> Cell:
         budgets = LocalBudgets(f"{name}#{generation}", self._ledger)
@@ -569,7 +591,9 @@ class TestPlatform:
                     f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
                 )
             fields["idempotency_key"] = envelope.idempotency_key or envelope.id
-            fields["labels"] = (*labels, (APPROVED, label(grants)))
+            self._grants[fields["idempotency_key"]] = grants
+            work = (("message", fields["idempotency_key"]),) if self.policy else ()
+            fields["labels"] = (*labels, *work, (APPROVED, label(grants)))
             fields["answers"] = encode_answers(self.answers | denials)
 
     def play(self, player: Player) -> None:
@@ -614,10 +638,13 @@ async def platform(
     effects: Mapping[str, Outside] | None = None,
     answers: Mapping[str, Any] | None = None,
     approver: Approver | None = None,
+    policy: str | os.PathLike[str] | None = None,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs."""
     kinds = [thing if isinstance(thing, AgentType) else configured(thing) for thing in things]
-    running = TestPlatform(kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver)
+    running = TestPlatform(
+        kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy
+    )
     loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()
     loop.set_default_executor(executor_of(limits))
@@ -630,6 +657,7 @@ async def platform(
         for cell in list(running.cells.values()):
             await cell.stop()
         loop.set_task_factory(factory)
+        running.closing.close()
 
 
 def __getattr__(name: str) -> Any:

@@ -16,9 +16,11 @@ import data.aip.isolation
 import data.aip.labels
 import data.aip.rates
 import data.aip.roles
+import data.aip.rules
 import data.aip.sequence
 import data.aip.shape
 import data.aip.spawn
+import data.aip.untrusted
 
 decision := {"allow": allow, "reasons": reasons, "obligations": obligations}
 
@@ -31,7 +33,7 @@ allow if {
 }
 
 denials := (((attributes.denials | budgets.denials) | (effects.denials | isolation.denials)) |
-	((labels.denials | rates.denials) | (sequence.denials | spawn.denials)))
+	((labels.denials | rates.denials) | ((sequence.denials | spawn.denials) | (rules.denials | untrusted.denials))))
 
 # Where the shape is wrong no other rule counts.
 reasons := roles.grants if allow
@@ -46,7 +48,8 @@ else := {{"rule": "decision.default", "text": text}} if {
 	text := sprintf("no rule lets %v %v %v of %v", [input.subject.type, input.kind, input.capability, input.target.type])
 }
 
-obligations := ((approval.obligations | effects.obligations) | (isolation.obligations | (labels.obligations | notices))) if allow
+obligations := (((approval.obligations | effects.obligations) | (rules.obligations | untrusted.obligations)) |
+	(isolation.obligations | (labels.obligations | notices))) if allow
 
 else := set()
 

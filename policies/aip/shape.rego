@@ -20,6 +20,10 @@ foreign_valid if not input.target.foreign
 
 foreign_valid if input.target.foreign == true
 
+conditions_valid if not input.conditions
+
+conditions_valid if is_object(input.conditions)
+
 input_valid if {
 	input.kind in {"call", "tell", "stream", "effect", "spawn"}
 	is_string(input.subject.type)
@@ -46,6 +50,7 @@ input_valid if {
 	is_number(input.reputation)
 	is_string(input.kill.level)
 	texts(input.approved)
+	conditions_valid
 }
 
 texts(value) if {

@@ -348,8 +348,8 @@ async def test_a_session_that_reads_secrets_has_seen_them_and_so_has_the_next_on
     await serving(policy, home, '{"allow": true, "obligations": [{"kind": "label", "labels": ["secret"]}]}')
     for run in ("r-1", "r-2"):
         assert passes(policy, run=run)
-        assert policy._labels.seen(run) == ("secret",)
-    assert policy._labels.seen("r-3") == ()
+        assert policy.labels.store.seen(run) == ("secret",)
+    assert policy.labels.store.seen("r-3") == ()
 
 
 async def test_after_a_secret_was_seen_what_passed_before_is_decided_anew(
@@ -357,16 +357,16 @@ async def test_after_a_secret_was_seen_what_passed_before_is_decided_anew(
 ) -> None:
     await serving(policy, home, '{"allow": count(input.session.labels) == 0}')
     assert passes(policy)
-    policy.saw("r-1", ("secret",))
+    policy.labels.add_to("r-1", ("secret",))
     assert not passes(policy)
     assert passes(policy, run="r-2")
 
 
 async def test_what_a_session_has_seen_and_nobody_can_read_refuses(policy: LocalPolicy, home: Home) -> None:
     await serving(policy, home, YES)
-    policy.saw("r-1", ("secret",))
+    policy.labels.add_to("r-1", ("secret",))
     (home.state / "sessions" / "labels.jsonl").write_text("not a fact\n" * 9)
-    LocalPolicy(home, Notes(), lambda _: "cell")._labels._words[0] += 1
+    LocalPolicy(home, Notes(), lambda _: "cell").labels.store._words[0] += 1
     assert not passes(policy)
 
 

@@ -279,6 +279,10 @@ def test_a_configuration_that_is_misspelt_is_not_whole(path: tuple[Any, ...], wr
     if type(wrong) is type(place) or (isinstance(wrong, int) and isinstance(place, float)):
         return  # That is another configuration, not a broken one.
     engine = RegorusEngine()
+    if path[0] == "untrusted_text":
+        with pytest.raises(BundleRejected):
+            configured(BUNDLES["laptop"], damaged(STRICT, path, wrong))
+        return
     engine.load(configured(BUNDLES["laptop"], damaged(STRICT, path, wrong)))
     assert engine.evaluate("aip/shape/config_whole", {}) is False
 
@@ -357,4 +361,10 @@ def test_generated_inputs_reach_every_rule() -> None:
         rule for module in BUNDLES["laptop"].served for rule in re.findall(r'"rule": "([\w.]+)"', module.text)
     }
     # No shipped configuration demands attributes, forbids orders of its own or types of children; broken ones are refused above.
-    assert named - spoken == {"attributes.required", "sequence.forbidden", "spawn.type", "shape.config"}
+    assert named - spoken == {
+        "attributes.required",
+        "sequence.forbidden",
+        "spawn.type",
+        "shape.config",
+        "untrusted.write",
+    }

@@ -45,12 +45,16 @@ TEST_COLUMNS = (
 
 def read_bundle(path: Path | None, config: Path | None) -> Bundle:
     """The policy at this path, by default the one in force, or else the one that AIP ships."""
+    from aip.actors.guard.rule_conditions import check_conditions
+
     from ...governance.policy import rollout
 
     session = current_session()
     with rejections_shown(session):
         if path is not None:
-            return rollout.read(path, config)
+            given = rollout.read(path, config)
+            check_conditions(given)
+            return given
         found = rollout.active_bundle(session.home)
         if found is None:
             return rollout.read(rollout.shipped(), config)
@@ -58,7 +62,11 @@ def read_bundle(path: Path | None, config: Path | None) -> Bundle:
 
 
 def describe(bundle: Bundle) -> dict[str, Any]:
-    config = bundle.data.get("aip", {}).get("config", {})
+    import msgspec
+
+    from ...governance.policy.rules import RuleBook, config_of
+
+    config, book = config_of(bundle.data), RuleBook(bundle.data)
     return {
         "revision": bundle.revision,
         "digest": bundle.digest,
@@ -67,7 +75,21 @@ def describe(bundle: Bundle) -> dict[str, Any]:
         "modules": len(bundle.served),
         "data_files": list(bundle.data_files),
         "signed_by": bundle.signed_by,
+        "rules": msgspec.to_builtins(book.rules),
+        "untrusted": msgspec.to_builtins(book.untrusted),
     }
+
+
+def show_rules(session: Session, described: dict[str, Any]) -> None:
+    for rule in described["rules"]:
+        condition = "".join(
+            f" {key} {' '.join(rule[key].split())}" for key in ("when", "unless") if rule[key]
+        )
+        session.write(
+            text.line(f"rule    {rule['name']}: {', '.join(rule['capability'])}{condition}: {rule['then']}")
+        )
+    if (then := described["untrusted"]["then"]) != "allow":
+        session.write(f"rule    writes after untrusted text: {then}")
 
 
 @contextmanager
@@ -167,6 +189,7 @@ def test(session: Session, path: Path | None, config: Path | None) -> None:
     "check",
     cls=Command,
     examples="""
+    aip policy check rules.yaml
     aip policy check policies
     aip policy check policy.tar.gz --trust ops.pub.pem
     aip policy check policies --config policies/strict/config.json
@@ -204,6 +227,7 @@ def check(session: Session, path: Path | None, config: Path | None, trust: Path 
         session.write(f"{text.line(bundle.revision)}: {tests} passed, no problem found")
         session.write(text.line(f"engine  {ready.engine.name}{f' ({ready.why})' if ready.why else ''}"))
         session.write(text.line(f"data    {', '.join(result['data_files']) or 'none'}"))
+        show_rules(session, result)
         if certificate:
             session.write(f"agrees with {certificate.reference} on {certificate.decided:,} generated inputs")
         if signed_by:
@@ -233,6 +257,7 @@ def _verify_signature(bundle: Bundle, key: Path) -> str:
     examples="""
     aip policy explain input.json
     aip policy explain -
+    aip policy explain --call support.refund --args '{"usd": 600}' --policy rules.yaml
     aip policy explain --from-audit 4711 --exit-code
     aip policy explain input.json --policy policies --config policies/strict/config.json
     """,
@@ -243,6 +268,13 @@ def _verify_signature(bundle: Bundle, key: Path) -> str:
     metavar="ID",
     help="Use the input of a recorded decision: the number of an audit entry, or the decision's id.",
 )
+@click.option(
+    "--call", metavar="AGENT.CAPABILITY", help="Decide about your own call of this, with its rules."
+)
+@click.option("--args", "arguments", metavar="JSON", help="The arguments of --call, with their defaults.")
+@click.option(
+    "--untrusted", is_flag=True, help="--call follows untrusted text, and writes unless `reads` lists it."
+)
 @click.option("--policy", "asked", type=PATH, help="Use this policy instead of the one in force.")
 @CONFIG
 @click.option("--exit-code", "by_code", is_flag=True, help="Exit with code 4 if the decision is deny.")
@@ -250,6 +282,9 @@ def explain(
     session: Session,
     path: str | None,
     from_audit: str | None,
+    call: str | None,
+    arguments: str | None,
+    untrusted: bool,
     asked: Path | None,
     config: Path | None,
     by_code: bool,
@@ -257,11 +292,19 @@ def explain(
     """Decide about one input, and show the rules that decided it."""
     from ...governance.policy.input import plain, read_input
 
-    if (path is None) == (from_audit is None):
-        raise UsageError("one input is required", hint="give a file, - for stdin, or --from-audit ID")
-    document = _recorded_input(session, from_audit) if from_audit else _read_input(str(path))
+    if [path, from_audit, call].count(None) != 2:
+        raise UsageError("one input is required", hint="give a file, - for stdin, --call, or --from-audit ID")
+    if call is None and (arguments is not None or untrusted):
+        raise UsageError("--args and --untrusted describe a call", hint="add --call AGENT.CAPABILITY")
+    bundle = read_bundle(asked, config)
+    if call is not None:
+        from .call_input import input_of_call
+
+        document = input_of_call(session, bundle, call, arguments or "{}", untrusted)
+    else:
+        document = _recorded_input(session, from_audit) if from_audit else _read_input(str(path))
     given = plain(read_input(document))
-    decision = load(read_bundle(asked, config)).decide(given, id=from_audit or "")
+    decision = load(bundle).decide(given, id=from_audit or "")
     show_value(session, {**decision, "input": given}, lambda: _show_decision(session, decision))
     click.get_current_context().exit(
         ExitCode.DENIED_OR_HELD if by_code and not decision["allow"] else ExitCode.OK
@@ -297,7 +340,8 @@ def _recorded_input(session: Session, wanted: str) -> Any:
 
 
 def _show_decision(session: Session, decision: dict[str, Any]) -> None:
-    session.write("allow" if decision["allow"] else "deny")
+    is_held = any("rule" in one for one in decision["obligations"])
+    session.write("allow after an approval" if is_held else "allow" if decision["allow"] else "deny")
     for reason in decision["reasons"]:
         place = f"  {reason['file']}:{reason['line']}" if reason["file"] else ""
         session.write("  " + text.line(f"{reason['rule']}: {reason['text']}{place}"))

@@ -12,7 +12,7 @@ from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import CONFIG, PATH, describe, read_bundle, rejections_shown
+from .check import CONFIG, PATH, describe, read_bundle, rejections_shown, show_rules
 
 if TYPE_CHECKING:
     from ...governance.policy.signature import PrivateKey
@@ -78,7 +78,7 @@ def sign(session: Session, path: Path, signer: Path, name: str, out: Path) -> No
     from ...governance.policy.signature import sign as sign_files
 
     name = name or name_of(signer)
-    signed = bundles.from_files(sign_files(bundles.read(path).files, _read_private_key(signer), name))
+    signed = bundles.from_files(sign_files(read_bundle(path, None).files, _read_private_key(signer), name))
     out.write_bytes(bundles.pack(signed))
     result = {"out": str(out), "digest": signed.digest, "revision": signed.revision, "signed_by": name}
     show_value(session, result, lambda: session.say(text.line(f"{out}: {signed.revision}, signed by {name}")))
@@ -107,6 +107,7 @@ def _read_private_key(path: Path) -> PrivateKey:
     "reload",
     cls=Command,
     examples="""
+    aip policy reload rules.yaml
     aip policy reload policies
     aip policy reload strict.tar.gz
     aip policy reload policies --config policies/strict/config.json
@@ -115,11 +116,18 @@ def _read_private_key(path: Path) -> PrivateKey:
 @click.argument("path", metavar="[DIR]", type=PATH, required=False)
 @CONFIG
 def reload(session: Session, path: Path | None, config: Path | None) -> None:
-    """Bring a policy into force. If it is invalid, the current one stays."""
+    """Bring a policy into force. If it is invalid, the current one stays.
+
+    DIR is a bundle, or a rules.yaml or its folder.
+    """
+    from aip.actors.guard.rule_conditions import check_conditions
+
     from ...governance.policy import rollout
 
     with rejections_shown(session):
-        version, ready = rollout.activate(session.home, path or rollout.shipped(), config)
+        version, ready = rollout.activate(
+            session.home, path or rollout.shipped(), config, check=check_conditions
+        )
     result = {
         "revision": version.revision,
         "digest": version.digest,
@@ -188,6 +196,7 @@ def _show_state(session: Session, state: dict[str, Any]) -> None:
         else f"a signature by one of these keys is required: {', '.join(keys) or 'none'}"
     )
     session.write(text.line(f"signed  {signed}; {required}"))
+    show_rules(session, found)
     if state["opa_server"]:
         session.write(text.line(f"effects also need the approval of the OPA server {state['opa_server']}"))
     for revision in state["good"]:

@@ -116,6 +116,7 @@ class Proposal:
     key: str
     stamp: Stamp
     approved: tuple[str, ...] | None = None  # Of an effect that was kept: who has approved it.
+    wish: Any = None  # The request as the connector has validated it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,7 +357,14 @@ class Gateway:
         effect.step = Step.POLICY
         stamp = effect.stamp
         proposal = Proposal(
-            stamp.connector, connector.kind, effect.plain, effect.description, stamp.key, stamp, approved
+            stamp.connector,
+            connector.kind,
+            effect.plain,
+            effect.description,
+            stamp.key,
+            stamp,
+            approved,
+            effect.wish,
         )
         try:
             ruling = effect.ruling = await self._policy.rule(proposal)

@@ -95,6 +95,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     credential: str = ""  # Of the person on whose behalf the message was sent.
     reputation: float = 1.0  # For policies: the agent's, with that person.
     mac: bytes = b""
+    conversation: str = ""  # For the labels of data. Last, since kept effects store their stamps.
 
     def as_envelope(self) -> Envelope:
         """The message on whose behalf this effect is, as the kill fence and policies look at messages."""
@@ -111,6 +112,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
             idempotency_key=self.key,
             credential=self.credential,
             tenant=self.tenant,
+            conversation=self.conversation,
             chain=self.chain,
             labels=self.labels,
             incarnation=self.incarnation,
@@ -148,6 +150,7 @@ def stamp_of(
         key=key,
         deadline=deadline,
         sender=cause.sender,
+        conversation=cause.conversation,
         chain=cause.chain,
         run=cause.run,
         tenant=cause.tenant,

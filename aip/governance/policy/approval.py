@@ -45,6 +45,7 @@ class ApprovalObligation(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     question: Annotated[str, Meta(max_length=QUESTION_CHARS_MAX // 4)] = ""
     expires: str = ""
     scope: Literal["once", "run"] = "once"
+    rule: str = ""  # The rule of rules.yaml that demands it.
 
 
 def approval_needed(

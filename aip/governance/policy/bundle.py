@@ -38,9 +38,11 @@ from typing import Any
 from .data_file import DATA_FILES, parse
 from .decision import BundleRejected
 from .lexer import package_of, strings
+from .rules import RuleBook
 from .signature import SIGNATURES, Trust, verify
 
 MANIFEST = ".manifest"
+RULES_FILES = ("rules.yaml", "rules.yml")  # `rollout.read` turns them into data.
 # Unpacked, as bundles beside plans: every cell holds it in memory, once per engine.
 BUNDLE_BYTES_MAX = 32 * 2**20
 ARCHIVE_BYTES_MAX = 16 * 2**20
@@ -94,7 +96,7 @@ class Bundle:
         for module in self.served:
             for text, line in strings(module.text):
                 places.setdefault(text, (module.path, line))
-        return places
+        return places | {f"rules.{one.name}": (one.file, one.line) for one in RuleBook(self.data).rules}
 
 
 def read(path: Path, trust: Trust | None = None) -> Bundle:
@@ -124,6 +126,7 @@ def from_files(files: Mapping[str, bytes], trust: Trust | None = None) -> Bundle
     modules = tuple(_module(name, body) for name, body in files.items() if name.endswith(".rego"))
     data = _data(files)
     _check_roots(roots, modules, data)
+    RuleBook(data)
     found = digest(files)
     return Bundle(files, found, revision or found, roots, modules, data, signed_by)
 
@@ -221,6 +224,10 @@ def _read_archive(archive: bytes) -> dict[str, bytes]:
                 if not entry.isreg():
                     raise BundleRejected(
                         f"{name} is a link or no plain file", hint="bundle files, not links to them"
+                    )
+                if name in RULES_FILES:
+                    raise BundleRejected(
+                        f"{name} has no effect in an archive", hint="pack its folder with `aip policy build`"
                     )
                 if name in files:
                     raise BundleRejected(f"{name} is in the archive twice")

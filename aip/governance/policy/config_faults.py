@@ -15,7 +15,7 @@ WHOLE_TEST = "test_the_configuration_of_this_bundle_is_whole"
 CONFIG, EXAMPLE = "aip/config", "aip/fixture_test/config"  # Paths below `data`.
 FAULTS_MAX = 5  # In one message.
 # Tables whose keys the author chooses.
-_FREE = frozenset(
+FREE = frozenset(
     {
         "roles",
         "members.types",
@@ -35,7 +35,7 @@ def config_faults(value: Any, example: Any, path: str = "") -> Iterator[str]:
     elif isinstance(example, list):
         for number, item in enumerate(value if example else ()):
             yield from config_faults(item, example[0], f"{path}[{number}]")
-    elif path in _FREE:
+    elif path in FREE:
         sample = next((one for one in example.values() if one), None)
         for key, item in value.items() if sample is not None else ():
             yield from config_faults(item, sample, f"{path}.{key}")

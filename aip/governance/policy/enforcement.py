@@ -25,6 +25,7 @@ import msgspec
 
 from ...errors import AIPError, ApprovalNeeded, Denied, to_record
 from ...runtime.envelope import Envelope
+from ...runtime.guard import Judge
 from .bundle import Bundle
 from .decision import Decision, Reason, denial, is_fault
 from .decision_cache import DecisionCache
@@ -137,11 +138,14 @@ class Describer(Protocol):
 class PolicyCheck:
     """A `Check` of the guard."""
 
-    __slots__ = ("_decider", "_describer", "_oblige", "_passed", "name")
+    __slots__ = ("_decider", "_describer", "_oblige", "_passed", "judge", "name")
 
-    def __init__(self, decider: Decider, describer: Describer, oblige: Oblige) -> None:
+    def __init__(
+        self, decider: Decider, describer: Describer, oblige: Oblige, judge: Judge | None = None
+    ) -> None:
         """`oblige` takes on the obligations of an allowed message. It returns whether the next message like it owes nothing."""
         self.name = "policy"
+        self.judge = judge
         self._decider = decider
         self._describer = describer
         self._oblige = oblige

@@ -136,6 +136,11 @@ class Input(_Document, frozen=True, kw_only=True):
         tuple[Text, ...], Meta(max_length=ROLES_MAX, description="persons who have approved of exactly this")
     ] = ()
     now_s: Annotated[float, Meta(ge=0, description="whole seconds since the Unix epoch; 0: unknown")] = 0.0
+    conditions: Annotated[
+        dict[Text, bool | None],
+        Meta(description="rule -> whether it holds for the arguments, null if it failed; empty on admission"),
+    ] = {}
+    writes: Annotated[bool, Meta(description="the call writes or sends; false on admission")] = False
 
 
 CHANGING: dict[tuple[str, ...], Any] = {

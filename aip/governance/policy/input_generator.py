@@ -20,14 +20,17 @@ from functools import partial
 from itertools import islice
 from typing import Any, get_args
 
+from ...runtime.sessions import UNTRUSTED
 from . import input as schema
 from .bundle import Bundle
 from .lexer import Kind, known_parts, references, tokens
+from .rules import RuleBook
 
 LITERALS_MAX = 5_000  # Of the data's: ten thousand agents' names show no more than the first thousands do.
 VARIED_SHARE = 0.15
 DAMAGED_SHARE = 0.1  # Of the documents: a field missing or of a wrong type. The others are whole.
 CALM_SHARE = 0.9
+RULED_SHARE = 0.3  # Of the documents of a bundle with rules on arguments or untrusted text: with their facts.
 REST_SHARE = 0.94  # Of the facts of a calm document: at rest.
 FITTING_SHARE = 0.9  # Of the texts: out of the data under a name like the field's, where there is one.
 WORDS = (
@@ -100,8 +103,14 @@ def generate(
     rng = random.Random(f"{bundle.digest} {seed}")
     known = set(_paths(schema.plain(_whole_input(vocabulary, rng))))
     beyond = [path for path in vocabulary.paths if path not in known and not _reaches(path, known)]
+    book = RuleBook(bundle.data)
     while True:
         document = schema.plain(_whole_input(vocabulary, rng))
+        if not book.is_empty and rng.random() < RULED_SHARE:
+            rules = rng.sample(book.rules, min(len(book.rules), rng.randrange(3)))
+            document["conditions"] = {one.name: rng.choice((True, True, False, None)) for one in rules}
+            document["writes"] = rng.random() < 0.7
+            document["session"] = {"labels": rng.choice(([], [UNTRUSTED]))}
         if examples and rng.random() < VARIED_SHARE:
             document = _vary(dict(rng.choice(examples)), document, rng)
         for path in beyond:

@@ -6,6 +6,7 @@
     it is a function         of its input and its data: no call asks the clock, chance, the network or the machine (`IMPURE`).
                              Time comes in `input`. So a decision can be cached, replayed, and compared between engines
     its tests pass           every `test_` rule is true (or an object of trues, one a case)
+    it obeys its rules       those of rules.yaml change its decisions (`rules_probe.py`)
     the engines agree        the fast engine serves it only after it decided as the reference engine does (`certify`)
 
 `pass_gate` finds all problems at once, each with its file and line where there is one. `prepare` does everything that may fail or
@@ -161,6 +162,9 @@ def pass_gate(
             + (f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""),
             problems=problems[:100],
         )
+    from .rules_probe import refuse_ignored_rules  # A cell passes no gate.
+
+    refuse_ignored_rules(bundle, engine)
     return results
 
 
@@ -367,7 +371,9 @@ def _by_reference(bundle: Bundle, refusal: Unavailable | BundleRejected, try_out
         tests = pass_gate(bundle, lambda: RegoCppEngine(tests=True))
     except (Unavailable, BundleRejected) as error:
         problems = [*_problems(refusal), *_problems(error)]
-        raise BundleRejected(f"no engine serves this bundle: {problems[0]}", problems=problems) from refusal
+        raise BundleRejected(
+            f"no engine serves this bundle: {problems[0]}", hint=refusal.hint, problems=problems
+        ) from refusal
     return _warm(RegoCppEngine(), bundle, tests, None, refusal.message)
 
 

@@ -21,7 +21,7 @@ from .input import Input
 
 NO_GRANT = "decision.default"
 UNKNOWN = "aip.unknown"  # No agent has this capability.
-OBLIGATIONS = ("aip/approval/obligations", "aip/labels/obligations")
+OBLIGATIONS = tuple(f"aip/{name}/obligations" for name in ("approval", "labels", "rules", "untrusted"))
 GRANTED = Reason("own.granted", "an agent may call its own capabilities")
 
 

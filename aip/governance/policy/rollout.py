@@ -23,10 +23,10 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -37,8 +37,13 @@ from ...system.private_file import write_private
 from . import bundle as bundles
 from .bundle import Bundle, pack, unpack
 from .decision import BundleRejected
+from .lexer import heads
 from .load_gate import Certificate, Prepared, prepare
+from .rules import RULES, config_of
 from .signature import Trust
+
+if TYPE_CHECKING:
+    from .rules_file import RulesFile
 
 CONFIG_PATH = ("aip", "config")  # Where the shipped rules have their configuration in `data`.
 CONFIG_BYTES_MAX = 2**20  # A person wrote it.
@@ -118,14 +123,23 @@ def shipped() -> Path:
 
 
 def activate(
-    home: Home, bundle_path: Path, config: Path | None = None, *, as_first: bool = False
+    home: Home,
+    bundle_path: Path,
+    config: Path | None = None,
+    *,
+    as_first: bool = False,
+    check: Callable[[Bundle], None] = lambda bundle: None,
 ) -> tuple[Version, Prepared]:
     """Bring this bundle into force. Raises `BundleRejected`, and then nothing has changed.
 
     `as_first`: only where no policy is in force, also by the time that this one is ready. Returns the version in force.
+    `check` may reject the bundle for reasons that this layer cannot see.
     """
     trust = trusted_keys(home)
     found = read(bundle_path, config, trust)
+    check(found)
+    if config is None:
+        _refuse_unnamed_base(home, bundle_path, found)
     ready = prepare(found, certificate_of(bundle_path if config is None else config.parent))
     place = folder(home)
     with _locked(place):
@@ -195,6 +209,13 @@ def _locked(place: Path) -> Iterator[None]:
 
 def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> Bundle:
     """The bundle at this path. Another configuration makes it another bundle, which the signature no longer covers."""
+    if (rules := _rules_at(path)) is not None:
+        if trust is not None:
+            raise BundleRejected(
+                f"{path} has rules that are not signed",
+                hint="`aip policy sign` makes a signed archive of them",
+            )
+        return _with_rules(path, rules, config)
     if config is None:
         return bundles.read(path, trust)
     if trust is not None:
@@ -205,6 +226,55 @@ def read(path: Path, config: Path | None = None, trust: Trust | None = None) -> 
     return with_config(bundles.read(path), config)
 
 
+def _rules_at(path: Path) -> RulesFile | None:
+    """The rules in this YAML file, or in this folder's rules.yaml."""
+    if path.is_dir():
+        files = [path / name for name in bundles.RULES_FILES if os.path.lexists(path / name)]
+    else:
+        files = [path] if path.suffix in (".yaml", ".yml") else []
+    if not files:
+        return None
+    if len(files) > 1:
+        raise BundleRejected(f"{path} has both rules.yaml and rules.yml", hint="keep one of them")
+    from .rules_file import BYTES_MAX, RulesFile
+
+    try:
+        with files[0].open("rb") as file:
+            return RulesFile(files[0].name, file.read(BYTES_MAX + 1))
+    except OSError as error:
+        raise BundleRejected(f"cannot read {files[0]}: {error.strerror}", hint="check the path") from error
+
+
+def _with_rules(path: Path, rules: RulesFile, config: Path | None) -> Bundle:
+    """The policy that rules make. Unless their folder has a decision of its own, its files are added to the shipped ones."""
+    bundle = bundles.read(path) if path.is_dir() else bundles.from_files({})
+    if rules.base and (config is not None or config_of(bundle.data)):
+        raise BundleRejected(f"{path} has both a `base` and a configuration", hint="remove one of them")
+    if not any(one.package == ("aip",) and "decision" in heads(one.text) for one in bundle.served):
+        base = bundles.read(shipped()).files
+        if both := sorted(base.keys() & bundle.files.keys() - {bundles.MANIFEST}):
+            raise BundleRejected(
+                f"{path / both[0]} would replace a file of the shipped policy",
+                hint="rename it, or load the file rules.yaml alone",
+            )
+        bundle = bundles.from_files({**base, **bundle.files})
+    bundle = with_config(bundle, shipped() / "strict" / "config.json" if rules.base == "strict" else config)
+    return configured(bundle, rules.applied_to(config_of(bundle.data)))
+
+
+def _refuse_unnamed_base(home: Home, path: Path, bundle: Bundle) -> None:
+    """Rules without a `base` must not silently put `laptop` in the place of another policy."""
+    rules = _rules_at(path)
+    if rules is None or rules.base or (path.is_dir() and config_of(bundles.read(path).data)):
+        return
+    active = active_bundle(home)
+    if active and (mode := config_of(active.data).get("mode")) != config_of(bundle.data).get("mode"):
+        raise BundleRejected(
+            f"these rules would replace the {mode or 'custom'} policy in force by laptop",
+            hint="add `base: strict` or `base: laptop` to them, or give your configuration with --config",
+        )
+
+
 def with_config(bundle: Bundle, config: Path | None) -> Bundle:
     if config is None:
         return bundle
@@ -213,7 +283,8 @@ def with_config(bundle: Bundle, config: Path | None) -> Bundle:
         raise UsageError(
             f"{config}: a configuration is a JSON object", hint="see policies/strict/config.json"
         )
-    return configured(bundle, value)
+    rules = config_of(bundle.data).get(RULES)
+    return configured(bundle, {RULES: rules} | value if rules else value)
 
 
 def configured(bundle: Bundle, config: dict[str, Any]) -> Bundle:

@@ -28,6 +28,7 @@ from ...errors import InvalidPayload, UsageError
 from ...formats.amounts import duration_s
 from ...formats.text_file import nearest
 from ...ids import OWN_CODE
+from ...runtime.sessions import PLAN_SETTING
 from ...settings import DEFAULT_LIMITS, Limits
 from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
@@ -72,6 +73,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     if isinstance(root.value, dict):
         _check_header(reader, found)
     name, labels, description = _metadata(found)
+    if "untrusted" in found:
+        labels[PLAN_SETTING] = _untrusted(reader, found["untrusted"])
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
     base = defaults(reader, found["defaults"]) if "defaults" in found else Defaults()
@@ -157,6 +160,14 @@ def _metadata(plan: Section) -> tuple[str, dict[str, str], str]:
         labels = {key: value for key, value in read.items() if value is not None}
     name = found.text("name", v.PLAN_NAME_FORM, _AGENT_HINT) or ""
     return name, labels, found.text("description") or ""
+
+
+def _untrusted(reader: Reader, node: Node) -> str:
+    if node.value not in v.UNTRUSTED:
+        reader.problem(
+            "plan.value", node, "untrusted must be approval or deny", "without it the policy decides"
+        )
+    return str(node.value)
 
 
 def _transcripts(reader: Reader, node: Node) -> str:

@@ -94,6 +94,7 @@ def _plan() -> Schema:
         "tools": _named(v.PART_FORM, {"$ref": "#/$defs/tool"}),
         "tasks": _named(v.NAME_FORM, {"$ref": "#/$defs/task"}) | {"minProperties": 1},
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
+        "untrusted": {"enum": ["approval", "deny"]},
         "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},
         "outputs": _named(v.NAME_FORM, {}),
     }

@@ -34,6 +34,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "tasks": "The work. A task starts when all that it needs or refers to has ended. A plan without tasks is a service.",
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
+        "untrusted": "approval or deny: the treatment of calls that write or send after a conversation has read outside text.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
     },
     "metadata": {
@@ -327,6 +328,7 @@ USD_MAX = AMOUNT_MAX // 1_000_000
 PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
 TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
+UNTRUSTED = ("approval", "deny")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
 LABELS_MAX = 32  # Every message of the task has them.
 CALLS_MAX = 1_000  # Calls of one model at the same time.

@@ -119,7 +119,9 @@ class ToolServer(Agent):
         return {"protocol": connection.protocol, **connection.catalogue.described()}
 
     def terms_of(self, capability: str) -> Terms:
-        return Terms(approval=self.config.approval_of(capability))
+        catalogue = self._connection.catalogue
+        tool = catalogue.tools.get(catalogue.own_name(capability))
+        return Terms(approval=self.config.approval_of(capability), schema=tool and tool.takes.schema)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         connection = await self._connected()

@@ -1,0 +1,50 @@
+"""The input document for `aip policy explain --call`."""
+
+from __future__ import annotations
+
+import getpass
+from typing import Any
+
+import msgspec
+
+from aip.actors.guard.rule_conditions import evaluate
+
+from ...errors import UsageError
+from ...governance.policy.bundle import Bundle
+from ...governance.policy.rules import RuleBook, config_of
+from ...runtime.approval import SERVERS
+from ...runtime.credential import OWNER_ROLE
+from ...runtime.sessions import UNTRUSTED
+from ..framework import text
+from ..framework.session import Session
+
+
+def input_of_call(session: Session, bundle: Bundle, call: str, arguments: str, is_untrusted: bool) -> Any:
+    """The input for a call by the person at the keyboard. Says why a condition fails. Raises `UsageError`."""
+    words = call.split(".")
+    length = 2 if words[0] in SERVERS else 1
+    agent, capability = ".".join(words[:length]), ".".join(words[length:])
+    if not agent or not capability:
+        raise UsageError(f"--call {call[:80]!r} is not AGENT.CAPABILITY", hint="such as support.refund")
+    try:
+        given = msgspec.json.decode(arguments, type=dict[str, Any])
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise UsageError(f"--args is not a JSON object: {error}", hint="""such as '{"usd": 600}'""") from None
+    name = f"user:{getpass.getuser()}"
+    roles = config_of(bundle.data).get("members", {}).get("principals", {}).get(name, ())
+    person = {"id": name, "roles": [OWNER_ROLE, *roles], "attributes": {}}
+    concern = RuleBook(bundle.data).concern((agent,), capability, False, is_untrusted)
+    rules = concern.rules + (concern.exemptions if is_untrusted and concern.writes else ())
+    results, failure = evaluate(rules, {"args": given, "person": person}, is_validated=False)
+    if not session.machine and (failure or not rules):
+        session.say(text.line(failure or f"no rule on arguments applies to {call}"))
+    return {
+        "kind": "call",
+        "subject": {"type": "client"},
+        "target": {"type": agent, "outside": length == 2},
+        "capability": capability,
+        "principal": person,
+        "session": {"labels": [UNTRUSTED] if is_untrusted else []},
+        "conditions": results,
+        "writes": concern.writes,
+    }

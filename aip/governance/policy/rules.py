@@ -1,0 +1,146 @@
+"""Rules on arguments, and the treatment of untrusted text, as a policy's configuration has them (docs/guides/rules.md). Pure.
+
+    rules.yaml ──► data.aip.config ──► `RuleBook`: which rules name a call ──► their conditions ──► input.conditions ──► Rego
+    `rules_file.py`                                       `actors/guard/call_rules.py`         `policies/aip/rules.rego`
+
+A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. A pattern that
+restricts is read generously, since a miss would be silent: it may also be a bare `AGENT`, or begin with a service's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from ...formats.spelling import identity
+from .decision import BundleRejected
+
+RULES, UNTRUSTED_TEXT = "argument_rules", "untrusted_text"  # Keys of `data.aip.config`.
+WRITE_RULE = "untrusted.write"
+RULES_MAX = 500  # A person keeps the list.
+PATTERNS_MAX = 1_000
+CONCERNS_MAX = 10_000  # Pairs of agent and capability whose rules are remembered.
+TOOLS = "tools"
+# MCP's requests beside `tools/call`.
+MCP_READS = frozenset(
+    {
+        *("resources.read", "resources.list", "resources.templates.list", "resources.subscribe"),
+        "subscriptions.listen",
+        *("prompts.get", "prompts.list", "completion.complete", "tasks.get", "tasks.list", "tasks.result"),
+    }
+)
+
+Patterns = Annotated[
+    tuple[Annotated[str, Meta(pattern=r"\A(\*|[^\s*,]{1,256}\*?)\Z")], ...], Meta(max_length=PATTERNS_MAX)
+]
+Approvers = Annotated[
+    tuple[Annotated[str, Meta(pattern=r"\A(user|role):[^\s:=,]{1,128}\Z")], ...],
+    Meta(min_length=1, max_length=64),
+]
+
+
+class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """It holds for a call of its capabilities if `when` is true and `unless` is not. `rego` leaves the result to Rego."""
+
+    name: Annotated[str, Meta(pattern=r"\A[A-Za-z][A-Za-z0-9_-]{0,63}\Z")]
+    capability: Patterns
+    when: str = ""
+    unless: str = ""
+    then: Literal["deny", "approval", "allow", "rego"]
+    approvers: Approvers = ("role:operator",)
+    message: Annotated[str, Meta(max_length=400)] = ""
+    expires: str = "24h"
+    file: str = ""
+    line: int = 0
+
+
+class UntrustedText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The treatment of writes after untrusted text. The lists correct what the platform assumes of tools."""
+
+    then: Literal["approval", "deny", "allow"] = "approval"
+    approvers: Approvers = ("role:operator",)
+    expires: str = "24h"
+    sources: Patterns = ()
+    trusted: Patterns = ()
+    writes: Patterns = ()
+    reads: Patterns = ()
+
+
+class Concern(NamedTuple):
+    """The part of the rules that is about one capability of one agent."""
+
+    rules: tuple[Rule, ...]
+    exemptions: tuple[Rule, ...]  # Rules that allow.
+    is_source: bool
+    writes: bool
+
+
+class RuleBook:
+    """The rules in a bundle's data. Raises `BundleRejected`."""
+
+    def __init__(self, data: Mapping[str, Any]) -> None:
+        config = config_of(data)
+        try:
+            self.rules = msgspec.convert(config.get(RULES, ()), tuple[Rule, ...])
+            self.untrusted = msgspec.convert(config.get(UNTRUSTED_TEXT, {"then": "allow"}), UntrustedText)
+        except msgspec.ValidationError as error:
+            raise BundleRejected(f"invalid `{RULES}` or `{UNTRUSTED_TEXT}`: {error}") from None
+        self.tracks_untrusted = self.untrusted.then != "allow"
+        self.is_empty = not self.rules and not self.tracks_untrusted
+        self._concerns: dict[tuple[Any, ...], Concern] = {}
+
+    def concern(self, names: tuple[str, ...], capability: str, is_source: bool, writes: bool) -> Concern:
+        """The rules on a capability of the agent with these names. The flags are what the platform assumes of it."""
+        key = names, capability, is_source, writes
+        if (found := self._concerns.get(key)) is None:
+            if len(self._concerns) >= CONCERNS_MAX:
+                self._concerns.clear()
+            found = self._concerns[key] = self._find(*key)
+        return found
+
+    def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
+        agents = {name.partition("@")[0] for name in names}
+        agents |= {name.partition(".")[0] for name in agents if name.startswith((f"{TOOLS}.", "models."))}
+        if TOOLS in agents and capability in MCP_READS:
+            writes = False
+
+        def exempts(patterns: Iterable[str]) -> bool:
+            return any(_matches(one, agents, capability) for one in patterns)
+
+        def restricts(patterns: Collection[str]) -> bool:
+            served = (one.partition(".")[2] for one in patterns if not one.startswith(f"{TOOLS}."))
+            more = [*patterns, *(one for one in served if one.partition(".")[0] in agents and "." in one)]
+            return exempts(more) or not agents.isdisjoint(patterns)
+
+        listed = self.untrusted
+        return Concern(
+            tuple(one for one in self.rules if one.then != "allow" and restricts(one.capability)),
+            tuple(one for one in self.rules if one.then == "allow" and exempts(one.capability)),
+            restricts(listed.sources) or (is_source and not exempts(listed.trusted)),
+            restricts(listed.writes) or (writes and not exempts(listed.reads)),
+        )
+
+
+def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
+    """`data.aip.config`; empty in a policy that has none."""
+    own = data.get("aip")
+    config = own.get("config") if isinstance(own, Mapping) else None
+    return config if isinstance(config, Mapping) else {}
+
+
+def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:
+    wanted = [pattern[len(name) + 1 :] for name in agents if name != TOOLS and pattern.startswith(f"{name}.")]
+    # A server must not pass for another one by the name of a tool.
+    if not pattern.startswith(f"{TOOLS}."):
+        wanted.append(pattern)
+    elif pattern == f"{TOOLS}.*":
+        return TOOLS in agents
+    name = identity(capability)
+    # The letter keeps a separator at the end of a prefix.
+    return any(
+        name.startswith(identity(f"{one[:-1]}x")[:-1]) if one.endswith("*") else name == identity(one)
+        for one in wanted
+    )

@@ -1,0 +1,149 @@
+"""Reads rules.yaml into a configuration of the shipped policy, so that the result is an ordinary OPA bundle. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any, NoReturn, TypeVar
+
+import msgspec
+import yaml
+
+from ...formats.amounts import duration_s
+from ...formats.text_file import NotText, decoded, nearest
+from .config_faults import FREE
+from .data_file import parse
+from .decision import BundleRejected
+from .rules import RULES, RULES_MAX, UNTRUSTED_TEXT, Rule, UntrustedText
+
+BYTES_MAX = 2**20  # A person wrote it.
+KEYS = ("base", "rules", "untrusted", "settings")
+BASES = ("laptop", "strict")
+_LISTS = ("capability", "approvers", "sources", "trusted", "writes", "reads")
+_PLACE = ("file", "line")
+_FORMS = {
+    **dict.fromkeys(_LISTS, "write capabilities such as refund, support.refund or [tools.mail.send_*]"),
+    "approvers": "write persons and roles such as [role:editor, user:ada]",
+    "name": "write letters, digits, - and _",
+    "then": "write deny, approval or allow",
+    "expires": "write a duration such as 24h",
+    **dict.fromkeys(("when", "unless"), "write a condition such as args.usd > 500"),
+}
+
+Place = tuple[str | int, ...]
+T = TypeVar("T", Rule, UntrustedText)
+
+
+class RulesFile:
+    """One rules.yaml. Raises `BundleRejected` with the line of the fault."""
+
+    def __init__(self, name: str, body: bytes) -> None:
+        self._name = name
+        if len(body) > BYTES_MAX:
+            raise BundleRejected(f"{name} is larger than {BYTES_MAX} bytes")
+        try:
+            text = self._text = decoded(body)
+            self._given = parse(name, text.encode())  # First: it bounds depth and aliases.
+            self._root = yaml.compose(text, yaml.CSafeLoader)
+        except (NotText, yaml.YAMLError) as error:
+            raise BundleRejected(f"{name} cannot be read: {error}", hint="save it as UTF-8") from None
+        except BundleRejected as error:
+            error.hint = "indent with spaces, and quote a value that begins with ! * or ', or contains `: `"
+            raise
+        self._check_keys((), self._given, KEYS)
+        self.base: str = self._given.get("base", "")
+        if "base" in self._given and self.base not in BASES:
+            self._refuse(("base",), f"unknown base {self.base!r:.80}", "write laptop or strict")
+
+    def applied_to(self, config: Mapping[str, Any]) -> dict[str, Any]:
+        """The configuration with this file's settings and rules."""
+        own = {key: config[key] for key in (RULES, UNTRUSTED_TEXT) if key in config}
+        others = {key: value for key, value in config.items() if key not in own}
+        found = self._merged(("settings",), others, self._given.get("settings", {})) | own
+        if "rules" in self._given:
+            found[RULES] = msgspec.to_builtins(self._rules(self._given["rules"]))
+        if "untrusted" in self._given:
+            given = self._given["untrusted"]
+            given = given if isinstance(given, dict) else {"then": given}
+            made = self._convert(("untrusted",), given, UntrustedText, config.get(UNTRUSTED_TEXT, {}))
+            found[UNTRUSTED_TEXT] = msgspec.to_builtins(made)
+        return found
+
+    def _rules(self, given: Any) -> list[Rule]:
+        if not isinstance(given, list) or len(given) > RULES_MAX:
+            problem = f"`rules` must be a list of up to {RULES_MAX} rules"
+            self._refuse(("rules",), problem, "begin each rule with `- capability:`")
+        rules: dict[str, Rule] = {}
+        for number, one in enumerate(given):
+            place = "rules", number
+            known = {"name": f"rule_{number + 1}", "file": self._name, "line": self._line(place)}
+            rule = self._convert(place, one, Rule, known)
+            if rule.name in rules:
+                self._refuse(place, f"a second rule is named {rule.name}", "give each rule its own name")
+            for key in ("capability", "when", "unless"):
+                if key in one and not one[key]:
+                    self._refuse((*place, key), f"`{key}` is empty", _FORMS[key])
+                # YAML takes a `!` before a space for a tag, and drops it.
+                if key in one and self._is_tagged((*place, key)):
+                    self._refuse((*place, key), f"`{key}` begins with !", "put the condition in quotes")
+            rules[rule.name] = msgspec.structs.replace(rule, message=rule.message or _message(rule))
+        return list(rules.values())
+
+    def _convert(self, place: Place, given: Any, kind: type[T], known: Mapping[str, Any]) -> T:
+        self._check_keys(place, given, [key for key in kind.__struct_fields__ if key not in _PLACE])
+        single = {key: [given[key]] for key in _LISTS if isinstance(given.get(key), str)}
+        try:
+            made = msgspec.convert({**known, **given, **single}, kind)
+        except msgspec.ValidationError as error:
+            key = re.findall(r"(?:`\$\.|field `)(\w+)", str(error))[-1]
+            problem = f"invalid `{key}`: {given[key]!r:.80}" if key in given else f"`{key}` is missing"
+            self._refuse((*place, key), problem, _FORMS.get(key, str(error)))
+        if not duration_s(made.expires):
+            self._refuse((*place, "expires"), f"invalid `expires`: {made.expires!r:.80}", _FORMS["expires"])
+        for key in ("approvers", "expires"):
+            if key in given and made.then != "approval":
+                self._refuse((*place, key), f"`{key}` has no effect with `then: {made.then}`", "remove it")
+        return made
+
+    def _merged(self, place: Place, base: Mapping[str, Any], given: Any) -> dict[str, Any]:
+        """Maps are merged key by key; other values replace those of the base."""
+        self._check_keys(place, given, given if ".".join(map(str, place[1:])) in FREE else base)
+        return dict(base) | {
+            key: self._merged((*place, key), base[key], value) if isinstance(base.get(key), dict) else value
+            for key, value in given.items()
+        }
+
+    def _check_keys(self, place: Place, given: Any, known: Collection[str]) -> None:
+        if not isinstance(given, dict):
+            self._refuse(place, "expected keys with values", "docs/guides/rules.md has examples")
+        for key in given:
+            if key not in known:
+                hint = nearest(key, known) or f"known are {', '.join(known)}"
+                self._refuse((*place, key), f"unknown key {key!r:.80}", hint)
+
+    def _node(self, place: Place) -> Any:
+        """The node at this place, or the last one on the way there."""
+        node = self._root
+        for part in place:
+            if isinstance(node, yaml.MappingNode):
+                node = next((value for key, value in node.value if key.value == part), node)
+            elif isinstance(node, yaml.SequenceNode) and isinstance(part, int):
+                node = node.value[part]
+        return node
+
+    def _is_tagged(self, place: Place) -> bool:
+        return bool(re.compile(r"(&\S+\s+)?!\s").match(self._text, self._node(place).start_mark.index))
+
+    def _line(self, place: Place) -> int:
+        return 1 if self._root is None else int(self._node(place).start_mark.line) + 1
+
+    def _refuse(self, place: Place, problem: str, hint: str) -> NoReturn:
+        raise BundleRejected(f"{self._name}:{self._line(place)}: {problem}", hint=hint)
+
+
+def _message(rule: Rule) -> str:
+    words = [f"{key} {text}" for key, text in (("when", rule.when), ("unless", rule.unless)) if text]
+    condition = "".join(f" {word}" for word in " ".join(words).split())[:300]
+    if rule.then == "approval":
+        return f"This needs an approval{condition}. May it be done?"
+    return f"this call is denied{condition}" if rule.then == "deny" else ""

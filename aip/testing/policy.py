@@ -1,0 +1,57 @@
+"""A policy for the platform of a test, enforced by the same code as on a real one."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import lru_cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from aip.actors.guard.local_policy import Approvals, LocalPolicy
+from aip.actors.guard.rule_conditions import check_conditions
+
+from ..governance.policy import rollout
+from ..governance.policy.bundle import Bundle
+from ..governance.policy.engine import RegorusEngine
+from ..governance.policy.load_gate import pass_gate
+from ..runtime.credential import Credentials
+from ..settings import Home
+
+if TYPE_CHECKING:
+    from . import TestPlatform
+
+BUNDLES_KEPT = 16
+
+
+@contextmanager
+def enforced(
+    path: str | os.PathLike[str], platform: TestPlatform, credentials: Credentials, approvals: Approvals
+) -> Iterator[LocalPolicy]:
+    """The policy at this path, with its labels in a temporary folder. Raises `BundleRejected`."""
+    engine = RegorusEngine()
+    engine.load(_checked(rollout.read(Path(path))))
+    with tempfile.TemporaryDirectory(prefix="aip-policy-") as folder:
+        home = Home(Path(folder))
+        home.make()
+        policy = LocalPolicy(
+            home,
+            lambda *_: None,
+            lambda address: "cell",
+            known=lambda address: platform.placement.known(address),  # noqa: PLW0108 - it is made later
+            approvals=approvals,
+        )
+        with closing(policy):
+            policy.credentials = credentials
+            policy.activate(engine)
+            yield policy
+
+
+@lru_cache(BUNDLES_KEPT)
+def _checked(bundle: Bundle) -> Bundle:
+    """Pass the load gate, without the comparison of engines, which takes seconds."""
+    check_conditions(bundle)
+    pass_gate(bundle, lambda: RegorusEngine(tests=True))
+    return bundle
