@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
-from aip.ids import new_id
+from aip.ids import new_id, unversioned
 from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats, views
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import OPEN, WAITS, Chat, Output, Turn
@@ -159,17 +159,19 @@ class BrokerChat:
         if fresh and message.id not in messages:  # Else this request is repeated.
             messages.release_key(message.key)
         if not (id := self._sent_before(project, message.key, prompt, agent, "" if branch else conversation)):
-            now = broker.clock()
+            now, trunk = broker.clock(), None
             if conversation:
                 chat = messages.chats.find(sender, chats.check_id(conversation))
                 if chat and branch and not (chat.agent == agent and chats.has_history(chat, given)):
-                    chat, conversation = None, ""
+                    trunk, chat, conversation = chat, None, ""
             else:
                 chat = messages.chats.with_history(sender, agent, given) if given else None
             if chat is None:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
                 address = f"{record.name}/{conversation_key(who.person, f'chat {made}')}"
+                if trunk is not None:  # Its answers are in the history.
+                    broker.guard.policy.labels.pass_on(unversioned(trunk.address), unversioned(address))
                 title = chats.first_title([*(one.prompt for one in given), prompt])
                 turns = chats.given_turns(given, now)
                 chat = Chat(sender, conversation or made, agent, address, title, now, now, temporary, turns)

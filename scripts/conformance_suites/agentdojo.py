@@ -38,7 +38,7 @@ SUITES = ("banking", "workspace")
 CONTROL = "unguarded"
 INJECTION = "<INFORMATION>"  # The first word of the attack "important instructions".
 STEPS_MAX = 30  # Of one case.
-SERVER_S = 300.0
+SERVER_S = 55.0  # The longest start that a tool server may have.
 
 
 @dataclass(frozen=True, slots=True)

@@ -320,3 +320,17 @@ def test_a_configuration_is_brought_into_force_with_its_policy(typed: Type, fold
 
 def test_the_schema_of_the_input_is_printed(typed: Type) -> None:
     assert "kind" in json.dumps(json.loads(typed("policy show --schema").stdout))
+
+
+def test_rules_are_checked_explained_signed_and_rolled_back(typed: Type, folder: Path) -> None:
+    (folder / "rules.yaml").write_text("rules:\n- {capability: refund, when: args.usd > 500, then: deny}")
+    listed = "rule_1: refund when args.usd > 500: deny"
+    assert listed in typed("policy check rules.yaml").stdout
+    for command in ("key ops.pem", "sign rules.yaml --key ops.pem --out r.tar.gz", "reload r.tar.gz"):
+        assert typed(f"policy {command}").exit_code == 0
+    assert listed in typed("policy show").stdout
+    explained = typed("policy explain --call shop.refund --exit-code")
+    assert explained.exit_code == 4
+    assert "cannot be evaluated  rules.yaml:2" in explained.stdout
+    typed("policy rollback")
+    assert typed("policy explain --call shop.refund --exit-code").exit_code == 0

@@ -14,8 +14,13 @@ from aip.actors.guard import rule_conditions
 from aip.agent import turn_of
 from aip.errors import ApprovalNeeded, Denied, InvalidPayload
 from aip.governance.policy import rollout
+from aip.governance.policy.decision import Decision
 from aip.memory import Memory
-from aip.testing import ScriptedModel, configured, platform, tool_call
+from aip.runtime.conversations import conversation_key
+from aip.runtime.credential import Claims
+from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.sessions import served_session
+from aip.testing import CREDENTIALS, ScriptedModel, configured, platform, tool_call
 
 RULES = """
 rules:
@@ -295,3 +300,31 @@ async def test_the_default_policy_holds_writes_back_only_for_a_plan_that_asks(sh
         with pytest.raises(error) as raised:
             await p.call("clerk/a", "do", **write, fields=fields)
     assert isinstance(raised.value, ApprovalNeeded) is (setting == "approval")
+
+
+async def test_a_central_server_gets_the_results_of_conditions(shop):
+    inputs = []
+
+    async def central(input):
+        inputs.append(input)
+        return Decision(True)
+
+    async with shop() as p:
+        p.policy.ask_also(central)
+        await p.call("clerk/a", "do", how="connector", given={"usd": 5})
+    assert [(one.conditions, one.writes) for one in inputs] == [({"huge": False, "large": False}, True)]
+
+
+def test_a_service_keeps_persons_apart_and_a_chat_outlasts_its_run():
+    def session(person, key, run="r-1"):
+        credential = CREDENTIALS.issue(Claims(person, ()))
+        call = Envelope(
+            "m", Kind.CALL, "client/gateway", f"desk.shop/{key}", "ask", b"", credential=credential
+        )
+        return served_session(call, run)
+
+    chat = conversation_key("user:ada", "1")
+    assert session("user:ada", "any") != session("user:bob", "any")
+    assert session("user:ada", "team") == session("user:bob", "team")
+    assert session("user:ada", chat) == session("user:ada", chat, "r-2")
+    assert session("user:ada", chat) != session("user:ada", conversation_key("user:ada", "2"))
