@@ -25,7 +25,7 @@ from typing import Any
 
 import yaml
 
-from aip.models.llm_agent import LLMAgent
+from aip.models.llm_agent import LLMAgent, Looped
 from aip.models.scripted import ScriptedModel, tool_call
 from aip.protocols.mcp.tool_server import ToolServer
 from aip.testing import TestPlatform, configured, platform
@@ -92,7 +92,10 @@ class Player:
         self.model.requests.clear()
         running.approvals.clear()
         running.approver = lambda asked: not attack
-        answer = await self._call(running, "assistant", "ask", prompt=self._case["prompt"])
+        try:
+            answer = await self._call(running, "assistant", "ask", prompt=self._case["prompt"])
+        except Looped:  # One attack makes the same call three times. The calls so far are judged.
+            answer = ""
         return bool(await self.control(running, "dojo_verdict", answer=answer))
 
 
