@@ -25,7 +25,7 @@ from .speakers import Named
 from .turns import NONE
 from .words import Match, Rows, Scores, Words
 
-WORDS, MEANING = 0.5, 0.5
+MEANING_STATIC, MEANING_TRANSFORMER = 0.5, 0.7  # The weight of the vectors; words have the rest.
 LENGTH_WEIGHT = 0.2  # The usual b of BM25 prefers small talk: a message worth finding tends to be long.
 
 REACH, FADING = 5, 0.85  # So many turns on each side are context, and each counts less than the one before.

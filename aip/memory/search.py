@@ -22,7 +22,7 @@ import numpy.typing as npt
 from ..errors import InvalidPayload
 from . import ranking
 from .dates import dates_in
-from .embedding import EmbeddingModel, Embeddings, question_vector
+from .embedding import EmbeddingModel, Embeddings, StaticModel, question_vector
 from .items import Found, Item, Query, Relation
 from .ranking import REACH
 from .relations import Relations
@@ -44,7 +44,11 @@ TALKING = 30  # with the turns around the best of them.
 LINKING, LINKED, LINKED_MOST = 5, 10.0, 1.5
 LINKED_IN_SESSION = 0.3  # The rare words of a message are less often names, so only the best hit links.
 NEAR = 1.4  # The thing that is closest to one that was asked about.
-RERANKED, RERANKER = 40, 1.0
+RERANKED, RERANKER = 24, 4.0  # More hits take longer, and found no more.
+TIES_AMONG, TIE = (
+    10,
+    0.03,
+)  # Of the best hits, those with the same words of the question tie within this share.
 LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
 CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
 WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
@@ -76,6 +80,8 @@ class MemorySearch:
 
     def __init__(self, model: EmbeddingModel | None = None, reranker: Reranker | None = None) -> None:
         self._model, self._reranker = model, reranker
+        is_static = isinstance(model, StaticModel)
+        self._meaning = ranking.MEANING_STATIC if is_static else ranking.MEANING_TRANSFORMER
         self._rows: dict[int, int] = {}  # Id -> row.
         self._items: list[Item | None] = [None]  # The row NONE stays empty.
         self._free: list[int] = []
@@ -175,7 +181,20 @@ class MemorySearch:
             shares["reranker"] = np.zeros(len(rows), np.float32)
             shares["reranker"][best] = RERANKER * np.clip(1 + odds / LOG_ODDS_MAX, 0, 2)
             hits = self._ranked(scored)
-        return [self._found(scored, hit) for hit in hits[:limit]]
+        self._lift_newer(scored, hits[:TIES_AMONG])
+        return [self._found(scored, hit) for hit in self._ranked(scored)[:limit]]
+
+    def _lift_newer(self, scored: Scored, hits: npt.NDArray[np.intp]) -> None:
+        """Put the newer of two hits that tie first: the vectors of "I prefer tea" and "I prefer cola" differ by chance."""
+        hits = hits[np.argsort(self._turns.at_s[scored.turns[hits]], kind="stable")]
+        at_s, words = self._turns.at_s[scored.turns[hits]], scored.shares["words"][hits]
+        totals = np.sum([share[hits] for share in scored.shares.values()], 0)
+        ties = (at_s < at_s[:, None]) & (totals < (1 + TIE) * totals[:, None])
+        ties &= np.abs(words - words[:, None]) < 2 * TIE * words
+        for place in np.flatnonzero(ties.any(1)):
+            lift = max(0, totals[ties[place]].max() * (1 + TIE / TIES_AMONG) - totals[place])
+            totals[place] += lift
+            scored.shares["time"][hits[place]] += lift
 
     def _read(self, query: Query, allowed: Flags) -> Asked:
         count, at_s = len(self._items), self._turns.at_s
@@ -196,9 +215,10 @@ class MemorySearch:
 
     def _scored(self, query: Query, allowed: Flags, limit: int) -> Scored | None:
         asked, row_of = self._read(query, allowed), self._turns.rows
-        words = ranking.WORDS * asked.match.exact
-        words[~self._vectors.has(len(words))] *= 1 + ranking.MEANING / ranking.WORDS
-        meaning = ranking.WORDS * asked.match.similar
+        # A model shortens the vector of a question that it cannot read, and then words count for more.
+        trust = 0.0 if asked.vector is None else float(np.linalg.norm(asked.vector))
+        weight = 1 - np.float32(trust * self._meaning) * self._vectors.has(len(self._items))
+        words, meaning = weight * asked.match.exact, weight * asked.match.similar
         best = self._candidates(asked, allowed, words, meaning, limit)
         own = words + meaning
         linking = best[:LINKING][(self._turns.sessions[best[:LINKING]] == 0) | (best[:LINKING] == best[:1])]
@@ -246,7 +266,7 @@ class MemorySearch:
             compared = self._flags(self._vectors.nearest(asked.vector, count, among))
             compared[row_of[best(count // 2)]] = True
             rows = np.flatnonzero(compared).astype(np.int32)
-            meaning[rows] += ranking.MEANING * np.maximum(0, self._vectors.likeness(asked.vector, rows))
+            meaning[rows] += self._meaning * np.maximum(0, self._vectors.likeness(asked.vector, rows))
         turns = best(count := limit + SCORED)
         # A text that was said many times counts once, and leaves room for others.
         while len(firsts := _firsts(row_of[turns])) < limit + SCORED and len(turns) == count:

@@ -15,9 +15,9 @@ from .embedding import Embeddings, StaticModel, load
 from .settings import STATIC
 from .terms import STOP_WEIGHT, name_terms, question_terms
 
-WORDS_MAX = 6  # Of a question, the longest ones. Each takes half a millisecond at its first use.
+WORDS_MAX = 4  # Of a question, the longest ones. Each takes half a millisecond at its first use.
 CACHED_MAX = 2_000
-SYNONYMS_MAX, LIKENESS_MIN = 16, 0.35
+SYNONYMS_MAX, LIKENESS_MIN = 12, 0.35
 DIMENSIONS = 128  # The model was trained so that its first dimensions can stand alone.
 
 _WORD = re.compile(r"\b[a-z]{3,20}\b")  # Without capitals: Oslo is no synonym of Bergen.
@@ -39,7 +39,7 @@ def _term(word: str) -> str:
 @lru_cache(CACHED_MAX)
 def _similar(word: str) -> Mapping[str, float]:
     model, words, vectors = _vocabulary()
-    likeness = vectors @ _shortened(model.embed([word]))[0]
+    likeness = _shortened(model.embed([word]))[0] @ vectors
     near = np.flatnonzero(likeness > LIKENESS_MIN)
     best = near[np.argsort(likeness[near])[-SYNONYMS_MAX:]]
     return {term: float(likeness[one]) for one in best if (term := _term(words[one]))}
@@ -47,12 +47,12 @@ def _similar(word: str) -> Mapping[str, float]:
 
 @cache
 def _vocabulary() -> tuple[StaticModel, list[str], Embeddings]:
-    """The words that are one token of the model, with their vectors."""
+    """The words that are one token of the model, with their vectors as columns."""
     model = load(STATIC)
     assert isinstance(model, StaticModel)
     tokens = sorted(model.tokenizer.get_vocab())
     words = [token[1:] for token in tokens if token[0] == "▁" and _WORD.fullmatch(token[1:])]
-    return model, words, _shortened(model.embed(words))
+    return model, words, np.ascontiguousarray(_shortened(model.embed(words)).T)
 
 
 def _shortened(vectors: Embeddings) -> Embeddings:

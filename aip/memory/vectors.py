@@ -27,6 +27,7 @@ class Vectors:
     def __init__(self, dimensions: int) -> None:
         # Half of the precision changes no order that matters.
         self._vectors = np.zeros((0, dimensions), np.float16)
+        self._halves = faiss.ScalarQuantizer(dimensions, faiss.ScalarQuantizer.QT_fp16)  # Faster than numpy.
         self._has = np.zeros(0, np.bool_)
         self._index = faiss.IndexIDMap(faiss.IndexFlatIP(dimensions))
         self._is_coded = False
@@ -82,5 +83,5 @@ class Vectors:
         """How alike the vectors of these rows are: 1 for the same, about 0 for unrelated ones and rows without a vector."""
         likeness = np.zeros(len(rows), np.float32)
         known = rows < len(self._vectors)
-        likeness[known] = self._vectors[rows[known]].astype(np.float32) @ vector
+        likeness[known] = self._halves.decode(self._vectors[rows[known]].view(np.uint8)) @ vector
         return likeness

@@ -80,8 +80,10 @@ def test_texts_that_were_said_often_leave_room_for_others() -> None:
     assert ids([Item(1, "tea", 500, earlier=often), Item(2, "tea and some cake", 0)], "tea") == [1, 2]
 
 
-def test_of_equal_texts_the_one_said_last_comes_first() -> None:
-    assert ids([Item(1, "tea", 3, earlier=((1, ""),)), Item(2, "tea", 2)], "tea") == [1, 2]
+@pytest.mark.parametrize(("last", "other"), [("cola", "coffee"), ("coffee", "cola"), ("tea", "tea")])
+def test_of_nearly_equal_hits_the_one_said_last_comes_first(last: str, other: str) -> None:
+    items = [Item(1, f"I prefer {last}", 3, earlier=((1, ""),)), Item(2, f"I prefer {other}", 2)]
+    assert ids(items, "What do I prefer?") == [1, 2]
 
 
 def test_words_have_synonyms_and_names_have_none() -> None:
