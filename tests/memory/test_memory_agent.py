@@ -263,6 +263,8 @@ async def test_a_text_that_is_said_again_is_as_new_as_its_last_time_and_in_each_
         for only in ({"session": "s1"}, {"session": "s4"}, {"since": "2025-05-02", "until": "2025-05-02"}):
             (cola,) = await p.call("memory/m", "history", **only)
             assert (cola["id"], cola["at"], cola["session"]) == (1, "2025-05-04T00:00:00Z", "s4")
+            assert [hit["id"] for hit in await p.call("memory/m", "recall", query="cola", **only)] == [1]
+        assert (await p.call("memory/m", "recall", query="What do I prefer?"))[0]["id"] == 1
         assert [one["session"] for one in cola["earlier"]] == ["s1", "s2"]
         assert await p.call("memory/m", "history", session="s1", since="2025-05-02") == []
 
