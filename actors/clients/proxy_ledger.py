@@ -47,11 +47,16 @@ class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 Change = Hold | Settle | Forget
 
 
+class Changed(msgspec.Struct, frozen=True, array_like=True):
+    refusals: list[ErrorRecord | None]
+    left: dict[str, dict[str, int]]  # Of each account that was charged: its limits less its settled spending.
+
+
 class ProxyLedgerClient(Client):
     process = OrchestratorClient.process
 
     @idempotent
-    async def change_budgets(self, changes: list[Change], /) -> list[ErrorRecord | None]:
+    async def change_budgets(self, changes: list[Change], /) -> Changed:
         """Journal changes in their order. Each hold is granted or refused on its own."""
 
     @idempotent
@@ -64,15 +69,18 @@ class ProxyLedger:
 
     def __init__(self, peers: Callable[[], Peers], cell: str) -> None:
         self.names = map(f"{cell}+{{}}".format, count(1))
+        self.left: dict[str, dict[str, int]] = {}  # By account, for policies.
         self._peers = peers
         self._changes: Batcher[Change, ErrorRecord | None] = Batcher(self._send, lambda _: 1)
         self._last: asyncio.Future[ErrorRecord | None] | None = None
 
     async def _send(self, changes: list[Change]) -> list[ErrorRecord | None]:
         try:
-            return await ProxyLedgerClient(self._peers()).change_budgets(changes)
+            changed = await ProxyLedgerClient(self._peers()).change_budgets(changes)
         except AIPError as error:  # A hold that cannot be settled counts in full.
             return [to_record(error)] * len(changes)
+        self.left |= changed.left
+        return changed.refusals
 
     def submit(self, change: Change) -> asyncio.Future[ErrorRecord | None]:
         self._last = self._changes.submit(change)

@@ -25,7 +25,7 @@ from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.state_journal import StateJournal, replay
 from aip.settings import Home
 
-from ..clients.proxy_ledger import WAITS, Account, Change, Forget, Hold, ProxyLedgerClient, Settle
+from ..clients.proxy_ledger import WAITS, Account, Change, Changed, Forget, Hold, ProxyLedgerClient, Settle
 from ..ipc.request import handles
 from ..runs.budget import cell_of
 from .project_quotas import ProjectQuotas
@@ -82,6 +82,10 @@ class ProxyAccounts:
         found = self._ledger.statement(account)
         return dict(Counter(found.spent) + Counter(found.reserved))
 
+    def left(self, account: Account) -> dict[str, int]:
+        spent = self._ledger.statement(account.name).spent if account.name in self.accounts else {}
+        return {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in account.limits.items()}
+
     def apply(self, record: Record) -> None:
         self.change(_change.decode(record.payload))
 
@@ -132,12 +136,16 @@ class ProxyBudgets:
         return self._state.used(account)
 
     @handles(ProxyLedgerClient.change_budgets)
-    async def _change(self, changes: list[Change], /) -> list[ErrorRecord | None]:
+    async def _change(self, changes: list[Change], /) -> Changed:
         if (peer := PEER.get()) not in (None, VISITOR):
             raise SenderNotAllowed(f"{peer} may not spend from the budgets of guarded programs")
         if time.monotonic() >= self._sweep_at_s:
             self.sweep(time.time())
         answers: list[ErrorRecord | None] = []
+        state = self._state
+        names = {one.name for one in changes if isinstance(one, Settle)}
+        settled = (state.holds[name][0] for name in names if name in state.holds)
+        charged = {hold.account.name: hold.account for hold in settled}
         for change in changes:
             try:
                 if isinstance(change, Hold):
@@ -148,7 +156,7 @@ class ProxyBudgets:
                 answers.append(to_record(error))
             else:
                 answers.append(None)
-        return answers
+        return Changed(answers, {name: state.left(account) for name, account in charged.items()})
 
     async def _hold(self, hold: Hold) -> None:
         state, payer = self._state, hold.account.payer

@@ -84,6 +84,7 @@ class Origin:
     person: Claims | None = None
     may: Sequence[str] = ()
     labels: tuple[tuple[str, str], ...] = ()
+    account: str = ""  # At the orchestrator. The action spends from it.
 
 
 @dataclass(slots=True)
@@ -195,13 +196,13 @@ class GuardCell:
                 claims, [condition(CALL, origin.may)] if origin.may else []
             ),
             tenant=claims.project,
-            budget=self._account,
+            budget=self._account or origin.account,
             conversation=origin.conversation,
             chain=(origin.program,) if origin.program else (),
             idempotency_key=key,
             labels=origin.labels,
         )
-        call = self._calls[key] = _OpenCall(action, cost or {})
+        call = self._calls[key] = _OpenCall(action, cost if cost and self._budget else {})
         try:
             await self._cell.dispatch(envelope)
         except ApprovalNeeded as needed:
@@ -247,7 +248,7 @@ class GuardCell:
             self._feed.note,
             placement.isolation,
             known=placement.known,
-            budget=ledger.left,
+            budget=ledger.left if self._budget else lambda account: self.ledger.left.get(account, {}),
             level=self._kill_check.level,
             epoch=self._kill_check.epoch,
         )
@@ -255,7 +256,7 @@ class GuardCell:
         checks: list[Check | Permit] = [
             PrincipalCheck(self._policy.credentials, self._kill_check.credential),
             self._policy.check,
-            BudgetCheck(ledger.leases),
+            *([BudgetCheck(ledger.leases)] if self._budget else ()),
         ]
         config = {"calls": self._calls}
         assert self._peers is not None

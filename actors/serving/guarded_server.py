@@ -52,8 +52,10 @@ class GuardedServer:
             await self._call_in(self._program, call, client, arguments)
 
     async def _call(self, call: Call, client: str, arguments: bytes, action: Action) -> None:
-        program = self._program.address if self._program else ""
-        origin = Origin(self._conversation, program, labels=(("client", client),) if client else ())
+        program, account = (self._program.address, self._program.account.name) if self._program else ("", "")
+        origin = Origin(
+            self._conversation, program, labels=(("client", client),) if client else (), account=account
+        )
         cost = None if call.method in FREE else COST
         try:
             await self.cell.call(origin, self._kind, call.capability, arguments, action, CALL_TIMEOUT_S, cost)

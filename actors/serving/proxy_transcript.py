@@ -11,6 +11,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -33,6 +34,7 @@ from aip.runtime.transcript import (
 )
 
 PART_BYTES_MAX = 32 * 2**20  # The shard keeps a transcript in memory while it grows.
+BEHIND_BYTES_MAX = 2**20  # Of entries on their way to the shard. With more, new calls wait.
 
 _log = logging.getLogger("aip.proxy")
 _encode = msgspec.msgpack.Encoder().encode
@@ -45,7 +47,7 @@ class Part:
         self.id = id
         self._steps = steps
         self._attempt = attempt
-        self._count = self._number = self._size_bytes = 0
+        self._count = self._number = self._size_bytes = self._written_bytes = 0
         self._request = Request()
         self._state: State = "running"
         self._is_lost = False
@@ -85,13 +87,18 @@ class Part:
 
     def write(self, entry: Entry) -> asyncio.Future[Any]:
         data = encode_entry(entry)
-        written = self._steps.append(self.id, self._attempt, self._count, data, self._state)
-        written.add_done_callback(self._written)
+        written = self._last = self._steps.append(self.id, self._attempt, self._count, data, self._state)
         self._count += 1
         self._size_bytes += len(data)
+        written.add_done_callback(partial(self._written, self._size_bytes))
         return written
 
-    def _written(self, written: asyncio.Future[Any]) -> None:
+    async def catch_up(self) -> None:
+        if self._size_bytes - self._written_bytes > BEHIND_BYTES_MAX:
+            await asyncio.wait([self._last])
+
+    def _written(self, size_bytes: int, written: asyncio.Future[Any]) -> None:
+        self._written_bytes = size_bytes
         if not written.cancelled() and (error := written.exception()) and not self._is_lost:
             self._is_lost = True
             _log.warning("the transcript %s ends early: %s", self.id, error)
@@ -109,6 +116,8 @@ class ProxyTranscript:
 
     async def part(self) -> Part:
         """The part for the next step."""
+        if self._part is not None:
+            await self._part.catch_up()
         if self._part is not None and self._part.has_room:
             return self._part
         async with self._opening:

@@ -55,7 +55,9 @@ class KeyProxies:
         proxy = self._proxies[key.id][0] if key.id in self._proxies else self._proxy(caller, address, account)
         proxy.budget.terms = account  # The project may have got a quota.
         self._proxies[key.id] = proxy, time.monotonic()
-        origin = Origin(key.account, address, rights["person"], rights["may"], (("person", caller.person),))
+        origin = Origin(
+            key.account, address, rights["person"], rights["may"], (("person", caller.person),), key.account
+        )
         await proxy.forward(origin, self._upstreams[request.vendor], request, reply)
 
     def _proxy(self, caller: Caller, address: str, account: Account) -> ModelProxy:

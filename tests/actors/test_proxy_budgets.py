@@ -73,6 +73,7 @@ async def test_calls_wait_for_the_room_that_others_have_reserved(root):
 
     ends = await asyncio.gather(*(call() for _ in range(20)), return_exceptions=True)
     assert ends.count(None) == root.used() == 5
+    assert root.ledger.left == {"ten": {"tokens": 5}}
     assert all(end is None or isinstance(end, BudgetExceeded) for end in ends)
 
 

@@ -90,7 +90,7 @@ async def run_guarded(
             ToolSteps(transcript),
         )
         cell.methods.update(handlers_of(tools))
-        origin, unpriced = Origin(cell.name, address), set[str]()
+        origin, unpriced = Origin(cell.name, address, account=account.name), set[str]()
 
         async def forward(request: ProxyRequest, reply: HttpReply) -> None:
             upstream = vendors.upstream(request.vendor)
