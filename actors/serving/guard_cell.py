@@ -135,7 +135,7 @@ class GuardCell:
         self._budget = dict(budget or {})
         self._feed = AuditFeed(self.name, self._send_audit, time.time)
         self._cell: Cell | None = None
-        self._peers: Peers | None = None
+        self._peers: _PlatformPeers | None = None
         self._membership = Membership(epoch=0)  # Only to know whether calls may begin.
         self._endpoint: Endpoint | None = None
         self._reaching: asyncio.Task[None] | None = None
@@ -335,18 +335,19 @@ class GuardCell:
 
     async def _join(self, record: PlatformRecord) -> None:
         """Tell the platform that this process is here, with its agent."""
-        sockets, peers = sockets_of(record), self._peers
-        if peers is None or peers.socket(self.name).parent != sockets:  # Another platform than before.
-            peers = Peers(sockets)
-        self._membership = decode(
-            await OrchestratorClient(peers).join.within(JOIN_TIMEOUT_S)(self.name, agents=len(self._kinds))
-        )
-        if peers is not self._peers:
+        sockets = sockets_of(record)
+        is_new = self._peers is None or self._peers.socket(self.name).parent != sockets
+        with contextlib.closing(Peers(sockets)) as new:
+            join = OrchestratorClient(new if is_new else self.peers()).join.within(JOIN_TIMEOUT_S)
+            self._membership = decode(await join(self.name, agents=len(self._kinds)))
+        if is_new:
             endpoint = Endpoint(self.methods)
-            await endpoint.open(peers.socket(self.name))
+            await endpoint.open(new.socket(self.name))
             await self._leave_platform()
-            self._peers, self._endpoint = peers, endpoint
-            self._gate = ReadyGate(peers, lambda: self._membership)
+            self._peers, self._endpoint = self._peers or _PlatformPeers(sockets), endpoint
+            self._peers.move(sockets)
+            self._gate = ReadyGate(self._peers, lambda: self._membership)
+            await OrchestratorClient(self._peers).ping(b"")  # `joined` looks for this connection.
 
     @handles(CellClient.membership)
     async def _take_membership(self, membership: bytes) -> None:
@@ -396,6 +397,14 @@ class GuardCell:
             await self._endpoint.close()
         if self._peers is not None:
             self._peers.close()
+
+
+class _PlatformPeers(Peers):
+    """Connections that follow the home to its next platform, with the requests that are being repeated."""
+
+    def move(self, sockets: Path) -> None:
+        self.close()
+        self._sockets = sockets
 
 
 class _OwnLedger(Peers):

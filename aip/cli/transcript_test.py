@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from ..errors import AIPError, UsageError
+from ..ids import is_guarded
 from .framework.command import Command
 from .framework.output import show_value
 from .framework.session import Json, Session
@@ -67,6 +68,10 @@ def save_test(session: Session, id: str, name: str, entry: str, into: Path) -> N
 
     with transcripts_of(session) as source:
         saved = source.transcript(find_transcript(source, id), whole=True)
+    if is_guarded(saved["address"]):
+        raise UsageError(
+            f"{saved['id']} is of a guarded program, which AIP cannot replay", hint="take one of an agent"
+        )
     if saved["state"] not in ("succeeded", "failed"):
         raise UsageError(f"the work of {saved['id']} is {saved['state']}", hint="take one that has ended")
     planned, config = _of_plan(session, saved)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -43,6 +44,7 @@ DOCUMENTS_PER_S = 1.0  # Of one address: people and clients read them now and th
 
 def replica(home: Home, places: Sequence[Mapping[str, Any]], public: Sequence[str]) -> FastAPI:
     """The app that `aip.actors.serving.deployment` builds in each replica."""
+    gc.freeze()  # A full collection of all that is imported would stall the requests in progress.
     return application(home, [Endpoint(**one) for one in places], public=public)
 
 

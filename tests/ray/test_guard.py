@@ -22,6 +22,7 @@ from api_fakes import FAKES, TOKENS, sse
 from scripted_server import Raw, Reply, Say, Stall, scripted
 from stdio_client import StdioClient
 
+from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
 from aip.actors.root.proxy_budgets import stored_accounts
 from aip.gateway import settings
@@ -29,6 +30,7 @@ from aip.gateway.app import application
 from aip.gateway.listen import Endpoint
 from aip.gateway.model_proxy import PROXY
 from aip.governance.policy import rollout
+from aip.settings import Home
 
 pytestmark = pytest.mark.ray
 
@@ -119,6 +121,14 @@ def test_a_framework_and_its_mcp_server_share_one_budget_and_one_transcript(plat
     assert not [path for path, data in contents(platform.home.root).items() if REAL.encode() in data]
 
 
+def refusal(guarded):
+    try:
+        guarded.chat(**HELLO)
+    except openai.PermissionDeniedError as error:
+        return error.message
+    return ""
+
+
 def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard, tmp_path):
     aip = CommandLine(platform.home)
     with scripted(Stall("the wide sea"), Say("again")) as server:
@@ -140,6 +150,16 @@ def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard
                 platform.lift("guard.sailor")
             assert guarded.chat(**HELLO).choices[0].message.content == "again"
 
+            rule = {"capability": "models.*.chat", "unless": "args.model == 'gpt-4o-mini'", "then": "deny"}
+            (tmp_path / "rules.yaml").write_text(json.dumps({"rules": [rule]}))
+            aip("policy", "reload", tmp_path / "rules.yaml")
+            try:
+                assert "rule_1" in until(lambda: refusal(guarded))
+                assert guarded.chat(**HELLO | {"model": "gpt-4o-mini"})
+            finally:
+                rollout.roll_back(platform.home)
+
+            until(lambda: not refusal(guarded))
             config = json.loads((rollout.shipped() / "data.json").read_text())["aip"]["config"]
             config["catalogue"][0]["types"].append("tools.watch")  # Its answers are secret.
             (tmp_path / "config.json").write_text(json.dumps(config))
@@ -167,6 +187,24 @@ def test_a_client_that_hangs_up_ends_its_call_and_a_signal_reaches_the_program(g
     guarded.process.terminate()
     assert guarded.process.wait() == 128 + signal.SIGTERM
     assert guarded.end()["estimated_calls"] == 1
+
+
+@pytest.mark.nightly
+@pytest.mark.apart
+def test_budget_and_transcript_go_on_after_the_platform_was_ended(tmp_path):
+    home = Home(tmp_path)
+    try:
+        with scripted(Say("sea")) as server:
+            guarded = Guarded(home, server, "--budget", "model_calls=2")
+            guarded.chat(**HELLO)
+            launcher.stop(home)
+            guarded.chat(**HELLO)
+            with pytest.raises(openai.APIStatusError, match="0 of 2"):
+                guarded.chat(**HELLO)
+            found = CommandLine(home).json("transcript", "show", guarded.end()["transcript"])
+    finally:
+        launcher.stop(home)
+    assert (found["state"], len(found["steps"])) == ("succeeded", 3)
 
 
 async def spend_all(guarded):

@@ -6,6 +6,7 @@ The program shares our terminal, descriptors and process group. If this process 
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import secrets
 import signal
@@ -111,6 +112,7 @@ async def run_guarded(
         cell.note("guard.started", address, {"person": cell.owner, "account": account.name, "budget": limits})
         if not session.machine:
             session.say(f"aip: guarding {address}; to stop its calls: aip kill {address}")
+        gc.freeze()  # A full collection of all that is imported would stall the calls in progress.
         async with _serving(keyed_app(forward, key), port):
             code = await run_child(command, environment)
         spent, total = {**proxy.spent, "tool_calls": tools.paid}, None

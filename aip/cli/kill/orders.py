@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from ...errors import UsageError
-from ...ids import LAST
+from ...ids import GUARDED, LAST
 from ..framework import text
 from ..framework.command import Command
 from ..framework.output import Column, show_rows, show_value
@@ -102,6 +102,8 @@ def raise_order(
     if order["near"] is not None and target.startswith("capability:"):
         # The tools of outside servers are in no file.
         state = f"{state}, if an MCP server has this tool; no deployed agent declares it"
+    elif order["near"] is not None and target.startswith((GUARDED, "models.openai", "models.anthropic")):
+        state = f"{state}, for each guarded program or key that has this name"  # These are in no file either.
     elif order["near"] is not None:
         state = "nothing has this name now; the order applies if it appears"
     show_value(session, order, lambda: session.say(text.line(f"{target}: {state}")))
