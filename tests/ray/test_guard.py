@@ -150,7 +150,11 @@ def test_one_kill_order_and_one_policy_hold_for_models_and_tools(platform, guard
                 platform.lift("guard.sailor")
             assert guarded.chat(**HELLO).choices[0].message.content == "again"
 
-            rule = {"capability": "models.*.chat", "unless": "args.model == 'gpt-4o-mini'", "then": "deny"}
+            rule = {
+                "capability": ["models.openai.chat", "models.anthropic.chat"],
+                "unless": "args.model == 'gpt-4o-mini'",
+                "then": "deny",
+            }
             (tmp_path / "rules.yaml").write_text(json.dumps({"rules": [rule]}))
             aip("policy", "reload", tmp_path / "rules.yaml")
             try:
