@@ -49,6 +49,7 @@ TIES_AMONG, TIE = (
     10,
     0.03,
 )  # Of the best hits, those with the same words of the question tie within this share.
+TIE_LOG_ODDS = 3.0  # A reranker that is surer than this decides a tie.
 LOG_ODDS_MAX = 12.0  # The range of a reranker's scores, to both sides.
 CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
 WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
@@ -189,7 +190,10 @@ class MemorySearch:
         hits = hits[np.argsort(self._turns.at_s[scored.turns[hits]], kind="stable")]
         at_s, words = self._turns.at_s[scored.turns[hits]], scored.shares["words"][hits]
         totals = np.sum([share[hits] for share in scored.shares.values()], 0)
-        ties = (at_s < at_s[:, None]) & (totals < (1 + TIE) * totals[:, None])
+        judged = scored.shares["reranker"][hits] if self._reranker else np.zeros_like(totals)
+        plain = totals - judged
+        ties = (at_s < at_s[:, None]) & (plain < (1 + TIE) * plain[:, None])
+        ties &= judged - judged[:, None] < RERANKER * TIE_LOG_ODDS / LOG_ODDS_MAX
         ties &= np.abs(words - words[:, None]) < 2 * TIE * words
         for place in np.flatnonzero(ties.any(1)):
             lift = max(0, totals[ties[place]].max() * (1 + TIE / TIES_AMONG) - totals[place])

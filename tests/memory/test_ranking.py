@@ -107,6 +107,13 @@ def test_a_reranker_orders_a_fixed_number_of_the_allowed_hits(count: int) -> Non
     assert [text[:3] for text in read] == ["ada"] * RERANKED
 
 
+@pytest.mark.parametrize(("lead", "first"), [(2, 2), (8, 1)])
+def test_only_a_sure_reranker_puts_the_older_of_equal_hits_first(lead: int, first: int) -> None:
+    search = MemorySearch(None, lambda _, texts: np.array([lead * ("milk" in text) for text in texts]))
+    search.add([Item(1, "I prefer milk", 1), Item(2, "I prefer cola", 2)])
+    assert search.search(Query("What do I prefer?"))[0].id == first
+
+
 def test_a_missing_reranker_is_an_error_that_names_it(tmp_path: Path) -> None:
     assert reranker.load("none") is None
     with pytest.raises(Unavailable, match=tmp_path.name):
