@@ -23,6 +23,7 @@ from typing import Any
 import click
 
 from aip.errors import AIPError
+from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files, read
 from aip.governance.policy.decision import (
     UNDEFINED,
@@ -113,7 +114,7 @@ def _unpack(place: Path) -> None:
 def policies(folders: tuple[Path, ...]) -> dict[str, Bundle]:
     """Bundles by name. The shipped ones: `policies/`, and again under each configuration beside its own."""
     if folders:
-        return {str(folder): read(folder) for folder in folders}
+        return {str(folder): rollout.read(folder) for folder in folders}
     shipped = read(ROOT / "policies")
     found = {"policies": shipped}
     for overlay in sorted((ROOT / "policies").glob("*/config.json")):

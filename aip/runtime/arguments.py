@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import deque
 from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum
 from typing import Any
 
+from ..errors import InvalidPayload
 from . import codec
 
 DEPTH_MAX = 64  # As payloads.
@@ -30,7 +32,19 @@ def plain_values(value: Any) -> Any:
         named = {name: plain_values(getattr(value, name)) for name in fields}
         aliased = {one.alias: named[name] for name, one in fields.items() if one.alias}
         return plain_values(value.model_extra or {}) | aliased | named
-    return codec.as_json(float(value) if isinstance(value, Decimal) else value)
+    return _plain_scalar(value)
+
+
+def _plain_scalar(value: Any) -> Any:
+    if hasattr(value, "get_secret_value"):
+        return plain_values(value.get_secret_value())
+    if isinstance(value, bytes | bytearray):  # A recipient may take them for text.
+        return value.decode(errors="replace")
+    if isinstance(value, float | Decimal):
+        if not math.isfinite(value):  # As JSON's null it would pass for a missing argument.
+            raise InvalidPayload(f"a rule cannot judge the argument {value}", hint="send a finite number")
+        return float(value)
+    return codec.as_json(value)
 
 
 def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> Any:

@@ -10,8 +10,10 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import SecretStr
 
 from aip.actors.guard.rule_conditions import check_conditions
+from aip.errors import InvalidPayload
 from aip.governance.policy import rollout
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegorusEngine
@@ -20,7 +22,7 @@ from aip.governance.policy.rules import Rule, RuleBook, UntrustedText, config_of
 from aip.governance.policy.rules_file import KEYS, RulesFile
 from aip.orchestration.cel import ExpressionFailed
 from aip.orchestration.strict_conditions import holds_strictly
-from aip.runtime.arguments import with_defaults
+from aip.runtime.arguments import plain_values, with_defaults
 from aip.settings import Home
 
 RULE = "rules:\n- capability: refund\n"
@@ -51,6 +53,7 @@ def read(folder, text):
         (RULE + "  then: approval\n  approvers: ada", "invalid `approvers`"),
         (RULE + "  then: approval\n  expires: soon", "invalid `expires`"),
         ("untrusted: {reads: 'a, b'}", "invalid `reads`"),
+        ("untrusted: {writes: \uff52efund}", "look-alike"),
         ("settings: {spawn: {depth: 1}}", "unknown key 'depth'"),
     ],
 )
@@ -139,3 +142,9 @@ def test_defaults_come_from_a_schema_at_any_depth():
     line = {"properties": {"usd": {"default": 9}}}
     schema = {"$defs": {"Line": line}, "properties": {"lines": {"items": {"$ref": "#/$defs/Line"}}}}
     assert with_defaults({"lines": [{}, {"usd": 1}]}, schema) == {"lines": [{"usd": 9}, {"usd": 1}]}
+
+
+def test_no_form_of_a_value_hides_it_from_a_condition():
+    assert plain_values([b"root", SecretStr("root")]) == ["root", "root"]
+    with pytest.raises(InvalidPayload):
+        plain_values({"usd": float("inf")})

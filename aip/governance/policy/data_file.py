@@ -40,7 +40,7 @@ _NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?\Z")
 
 def parse(name: str, body: bytes) -> Any:
     """The value of this file. Raises `BundleRejected`."""
-    if name.endswith((".yaml", ".yml")):
+    if name.lower().endswith((".yaml", ".yml")):
         body = json_of_yaml(name, body)
     try:
         value = json.loads(body)

@@ -370,7 +370,7 @@ def _by_reference(bundle: Bundle, refusal: Unavailable | BundleRejected, try_out
             raise BundleRejected("no engine can run both the rules and the tests of this bundle")
         tests = pass_gate(bundle, lambda: RegoCppEngine(tests=True))
     except (Unavailable, BundleRejected) as error:
-        problems = [*_problems(refusal), *_problems(error)]
+        problems = list(dict.fromkeys([*_problems(refusal), *_problems(error)]))
         raise BundleRejected(
             f"no engine serves this bundle: {problems[0]}", hint=refusal.hint, problems=problems
         ) from refusal

@@ -231,7 +231,7 @@ def _rules_at(path: Path) -> RulesFile | None:
     if path.is_dir():
         files = [path / name for name in bundles.RULES_FILES if os.path.lexists(path / name)]
     else:
-        files = [path] if path.suffix in (".yaml", ".yml") else []
+        files = [path] if path.suffix.lower() in (".yaml", ".yml") else []
     if not files:
         return None
     if len(files) > 1:

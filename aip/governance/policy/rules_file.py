@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Collection, Mapping
 from typing import Any, NoReturn, TypeVar
 
@@ -98,6 +99,12 @@ class RulesFile:
             key = re.findall(r"(?:`\$\.|field `)(\w+)", str(error))[-1]
             problem = f"invalid `{key}`: {given[key]!r:.80}" if key in given else f"`{key}` is missing"
             self._refuse((*place, key), problem, _FORMS.get(key, str(error)))
+        for key in _LISTS:
+            for name in getattr(made, key, ()):  # Such a name would silently match no call.
+                if not name.isprintable() or not unicodedata.is_normalized("NFKC", name):
+                    self._refuse(
+                        (*place, key), f"{name!a} has look-alike or invisible characters", "type it again"
+                    )
         if not duration_s(made.expires):
             self._refuse((*place, "expires"), f"invalid `expires`: {made.expires!r:.80}", _FORMS["expires"])
         for key in ("approvers", "expires"):
