@@ -22,6 +22,7 @@ from aip.client.chat import error_of
 from aip.errors import BudgetExceeded, BulkheadFull, Denied, InvalidPayload, NotFound, UsageError
 from aip.gateway.auth import Caller
 from aip.gateway.chat import CallersChat
+from aip.ids import unversioned
 from aip.messaging import QueueFull, chats
 from aip.projects import DEFAULT, Project, ProjectStore, Role
 from aip.projects.project import mint
@@ -414,3 +415,18 @@ async def test_people_list_rename_and_delete_their_own_over_http(scene: Scene, t
 async def test_any_agent_with_ask_stream_can_be_chatted_with(scene: Scene) -> None:
     end = (await scene.read(await scene.send("Good day", agent="parrot")))[-1]
     assert (end["answer"], end["usage"]["tokens"]) == ("Good!day!", 0)
+
+
+async def test_a_branch_has_the_labels_of_its_conversation(scene: Scene) -> None:
+    first = await scene.talk("a", "A")
+    broker = scene.sender.brokers[-1]
+    labels, messages = broker.guard.policy.labels, broker.project(ADA.project.tenant).messages
+
+    def session(turn: Json) -> str:
+        return unversioned(messages.get(turn["turn"])[0].recipient)
+
+    labels.add_to(session(first), ["untrusted"])
+    edited = [{"role": "user", "content": "b"}, {"role": "assistant", "content": "A"}]
+    branch = await scene.talk("c", "C", first, agent="desk", history=edited, branch=True)
+    assert session(branch) != session(first)
+    assert labels.store.seen(session(branch)) == ("untrusted",)
