@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 import time
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -63,7 +64,8 @@ def plan_text(tasks: int, seed: int = 1) -> bytes:
 
 def _rows(tasks: int) -> list[dict[str, Any]]:
     text = plan_text(tasks)
-    parse_ms = _best_ms(lambda: parse(text, "plan.yaml"))
+    # A new name each time, because the same file is parsed only once.
+    parse_ms = _best_ms(lambda: parse(text, f"{uuid.uuid4()}.yaml"))
     load_ms = _best_ms(lambda: yaml.load(text, yaml.CSafeLoader))
     plan = parse(text, "plan.yaml")
     check_ms = _best_ms(lambda: _check(plan))

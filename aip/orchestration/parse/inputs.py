@@ -10,6 +10,7 @@ import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -151,7 +152,7 @@ def resolve_inputs(plan: Plan, given: Mapping[str, Any], base: Path | None = Non
         verb = "is" if len(missing) == 1 else "are"
         raise UsageError(f"{', '.join(missing)} {verb} not given", hint=f"add {wanted}", input=missing[0])
     return {
-        name: _value(spec, given.get(name, spec.default), name in given, base)
+        name: _value(spec, given.get(name, deepcopy(spec.default)), name in given, base)
         for name, spec in plan.inputs.items()
     }
 

@@ -6,6 +6,7 @@ Guarantees
   bytes.
 - It imports no code of the plan, evaluates no expression, and reads nothing but the bytes that it is given.
 - Whatever it accepts is enforced: a key or value that this version does not support is a problem with code `plan.not_yet`.
+- A process parses the same text of the same file once. Its callers share the `Plan`, so they must copy what they change.
 
 What the agents can do is not known here. `check` compares the plan with their manifests.
 
@@ -30,6 +31,7 @@ from ...formats.text_file import nearest
 from ...ids import OWN_CODE
 from ...runtime.sessions import PLAN_SETTING
 from ...settings import DEFAULT_LIMITS, Limits
+from ...system.sized_cache import SizedCache
 from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec
@@ -44,6 +46,7 @@ from .tasks import TaskDraft, defaults, task
 CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # Of a plan without tasks.
 ADDED_BYTES_MAX = 64 * 1024  # In one call: the run's journal stores it, and journals hold no payloads.
+CACHED_BYTES_MAX = 32 << 20  # Of parsed plans in one process: about 15,000 tasks.
 
 _NAME_HINT = (
     "use letters, digits and _, beginning with a letter, at most 63, so that expressions can refer to it"
@@ -56,15 +59,23 @@ _NOT_ADDED = {  # Keys that only tasks of the plan itself can have.
     "compensate": "added tasks are not undone: add a task that does it",
 }
 
+_parsed: SizedCache[tuple[str, str, Limits], Plan] = SizedCache(CACHED_BYTES_MAX)
+
 
 def parse(text: bytes, file: str, limits: Limits = DEFAULT_LIMITS) -> Plan:
     """The plan in the text of a file. Raises `PlanInvalid`; `details["problems"]` has the problems."""
+    digest = hashlib.sha256(text).hexdigest()
+    key = digest, file, limits
+    if (known := _parsed.get(key)) is not None:
+        return known
     root = read(text, file, limits)
     source = text_of(text, file, limits)
     reader = Reader(file, source, limits)
-    plan = _plan(reader, root, hashlib.sha256(text).hexdigest())
+    plan = _plan(reader, root, digest)
     if reader.problems:
         raise invalid(pointed(reader.problems, source))
+    # An estimate of its memory. The nodes include all that aliases repeat.
+    _parsed.put(key, plan, 10 * len(text) + 200 * root.nodes)
     return plan
 
 
