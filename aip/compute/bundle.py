@@ -28,11 +28,13 @@ from pathlib import Path, PurePosixPath
 from ..crypto.key_pair import PRIVATE_HEAD
 from ..errors import InvalidPayload, UsageError
 from ..settings import DEFAULT_LIMITS, Home, Limits
+from ..system.sized_cache import SizedCache
 
 SKIPPED = frozenset({"__pycache__", "node_modules", "build", "dist"})
 FILES_MAX = 20_000
 KEYS_NAMED_MAX = 10  # In one warning.
 WARNINGS_MAX = 100  # The latest ones are not repeated: one command may pack a folder several times.
+SEARCHED_BYTES_MAX = 64 << 10  # The digests of 1,024 bundles that were searched for private keys.
 # A folder with such a file is a virtual environment, a home, or the shares of a node.
 _MARKS = ("pyvenv.cfg", "platform/effects.key", "holder.key")
 # Where the plan lies in the home itself.
@@ -53,6 +55,8 @@ _REPLICA = re.compile(r"replica-[0-9a-f]{16}")
 _RECOVERY_SHARE = b"AIP RECOVERY SHARE"
 _HEAD_BYTES = 4_096  # A share's file has its mark behind the names of 16 people at most.
 _KEY_BYTES_MAX = 1_024  # An encrypted Ed25519 key takes 350.
+
+_without_keys: SizedCache[str, bool] = SizedCache(SEARCHED_BYTES_MAX)
 
 
 def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
@@ -78,9 +82,16 @@ def files_of(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
 
 def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
     """`files_of`, for a bundle that leaves its folder. Logs a warning if private keys are among them."""
+    files = files_of(folder, limits)
+    _warn_of_keys(folder, files, digest_of(folder, files))
+    return files
+
+
+def _warn_of_keys(folder: Path, files: list[Path], digest: str) -> None:
     from .private_keys import private_keys
 
-    files = files_of(folder, limits)
+    if _without_keys.get(digest):
+        return
     if keys := private_keys(folder, files):
         more = f" and {len(keys) - KEYS_NAMED_MAX} more" if len(keys) > KEYS_NAMED_MAX else ""
         _warn_once(
@@ -88,7 +99,8 @@ def files_to_copy(folder: Path, limits: Limits = DEFAULT_LIMITS) -> list[Path]:
             f"{', '.join(repr(str(key)) for key in keys[:KEYS_NAMED_MAX])}{more}\n"
             "  move them out of the folder, or begin their names with a dot; `aip secret set` stores a key for agents"
         )
-    return files
+    else:
+        _without_keys.put(digest, True, len(digest))
 
 
 @lru_cache(WARNINGS_MAX)
@@ -144,10 +156,11 @@ def digest_of(folder: Path, files: list[Path]) -> str:
 def pack(folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS) -> tuple[str, Path]:
     """Digest and place of the bundle of `folder` in `store`; copied once, whole or not at all."""
     root = folder.resolve()
-    files = files_to_copy(root, limits)
-    digest = digest_of(root, files)
+    files = files_of(root, limits)
+    digest = digest_of(root, files)  # Each time: sizes and times do not show every edit.
+    _warn_of_keys(root, files, digest)
     place = store / digest
-    if not _renewed(place):
+    if not renewed(place):
         store.mkdir(mode=0o700, parents=True, exist_ok=True)
         fresh = Path(tempfile.mkdtemp(prefix=".new-", dir=store))
         try:
@@ -167,7 +180,7 @@ def pack(folder: Path, store: Path, limits: Limits = DEFAULT_LIMITS) -> tuple[st
     return digest, place
 
 
-def _renewed(place: Path) -> bool:
+def renewed(place: Path) -> bool:
     """Whether the bundle is there. Its age then counts from now, so that retention leaves it (`actors/retention/code.py`)."""
     from ..at_rest import held
 

@@ -51,12 +51,14 @@ from ..orchestration.plan import USD_MICRO, AgentSpec, Isolation, Plan, Position
 from ..projects import Demand
 from ..settings import DEFAULT_LIMITS, Home
 from ..system.private_file import write_private
+from ..system.sized_cache import SizedCache
 from .demand import demand_of
 
 NESTED_MAX = 8  # Levels of plans that run plans. Each level is a process that waits.
 # Two processes and 22 MiB each: about 1 GiB a cell, while 500 plain agents take 100 MB.
 SANDBOXES_PER_CELL = 50
 IMAGES_PER_CELL = 15  # Five processes and 80 MiB each.
+PASSED_BYTES_MAX = 32 << 10  # The digests of 1,024 plans that have passed their check.
 AIP_FOLDER = Path(__file__).parents[1]  # The package `aip`.
 RECORDS = "aip.records:Records"
 OFFER = "aip.offers:Offer"
@@ -69,6 +71,7 @@ Rule = Callable[[Plan], Sequence[Problem]]
 
 _encode = msgspec.msgpack.Encoder().encode
 _ordered = msgspec.msgpack.Encoder(order="deterministic")
+_passed: SizedCache[bytes, bool] = SizedCache(PASSED_BYTES_MAX)
 
 
 class Code(NamedTuple):
@@ -178,12 +181,14 @@ def prepare(
     rule: Rule = lambda _: (),
     density: int = DEFAULT_LIMITS.density,
     earlier: RunSpec | None = None,
+    bundled: Callable[[], tuple[str, Path]] | None = None,
 ) -> RunSpec:
     """Check a plan with its code and inputs, and make the spec of a run. Finds every error before a platform is involved.
 
     Without `inputs` the plan is checked, and the spec cannot run. Its agents get pools of the `project`. `rule` is applied to
     the plan and to each plan that it runs. `density` is the number of agents of a process, if the plan does not set it.
-    Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code.
+    Models get the catalogue's prices of now, or keep those of `earlier`: the same run with older code. `bundled` returns
+    the digest and place of the folder's bundle, for a caller that may have stored it already.
     """
     plan = parse(source, file, DEFAULT_LIMITS)
     given = {} if inputs is None else resolve_inputs(plan, inputs, Path.cwd())
@@ -191,9 +196,10 @@ def prepare(
         keys_of(plan, given)  # Raises errors of names now, not in the run.
     now = time.time()
     run = new_id("r", now, random.Random(os.urandom(16)))
-    bundle = Code(*pack(folder, home.code))
+    bundle = Code(*(bundled() if bundled else pack(folder, home.code)))
     owner = Owner(project, rule, density)
-    outer = (folder.resolve() / Path(file).name,)
+    root = folder.resolve()
+    outer = (root / Path(file).name,)
     spec = _spec(home, run, plan, source, file, folder, bundle, outer, owner, earlier)
     if problems := _slots_over_budget(plan, spec.demand):
         raise invalid(file, problems)
@@ -206,7 +212,7 @@ def prepare(
         rank_by=rank_by,
         project=project,
         submitter=submitter,
-        code_from="" if project else str(folder.resolve()),
+        code_from="" if project else str(root),
     )
 
 
@@ -235,7 +241,7 @@ def _spec(
         raise invalid(file, list(refused))
     plan, problems = _with_prices(plan, earlier)
     manifests = manifests_of(home, plan, bundle)
-    problems += [*check(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
+    problems += [*_check_once(plan, manifests), *_unknown_connectors(home, plan), *_misplaced(plan)]
     problems += _not_well_known(plan)
     problems += _unknown_councils(home, plan, owner.project)
     plans: dict[str, RunSpec] = {}
@@ -260,7 +266,7 @@ def _spec(
     if problems:
         raise invalid(file, problems)
     here = outer[-1].parent
-    packed = Path(bundle.digest, here.relative_to(folder.resolve()))
+    packed = Path(bundle.digest, here.relative_to(outer[0].parent))
     types, pools = _pools(_with_folders(plan, here, packed), run, bundle, manifests, owner.project)
     return RunSpec(
         run=run,
@@ -276,6 +282,17 @@ def _spec(
         serves=plan.serves,
         demand=demand_of(plan, types, pools, [inner.demand for inner in plans.values()], owner.density),
     )
+
+
+def _check_once(plan: Plan, manifests: Mapping[str, dict[str, Any]]) -> list[Problem]:
+    """`check`, unless this text has passed it with the same manifests and configurations, which have the models' prices."""
+    configs = [agent.config for agent in plan.agents.values()]
+    key = hashlib.sha256(repr((plan.digest, configs, manifests)).encode()).digest()
+    if _passed.get(key):
+        return []
+    if not (problems := check(plan, manifests)):
+        _passed.put(key, True, len(key))
+    return problems
 
 
 def _with_prices(plan: Plan, earlier: RunSpec | None) -> tuple[Plan, list[Problem]]:

@@ -49,6 +49,9 @@ UNKNOWN: Any = object()
 Path = tuple[str | int, ...]
 Violation = tuple[Path, str]
 
+_ONLY_TYPE = frozenset({"type", "title", "description", "default"})
+_COMBINING = frozenset({"allOf", "anyOf", "oneOf", "not", "if"})
+_DEPENDING = frozenset({"dependencies", "dependentRequired", "dependentSchemas"})
 _TYPES: dict[str, tuple[type, ...]] = {
     "string": (str,),
     "integer": (int,),
@@ -178,6 +181,8 @@ class _Check:
         if value is UNKNOWN or not isinstance(schema, Mapping):
             return
         self._spend(len(schema))
+        if _ONLY_TYPE.issuperset(schema) and "type" in schema and self._has_type(value, schema["type"]):
+            return  # Most arguments have such a schema.
         if "$ref" in schema and isinstance(schema["$ref"], str):
             yield from self._reference(value, schema["$ref"], scope, path)
             if self._draft < 2019:  # Keywords beside `$ref` count since 2019-09.
@@ -210,7 +215,8 @@ class _Check:
                 yield from self._array(value, schema, scope, path)
             case dict():
                 yield from self._object(value, schema, scope, path)
-        yield from self._combined(value, schema, scope, path)
+        if not _COMBINING.isdisjoint(schema):
+            yield from self._combined(value, schema, scope, path)
 
     def _fits(self, value: Any, schema: Any, scope: tuple[Any, ...]) -> bool:
         return next(self.run(value, schema, scope, ()), None) is None
@@ -376,7 +382,7 @@ class _Check:
         is_walked = bool(properties or patterns or others is not True)
         self._spend(len(value) // 4 if is_walked else 0)
         for name, member in value.items() if is_walked else ():
-            matching = [below for text, below in patterns.items() if self._found(text, name)]
+            matching = [one for text, one in patterns.items() if self._found(text, name)] if patterns else []
             if name in properties:
                 matching.append(properties[name])
             elif not matching:
@@ -392,7 +398,8 @@ class _Check:
             for name in value:
                 for _, message in self.run(name, schema["propertyNames"], scope, ()):
                     yield (*path, name), f"has a name that is not allowed: it {message}"
-        yield from self._dependencies(value, schema, scope, path)
+        if not _DEPENDING.isdisjoint(schema):
+            yield from self._dependencies(value, schema, scope, path)
 
     def _dependencies(
         self, value: dict[str, Any], schema: Mapping[str, Any], scope: tuple[Any, ...], path: Path

@@ -40,10 +40,10 @@ from aip.actors.serving.issuer import Issuer
 from ..client import Platform, approvals, connect
 from ..client.chat_client import ChatClient
 from ..client.conversations import erase_conversations
-from ..compute.bundle import unpack
 from ..deployment.build import prepare
 from ..deployment.idempotency import first_run
 from ..deployment.project_use import StoredBytes
+from ..deployment.upload import Upload
 from ..errors import AIPError, BulkheadFull, NotFound, PlatformUnavailable
 from ..governance.audit.entry import batch_by
 from ..governance.kill import Fence
@@ -475,8 +475,7 @@ class Service:
         def work() -> RunSpec:
             with tempfile.TemporaryDirectory(prefix="aip-plan-") as place:
                 folder = Path(place)
-                has_code = unpack(bundle, folder) if bundle else False
-                (folder / file).write_bytes(plan)
+                upload = Upload(plan, file, bundle, folder, self.home.code)
                 return prepare(
                     self.home,
                     plan,
@@ -488,7 +487,8 @@ class Service:
                     rank_by=rank_by,
                     project=project.tenant,
                     submitter=caller.submitter,
-                    rule=lambda found: violations(found, project, has_code=has_code),
+                    rule=lambda found: violations(found, project, has_code=upload.has_code),
+                    bundled=upload.bundle,
                     density=self.platform.record.in_force.density,
                 )
 

@@ -30,6 +30,8 @@ def edges(plan: Plan) -> dict[str, tuple[str, ...]]:
 
 def cycle(needs: Edges) -> list[str]:
     """One cycle, in which each task is needed by the next and the first is also the last; empty if there is none."""
+    if _is_ordered(needs):
+        return []
     sorter = graphlib.TopologicalSorter(needs)
     try:
         sorter.prepare()
@@ -124,10 +126,20 @@ def as_dot(plan: Plan) -> str:
     return "\n".join([*lines, "}"]) + "\n"
 
 
+def _is_ordered(needs: Edges) -> bool:
+    """Whether each task is written after all that it needs. Most plans are, and need no sorting."""
+    seen: set[str] = set()
+    for name, wanted in needs.items():
+        if not seen.issuperset(wanted):
+            return False
+        seen.add(name)
+    return True
+
+
 def _ranks(needs: Edges, weights: Mapping[str, float]) -> dict[str, float]:
     ranks = dict.fromkeys(needs, 0.0)
     # Until its turn `ranks` has the heaviest rank of those that wait for it.
-    for name in reversed(order(needs)):
+    for name in reversed(list(needs) if _is_ordered(needs) else order(needs)):
         rank = ranks[name] = ranks[name] + weights.get(name, 1.0)
         for need in needs[name]:
             if rank > ranks[need]:

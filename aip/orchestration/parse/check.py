@@ -189,7 +189,8 @@ class _Check:
                 yield from self._call(_Call.of(task), agent, manifest["capabilities"])
         if task.market is not None:
             yield from self._market(task, task.market)
-        yield from self._list(task)
+        if task.for_each is not None:
+            yield from self._list(task)
         templates = {
             "if": task.condition,
             "for_each": task.for_each,

@@ -39,6 +39,7 @@ _INT = re.compile(r"[-+]?[0-9]+\Z|0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?\Z")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)\Z|\.(nan|NaN|NAN)\Z")
 _NUMBER_STARTS = frozenset("0123456789+-.")
+_NO_KEYS: dict[str, tuple[int, int]] = {}  # Shared by all scalars.
 _KEEP_DATA_APART = "keep data in a separate file and pass its path as an input"
 _QUOTE_TEXTS = "put it in quotes if you mean a text"
 
@@ -87,7 +88,7 @@ def read(text: bytes, file: str, limits: Limits) -> Node:
     source = text_of(text, file, limits)
     builder = _Builder(file, limits)
     try:
-        for event in yaml.parse(source.encode(), Loader=yaml.CSafeLoader):
+        for event in iter(yaml.CSafeLoader(source.encode()).get_event, None):
             builder.add(event)
     except _Stop:
         pass
@@ -131,9 +132,10 @@ class _Builder:
     def add(self, event: yaml.Event) -> None:
         mark = event.start_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
+        if isinstance(event, yaml.ScalarEvent):  # Most events are, and `match` is slower.
+            self._scalar(event, line, column)
+            return
         match event:
-            case yaml.ScalarEvent():
-                self._scalar(event, line, column)
             case yaml.MappingStartEvent() | yaml.SequenceStartEvent():
                 self._open(event, line, column)
             case yaml.MappingEndEvent() | yaml.SequenceEndEvent():
@@ -154,7 +156,8 @@ class _Builder:
             raise _Stop
 
     def _scalar(self, event: yaml.ScalarEvent, line: int, column: int) -> None:
-        self._refuse_tag(event.tag, line, column)
+        if event.tag is not None:
+            self._refuse_tag(event.tag, line, column)
         plain = event.implicit[0]
         place = self._stack[-1] if self._stack else None
         if place is not None and place.key is None and isinstance(place.node.value, dict):
@@ -162,7 +165,7 @@ class _Builder:
             return
         value = self._resolved(event.value, line, column) if plain else event.value
         style = None if plain else event.style
-        self._place(Node(value, line, column, style), event.anchor, line, column)
+        self._place(Node(value, line, column, style, _NO_KEYS), event.anchor, line, column)
 
     def _key(self, place: _Open, text: str, plain: bool, line: int, column: int) -> None:
         if len(place.node.keys) >= self._keys_max:

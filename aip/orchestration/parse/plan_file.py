@@ -345,7 +345,8 @@ def _linked(
                 needs[rest[0]] = None
     for one in draft.late_references:
         _check_reference(reader, one, drafts, inputs, item_known=False, late=True)
-    return replace(draft.spec, needs=tuple(needs))
+    linked = tuple(needs)
+    return draft.spec if linked == draft.spec.needs else replace(draft.spec, needs=linked)
 
 
 def _refuse_unrateable(reader: Reader, draft: TaskDraft, drafts: Mapping[str, TaskDraft]) -> None:

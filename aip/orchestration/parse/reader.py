@@ -58,6 +58,8 @@ class Reader:
         if not self.is_kind(node, dict, what, "a map"):
             return Section(self, node, what, {})
         known = v.KNOWN[name]
+        if all(map(known.__contains__, node.value)):
+            return Section(self, node, what, node.value)
         for key in node.value:
             if key in known:
                 continue
@@ -78,6 +80,8 @@ class Reader:
         self.problem("plan.missing", node, f"{what} is missing", suggestion)
 
     def is_kind(self, node: Node, kind: type | tuple[type, ...], what: str, wanted: str) -> bool:
+        if type(node.value) is kind:
+            return True
         kinds = kind if isinstance(kind, tuple) else (kind,)
         right = isinstance(node.value, kinds) and (bool in kinds or not isinstance(node.value, bool))
         if not right:

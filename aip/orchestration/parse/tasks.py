@@ -45,6 +45,7 @@ LAST_TIMEOUT_S = 300.0
 # Long enough to look at the work, short enough that a lost bidder does not delay it for long.
 BID_TIMEOUT_S = 5.0
 
+_WHENS = tuple(map(str, When))
 _CAPABILITY_HINT = "write a name or domain.name in lower case, or a tool as its server names it"
 _PLAN_FILE_HINT = "name a file beside this plan or in a folder below it, such as ./other.yaml"
 
@@ -99,7 +100,7 @@ def task(
 
     if "with" in found:
         reader.is_kind(found["with"], dict, found.path("with"), "a map of arguments")
-    when = found.choice("when", [str(one) for one in When])
+    when = found.choice("when", _WHENS)
     agent = _known_agent(found, agents)
     # A named agent may be an MCP server, whose tools have their own spelling. `check` knows what other agents have.
     capability = found.text(
@@ -114,7 +115,6 @@ def task(
         agent=agent,
         capability=capability,
         arguments=template("with") if "with" in found else Template({}),
-        needs=(),
         for_each=whole("for_each", list),
         condition=whole("if", bool),
         when=When(when) if when else When.ALL_OK,
@@ -140,8 +140,8 @@ def task(
         market=how if isinstance(how, Market) else None,
         plan=found.text("plan", v.PLAN_FILE_FORM, _PLAN_FILE_HINT),
         rates=found.text("rates"),
+        needs=tuple(dict(needs := found.texts("needs"))),
     )
-    needs = found.texts("needs")
     if spec.rates is not None:  # A task is rated when it has ended.
         needs.append((spec.rates, found["rates"]))
     return TaskDraft(spec, references, item_references, needs, node, late_references)
