@@ -31,6 +31,7 @@ from bench_rows import (
     guard,
     health,
     identity,
+    idle,
     journal,
     kept,
     keys,
@@ -47,6 +48,7 @@ from bench_rows import (
     run_machine,
     sealing,
     sleepers,
+    small_runs,
     start,
     wake,
 )
@@ -64,6 +66,7 @@ class Options:
     peers: bool
     large: bool
     questions: Path | None = None
+    turns: int = 1
 
 
 def runtime(options: Options) -> Iterator[Plain]:
@@ -87,12 +90,30 @@ def plans(options: Options) -> Iterator[Plain]:
             return durable.rows(platform, rounds=rounds)
 
     if options.peers:
-        yield from plain(peers.in_turns(lambda: ours(1), peers.PEERS["plans"]))
+        yield from plain(peers.in_turns(lambda: ours(1), peers.PEERS["plans"], options.turns))
     else:
         yield from plain(ours(durable.ROUNDS))
     say("checking plans, driving the run's machine")
     yield from plan_check.rows()
     yield from run_machine.rows()
+
+
+def many_runs(options: Options) -> Iterator[Plain]:
+    def ours() -> list[Row]:
+        with stage() as platform:
+            say("submitting small runs")
+            return small_runs.rows(platform)
+
+    yield from plain(peers.in_turns(ours, peers.PEERS["runs"], options.turns) if options.peers else ours())
+    with stage() as platform:
+        say("keeping a thousand runs at work")
+        yield small_runs.memory_row(platform).plain()
+
+
+def idling(_: Options) -> Iterator[Plain]:
+    with stage() as platform:
+        say("leaving a platform with a gateway alone")
+        yield from plain(idle.rows(platform))
 
 
 def looping(options: Options) -> Iterator[Plain]:
@@ -101,7 +122,7 @@ def looping(options: Options) -> Iterator[Plain]:
             say("asking an agent whose model calls a tool nine times")
             return loop.rows(platform)
 
-    yield from plain(peers.in_turns(ours, peers.PEERS["loop"]) if options.peers else ours())
+    yield from plain(peers.in_turns(ours, peers.PEERS["loop"], options.turns) if options.peers else ours())
 
 
 def killing(options: Options) -> Iterator[Plain]:
@@ -217,6 +238,8 @@ def governance(options: Options) -> Iterator[Plain]:
 BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "runtime": runtime,
     "plans": plans,
+    "runs": many_runs,
+    "idle": idling,
     "loop": looping,
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
@@ -308,13 +331,22 @@ def _number(value: float | None) -> str:
     type=click.Path(exists=True, path_type=Path),
     help="For memory: measure only recall, on a file or folder of REALTALK, FriendsQA or MuSiQue.",
 )
+@click.option(
+    "--turns",
+    type=click.IntRange(1),
+    default=peers.TURNS,
+    show_default=True,
+    help="For plans, runs and loop with --peers: how often each system is measured.",
+)
 @click.option("--strict", is_flag=True, help="Exit code 1 where a goal is missed.")
-def main(name: str, as_json: bool, peers: bool, large: bool, questions: Path | None, strict: bool) -> None:
+def main(
+    name: str, as_json: bool, peers: bool, large: bool, questions: Path | None, turns: int, strict: bool
+) -> None:
     """Measure the platform. Numbers of a busy machine say little: compare ratios."""
     found: list[Plain] = []
     began = time.monotonic()
     for bench in ALL if name == "all" else (name,):
-        for row in BENCHES[bench](Options(peers, large, questions)):
+        for row in BENCHES[bench](Options(peers, large, questions, turns)):
             found.append(row)
             if as_json:
                 print(json.dumps(row), flush=True)

@@ -10,7 +10,7 @@ import sys
 import tempfile
 
 from dbos import DBOS
-from measurement import STEPS, say, timed, timed_async
+from measurement import SMALL_STEPS, STEPS, rate, say, timed, timed_async, wants_small_runs
 
 PACKAGE = "dbos"
 NOTE = "SQLite, one process"
@@ -52,8 +52,11 @@ def main() -> None:
         )
         DBOS.launch()
         chain(5)
-        say("SQLite chain", [timed(lambda: chain(STEPS))], "s", PACKAGE, NOTE)
-        say("SQLite fan", [asyncio.run(timed_async(lambda: fan(STEPS)))], "s", PACKAGE, NOTE)
+        if wants_small_runs():
+            say("SQLite", [rate(lambda: chain(SMALL_STEPS))], "runs/s", PACKAGE, NOTE)
+        else:
+            say("SQLite chain", [timed(lambda: chain(STEPS))], "s", PACKAGE, NOTE)
+            say("SQLite fan", [asyncio.run(timed_async(lambda: fan(STEPS)))], "s", PACKAGE, NOTE)
         DBOS.destroy()
     sys.stdout.flush()
     os._exit(0)  # Its threads would wait for a minute.

@@ -8,12 +8,14 @@ The service runs in a process of its own (`worker PORT`), since the server calls
 from __future__ import annotations
 
 import asyncio
+import http.client
 import json
 import os
 import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -22,7 +24,7 @@ from pathlib import Path
 import hypercorn.asyncio
 import hypercorn.config
 import restate
-from measurement import STEPS, say, timed
+from measurement import SMALL_STEPS, STEPS, rate, say, timed, wants_small_runs
 
 PACKAGE = "restate_sdk"
 BINARY = Path(sys.prefix) / "node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
@@ -56,6 +58,9 @@ def worker(port: int) -> None:
     config = hypercorn.config.Config()
     config.bind = [f"127.0.0.1:{port}"]
     config.h2_max_concurrent_streams = 2 * STEPS
+    config.keep_alive_max_requests = (
+        2**31
+    )  # After its default of 1,000 it would close the server's connection.
     asyncio.run(hypercorn.asyncio.serve(restate.app([steps, agent]), config))
 
 
@@ -77,6 +82,22 @@ def post(port: int, path: str, body: object) -> bytes:
     )
     with urllib.request.urlopen(request, timeout=ASKED_WITHIN_S) as answer:
         return answer.read()
+
+
+def small_runs(port: int) -> float:
+    """Each client keeps its connection, as those of the other systems do."""
+    own = threading.local()
+
+    def run() -> None:
+        if not hasattr(own, "connection"):
+            own.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=ASKED_WITHIN_S)
+        own.connection.request(
+            "POST", "/steps/chain", b"%d" % SMALL_STEPS, {"content-type": "application/json"}
+        )
+        if (answer := json.load(own.connection.getresponse())) != SMALL_STEPS:
+            raise RuntimeError(f"a run failed: {answer}")
+
+    return rate(run)
 
 
 def insist(port: int, path: str, body: object, process: subprocess.Popen) -> None:
@@ -117,6 +138,9 @@ def main() -> None:
         try:
             insist(admin, "/deployments", {"uri": f"http://127.0.0.1:{service}"}, server)
             insist(ingress, "/steps/chain", 3, server)
+            if wants_small_runs():
+                say("durable", [small_runs(ingress)], "runs/s", PACKAGE, NOTE)
+                return
             for shape in ("chain", "fan"):
                 values = [timed(lambda shape=shape: post(ingress, f"/steps/{shape}", STEPS))]
                 say(f"durable {shape}", values, "s", PACKAGE, NOTE)

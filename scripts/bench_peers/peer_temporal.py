@@ -9,6 +9,7 @@ import shutil
 import socket
 import sys
 import tempfile
+import uuid
 from asyncio.subprocess import DEVNULL
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -16,13 +17,14 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
-from measurement import STEPS, say, timed_async
+from measurement import SMALL_STEPS, STEPS, rate_async, say, timed_async, wants_small_runs
 from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 PACKAGE = "temporalio"
+NOTE = "development server on SQLite"
 QUEUE = "steps"
 TIMEOUT = timedelta(seconds=120)
 SERVER_STARTS_WITHIN_S = 60
@@ -101,6 +103,10 @@ async def connect(address: str) -> Client:
     raise RuntimeError("the server does not answer")
 
 
+async def small_run(client: Client, kind: type) -> None:
+    await client.execute_workflow(kind.run, SMALL_STEPS, id=uuid.uuid4().hex, task_queue=QUEUE)
+
+
 async def main() -> None:
     measures = (
         ("local activities chain", LocalChain, STEPS),
@@ -121,10 +127,14 @@ async def main() -> None:
             ),
         ):
             await client.execute_workflow(Chain.run, 2, id="warm", task_queue=QUEUE)
+            if wants_small_runs():
+                for name, kind in (("local activities", LocalChain), ("activities", Chain)):
+                    say(name, [await rate_async(partial(small_run, client, kind))], "runs/s", PACKAGE, NOTE)
+                return
             for name, kind, steps in measures:
                 run = partial(client.execute_workflow, kind.run, steps, id=kind.__name__, task_queue=QUEUE)
                 values = [await timed_async(run) * STEPS / steps]
-                note = "development server on SQLite" + (f"; {steps} steps, scaled" if steps != STEPS else "")
+                note = NOTE + (f"; {steps} steps, scaled" if steps != STEPS else "")
                 say(name, values, "s", PACKAGE, note)
 
 

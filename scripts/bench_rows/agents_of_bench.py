@@ -220,6 +220,18 @@ class Worker(aip.Agent):
         return n
 
 
+class Waiter(aip.Agent):
+    """Keeps its run at work."""
+
+    @aip.capability(timeout_s=900.0)
+    async def wait(self, folder: str, name: str) -> None:
+        """Leave a file of this name in the folder, and return when the file `stop` is there."""
+        (Path(folder) / name).touch()
+        stop = Path(folder) / "stop"
+        while not stop.exists():  # noqa: ASYNC110 - another process writes it
+            await asyncio.sleep(2.0)
+
+
 class Keeper(aip.Agent):
     """Counts its calls, and answers only after the count is durable."""
 

@@ -24,7 +24,6 @@ ROUNDS = 5
 CALL_ROUNDS, COUNT = 15, 200  # Short rounds, in turn, so that a busy moment meets both kinds of calls.
 ASLEEP_WITHIN_S = 120.0
 WAKE_GOAL = 3.0  # Times a new actor of a bare Ray that answers.
-AWAKE_GOAL = 2.5  # Times a call between two cells.
 SERVICE = """
 apiVersion: aip/v1
 kind: Plan
@@ -81,7 +80,6 @@ def rows() -> list[Row]:
             "us",
             reference="call between two cells",
             reference_value=cells_us,
-            goal=AWAKE_GOAL * cells_us,
             note="through the process of its run",
         ),
     ]

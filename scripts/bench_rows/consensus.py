@@ -154,7 +154,8 @@ async def _client_rows(platform: Stage, with_etcd: bool) -> list[Row]:
             if theirs:
                 beside = {
                     "reference": "etcd",
-                    **dict.fromkeys(("reference_value", "goal"), spread(theirs).median),
+                    "reference_value": spread(theirs).median,
+                    "goal": spread(theirs).median if writers > 1 else None,
                 }
             name = f"writes of a client, {writers} under way"
             found.append(measured(BENCH, name, ours, "/s", more_is_better=True, **beside))

@@ -1,9 +1,10 @@
 """Durable plans of a thousand steps that do nothing, through the real platform: a chain, and a fan 1 -> 998 -> 1.
 
 Two times are taken. *As journaled* is from the RunAccepted to the RunFinished event. *As the client sees it* begins with `submit`
-(reading, checking and packing the plan, a process for the run, a cell where there is none) and ends when a client that watches
-the run has the last view. A first run in the same pool warms the cell; every run has a process of its own. Only the
-second time is set beside other systems.
+and ends when a client that watches the run has the last view. Only the second time is set beside other systems.
+
+Each round has plans that are new to the platform: their code is packed and inspected, and gets a cell. Each is then *submitted
+again*, which is what other systems are timed for: their workers have the workflow beforehand.
 
 The floors are what the same durability costs without a platform: one fdatasync after the other, and SQLite with a commit a step.
 """
@@ -55,20 +56,37 @@ def _plan(needs: list[list[int]]) -> str:
 
 
 def rows(stage: Stage, *, tasks: int = TASKS, rounds: int = ROUNDS) -> list[Row]:
-    shapes = {"chain": stage.plan("chain", chain(tasks)), "fan": stage.plan("fan", fan(tasks))}
+    shapes = {"chain": chain(tasks), "fan": fan(tasks)}
     stage.run(stage.plan("warm", chain(10)))
     runs: dict[str, list[Run]] = {shape: [] for shape in shapes}
+    again: dict[str, list[Run]] = {shape: [] for shape in shapes}
     syncs, commits = [], []
-    for _ in range(rounds):
-        for shape, plan in shapes.items():
+    for number in range(rounds):
+        for shape, text in shapes.items():
+            plan = stage.plan(shape, f"{text}# Round {number}\n")
             runs[shape].append(stage.run(plan))
+            again[shape].append(stage.run(plan))
         syncs.append(sync_floor_s(stage.home.root / "floor", tasks))
         commits.append(sqlite_floor_s(stage.home.root / "floor.db", tasks))
     floors = {
         f"{tasks:,} fdatasyncs in a row": spread(syncs).median,
         "SQLite WAL FULL, a commit a step": spread(commits).median,
     }
-    return [row for shape in shapes for row in _rows(shape, tasks, runs[shape], floors)]
+    return [
+        row
+        for shape in shapes
+        for row in (*_rows(shape, tasks, runs[shape], floors), _again_row(shape, tasks, again[shape]))
+    ]
+
+
+def _again_row(shape: str, tasks: int, runs: list[Run]) -> Row:
+    return measured(
+        BENCH,
+        f"{shape} of {tasks:,} steps submitted again, as the client sees it",
+        [run.client_s for run in runs],
+        "s",
+        note=f"{spread([run.run_s for run in runs]).median:.2f} s of it as journaled",
+    )
 
 
 def _rows(shape: str, tasks: int, runs: list[Run], floors: dict[str, float]) -> list[Row]:

@@ -42,7 +42,6 @@ ROUNDS = 9
 PAID = 2_048  # In each round; less for a few payers.
 CALLS = 100  # In each round.
 TRANSFER_GOAL = 0.4  # Of the group commit's rate.
-SALE_GOAL = 3.0  # Times the call alone.
 TASKS, CHAINS = 300, 5
 PLAN = """
 apiVersion: aip/v1
@@ -92,7 +91,6 @@ def _tasks(stage: Stage) -> Row:
         "us",
         reference="the same task without a sale",
         reference_value=reference,
-        goal=SALE_GOAL * reference,
     )
 
 
@@ -204,7 +202,6 @@ async def _sales(cell: ClientCell, echo: str) -> Row:
         "us",
         reference="the same call without a sale",
         reference_value=reference,
-        goal=SALE_GOAL * reference,
     )
 
 

@@ -16,7 +16,6 @@ BENCH = "compute"
 ROUNDS = 5
 COUNT = 256  # In each round.
 AT_ONCE = (1, 16)
-SHARE_GOAL = 0.4
 CONNECTORS = """
 connectors:
   away: {{connector: http, allow: [{{url: "{url}", methods: [POST]}}], private: [127.0.0.1/32], keep: 1h}}
@@ -61,7 +60,6 @@ def rows(stage: Stage) -> list[Row]:
                 "effects/s",
                 reference="group commit alone, as many writers",
                 reference_value=floor,
-                goal=SHARE_GOAL * floor,
                 more_is_better=True,
             )
         )

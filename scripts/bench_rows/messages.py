@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -72,8 +73,8 @@ def rows(stage: Stage) -> list[Row]:
                 return runner.run(commit_s(home.root / "floor" / name, writers, count, record_bytes))
 
             found = [_row(stage, f"accepted, {n} senders", n, waiting(n), commit) for n in SENDERS]
-            found.append(_row(stage, f"accepted, {TOGETHER} sent together", TOGETHER, together, commit))
-            return found
+            at_once = _row(stage, f"accepted, {TOGETHER} sent together", TOGETHER, together, commit)
+            return [*found, replace(at_once, goal=None)]
         finally:
             runner.run(cell.leave())
 

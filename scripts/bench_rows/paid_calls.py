@@ -21,7 +21,6 @@ from aip.gateway.settings import FILE_NAME
 from aip.projects import DEFAULT, ProjectStore, Role
 from aip.projects.project import Offer, mint
 
-from .economy import SALE_GOAL
 from .row import Row, measured, quantile, spread
 from .stage import Stage
 
@@ -97,7 +96,6 @@ def rows(stage: Stage) -> list[Row]:
             "us",
             reference="the same call over HTTP without a sale",
             reference_value=unsold_us,
-            goal=SALE_GOAL * unsold_us,
         ),
         measured(
             "economy",

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench_rows import ask, durable, health, memory, memory_client, peers, wake
+from bench_rows import ask, durable, health, memory, memory_client, peers, small_runs, wake
 from bench_rows.agents_of_bench import QueueActor, at_once, one_by_one
 from bench_rows.row import Row, measured, quantile
 
@@ -69,6 +69,7 @@ PLANS = {
     "health, busy": health.PLAN.format(capability="measure", arguments=health.ASK),
     "chain": durable.chain(10),
     "fan": durable.fan(10),
+    "waiting": small_runs.WAITING,
 }
 
 
@@ -173,13 +174,18 @@ def test_every_peers_measure_names_a_row_that_the_benchmarks_make() -> None:
     many = {"per_s": 1.0, "cpu_us": 1.0}
     asked = {"one": one, "one_floor": one, "many": many, "many_floor": many, "told": many}
     made |= {row.row for row in ask._within_rows([asked], "kill, audit; no budget set")}
-    made |= {"wake 10,000 agents and ask each", "memory of a live agent, of 10,000", peers.LOOP}
+    made |= {
+        "wake 10,000 agents and ask each",
+        "memory of a live agent, of 10,000",
+        peers.LOOP,
+        peers.SMALL_RUNS,
+    }
     made |= {name.format(memory.LARGE) for name in (memory_client.REMEMBER, memory_client.RECALL)}
     for peer in (one for part in peers.PEERS.values() for one in part):
         assert {beside.row for beside in peer.beside.values()} <= made
 
 
-@pytest.mark.parametrize("bench", ["plans", "loop", "memory"])
+@pytest.mark.parametrize("bench", ["plans", "runs", "loop", "memory"])
 def test_peers_stand_only_beside_what_a_client_of_ours_sees(bench: str) -> None:
     named = {beside.row for peer in peers.PEERS[bench] for beside in peer.beside.values()}
     assert named
@@ -194,6 +200,16 @@ def test_the_time_of_the_client_stands_beside_a_peer_and_not_that_of_the_journal
     monkeypatch.setattr(peers, "measure", lambda _: [_theirs("durable chain", 1.6)])
     (row,) = peers.rows(next(one for one in peers.PEERS["plans"] if one.name == "Restate"), ours)
     assert (row.value, row.plain()["ratio"], row.plain()["met"]) == (2.0, 1.25, False)
+
+
+def test_a_first_and_a_repeated_submission_each_stand_beside_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, again = ([durable.Run({"accepted_at_s": 1, "finished_at_s": 1.5}, s, 0.1, 0)] for s in (1.0, 0.7))
+    ours = [
+        *durable._rows("fan", 1_000, first, {"a": 1.0, "b": 1.0}),
+        durable._again_row("fan", 1_000, again),
+    ]
+    monkeypatch.setattr(peers, "measure", lambda _: [_theirs("durable fan", 1.6)])
+    assert [(row.value, row.goal) for row in peers.rows(peers.RESTATE, ours)] == [(1.0, 0.8), (0.7, 0.8)]
 
 
 def test_aip_and_its_peers_take_turns_and_a_peer_that_fails_is_asked_no_more(
