@@ -20,7 +20,7 @@ from aip.projects.quota import USD, QuotaExceeded
 from aip.runtime.disk import DiskStorage
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import open_copy
-from aip.runtime.journal_format import Record
+from aip.runtime.journal_format import Form, Record
 from aip.runtime.peer_identity import PEER, VISITOR
 from aip.runtime.state_journal import StateJournal, replay
 from aip.settings import Home
@@ -30,6 +30,7 @@ from ..ipc.request import handles
 from ..runs.budget import cell_of
 from .project_quotas import ProjectQuotas
 
+FORM = Form()
 CHANGE = 1
 SWEEP_EVERY_S = 7_200.0  # Longer than a call may take: a hold that two sweeps find has lost its process.
 
@@ -103,7 +104,7 @@ class ProxyAccounts:
 def stored_accounts(home: Home) -> ProxyAccounts:
     """The accounts as another process reads them, with or without a running platform."""
     found = ProxyAccounts()
-    replay(open_copy(_folder(home)), found)
+    replay(open_copy(_folder(home), FORM), found)
     return found
 
 
@@ -121,7 +122,7 @@ class ProxyBudgets:
     def _state(self) -> ProxyAccounts:
         state, storage = ProxyAccounts(), DiskStorage(_folder(self._home), holder=ProxyLedgerClient.process)
         try:
-            self._journal = StateJournal(storage, state)
+            self._journal = StateJournal(storage, state, form=FORM)
         except BaseException:
             storage.close()
             raise

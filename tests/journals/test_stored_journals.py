@@ -18,6 +18,7 @@ import pytest
 
 from aip.actors.records import declarations, deployed_types
 from aip.actors.records.declarations import Declarations
+from aip.actors.root import proxy_budgets
 from aip.consensus.member_store import BlobFolder, MemberStore
 from aip.consensus.messages import HardState
 from aip.consensus.requests import decode_request
@@ -59,6 +60,7 @@ FORMS = {
     "broker": messages.FORM,
     "outside": outside_agents.FORM,
     "bank": bank.FORM,
+    "proxy": proxy_budgets.FORM,
     "council": council_log.FORM,
 }
 
@@ -239,6 +241,15 @@ def test_payments_and_amounts_that_are_held(folder: Path) -> None:
     assert (acme.usd_micro, acme.held) == (800, 100)
     assert (beta.usd_micro, beta.credit) == (200, 50)
     assert books.transfer(Entry("deposit", 0.0, "outside:owner", "project:acme", 1_000)) == []
+
+
+@pytest.mark.parametrize("folder", of("proxy"))
+def test_the_budgets_of_guarded_programs(folder: Path) -> None:
+    held = proxy_budgets.ProxyAccounts()
+    assert replay(open_copy(folder, proxy_budgets.FORM), held)[0], "it has a snapshot"
+    (key,) = held.accounts.values()
+    assert (key.payer, key.kept_until_s, list(held.holds)) == ("project:acme", 2_000.0, ["a+2"])
+    assert (held.used(key.name), held.left(key)) == ({"tokens": 30}, {"tokens": 90})
 
 
 @pytest.mark.parametrize("folder", of("broker"))

@@ -17,9 +17,11 @@ from unittest import mock
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from aip.actors.clients.proxy_ledger import Account, Change, Forget, Hold, Settle
 from aip.actors.records import declarations, deployed_types
 from aip.actors.records.declarations import Declarations, Kind, RunRecord
 from aip.actors.records.pool import PoolSpec
+from aip.actors.root import proxy_budgets
 from aip.consensus import member_store
 from aip.consensus.file_table import Batch, Claim, Write, checksum_of
 from aip.consensus.messages import Entry as RaftEntry
@@ -432,6 +434,22 @@ def member(folder: Path) -> None:
     (folder / "consensus.json").write_bytes(msgspec.json.encode(GroupRecord("g", 3, "/data", ("token",))))
 
 
+def guarded(journal: Journal) -> None:
+    """A snapshot with spending and an open hold, then each kind of change."""
+    held = proxy_budgets.ProxyAccounts()
+    key, command = Account("key:k1", {"tokens": 100}, "project:acme", 2_000.0), Account("guard.crew:0a")
+
+    def keep(*changes: Change) -> None:
+        for change in changes:
+            journal.append(proxy_budgets.CHANGE, msgspec.msgpack.encode(change))
+            held.change(change)
+
+    keep(Hold("a+1", key, {"tokens": 50}), Settle("a+1", {"tokens": 7}), Hold("a+2", key, {"tokens": 20}))
+    journal.snapshot(held.snapshot())
+    keep(Hold("a+3", key, {"tokens": 30}), Settle("a+3", {"tokens": 3}))
+    keep(Hold("b+1", command, {"model_calls": 1}), Forget(command.name))
+
+
 STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "run": (ev.FORM, run),
     "service": (ev.FORM, service),
@@ -443,6 +461,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "broker": (messages.FORM, letters),
     "outside": (outside_agents.FORM, strangers),
     "bank": (bank.FORM, payments),
+    "proxy": (proxy_budgets.FORM, guarded),
     "council": (council_log.FORM, council),
 }
 
