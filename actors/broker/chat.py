@@ -170,8 +170,13 @@ class BrokerChat:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
                 address = f"{record.name}/{conversation_key(who.person, f'chat {made}')}"
+                labels = broker.guard.policy.labels
                 if trunk is not None:  # Its answers are in the history.
-                    broker.guard.policy.labels.pass_on(unversioned(trunk.address), unversioned(address))
+                    labels.pass_on(unversioned(trunk.address), unversioned(address))
+                for origins in (
+                    messages.chats.origins(sender, given) if given and labels.store.count() else ()
+                ):
+                    labels.pass_on_common(map(unversioned, origins), unversioned(address))
                 title = chats.first_title([*(one.prompt for one in given), prompt])
                 turns = chats.given_turns(given, now)
                 chat = Chat(sender, conversation or made, agent, address, title, now, now, temporary, turns)

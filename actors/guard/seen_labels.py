@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from aip.errors import Corrupt
 from aip.governance.session_labels import SessionLabels
@@ -51,3 +51,7 @@ class SeenLabels:
     def pass_on(self, source: str, target: str) -> None:
         """Give one session the labels of another, whose data it is about to get."""
         self.add_to(target, self.store.seen(source))
+
+    def pass_on_common(self, sources: Iterable[str], target: str) -> None:
+        """Label a session that gets a text which all of these have. A greeting, say, owes nothing to the secrets of one."""
+        self.add_to(target, sorted(set.intersection(*(set(self.store.seen(one)) for one in sources))))

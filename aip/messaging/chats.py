@@ -208,6 +208,21 @@ class Chats:
         ]
         return alike[0] if len(alike) == 1 and has_history(alike[0], given) else None
 
+    def origins(self, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
+        """For each answer in a client's history that is known, the addresses of the person's conversations that have it.
+
+        The answer to a turn that has waited is shown with a note, so it is known by its prompt.
+        """
+        answers = {_squeezed(one.answer): set[str]() for one in given if one.answer.strip()}
+        prompts = {_squeezed(one.prompt): set[str]() for one in given}
+        for chat in self.of(sender):
+            for turn in chat.turns:
+                for text in {turn.said, text_of(turn.output.events)}:
+                    answers.get(_squeezed(text), set()).add(chat.address)
+                if turn.has_waited:
+                    prompts.get(_squeezed(turn.prompt), set()).add(chat.address)
+        return [one for one in (*answers.values(), *prompts.values()) if one]
+
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def send(self, chat: Chat, address: str, turn: Turn) -> list[Written]:
@@ -402,6 +417,10 @@ def has_history(chat: Chat, given: Sequence[Exchange], *, or_more: bool = False)
         elif turn.state in OPEN or _is_remembered(turn):
             return or_more and shown is None
     return place == len(given)
+
+
+def _squeezed(text: str) -> str:
+    return text.replace(" ", "").replace("\n", "").replace("\r", "").replace("\t", "")
 
 
 def _same(one: str, other: str) -> bool:

@@ -430,3 +430,11 @@ async def test_a_branch_has_the_labels_of_its_conversation(scene: Scene) -> None
     branch = await scene.talk("c", "C", first, agent="desk", history=edited, branch=True)
     assert session(branch) != session(first)
     assert labels.store.seen(session(branch)) == ("untrusted",)
+
+    # OpenAI's clients name no conversation when they edit, shorten or regenerate.
+    unnamed = await scene.talk("d", "D", history=edited)
+    assert session(unnamed) not in (session(first), session(branch))
+    assert labels.store.seen(session(unnamed)) == ("untrusted",)
+
+    await scene.talk("e", "A")  # The same answer, without the labelled data.
+    assert labels.store.seen(session(await scene.talk("f", "F", history=edited))) == ()
