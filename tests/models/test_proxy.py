@@ -1,5 +1,6 @@
 """The model proxy between the vendors' own clients and scripted endpoints, without a platform."""
 
+import gzip
 import json
 import random
 import re
@@ -190,6 +191,7 @@ async def test_a_limit_is_added_only_if_the_window_does_not_fit_the_budget(model
         ("chat", {"service_tier": "priority"}, "other rates"),
         ("chat", {"max_tokens": -1}, "whole number"),
         ("chat", {"max_tokens": 1, "Max_Tokens": 9}, "by case"),
+        ("chat", {"N": 100}, "by case"),
         ("chat", {"messages": [{"content": [{"type": "file"}]}]}, "send its text"),
         ("responses", {"tools": [{"type": "web_search"}]}, "runs at the vendor"),
         ("responses", {"input": [{"type": "additional_tools", "tools": [{"type": "mcp"}]}]}, "`mcp`"),
@@ -219,6 +221,24 @@ async def test_a_response_can_be_continued_by_the_account_that_has_received_it(s
         assert proxy.held[1]["tokens"] > proxy.held[0]["tokens"] + TOKENS
         proxy.account = "another"
         assert (await proxy.post("responses", previous_response_id=id)).status_code == 400
+
+
+@pytest.mark.parametrize("usd_micro", [0, 2 * 10**6])
+async def test_a_configured_limit_is_added_even_if_the_window_fits(usd_micro):
+    async with proxied(Say("sea"), usd_micro=usd_micro) as proxy:
+        proxy.upstreams["openai"].output_tokens_max = 300
+        await proxy.post(model="gpt-4o")
+    assert proxy.server.requests == [{"model": "gpt-4o", "max_completion_tokens": 300}]
+    assert proxy.held[0]["tokens"] < 1_000
+
+
+async def test_a_compressed_request_is_refused():
+    async with proxied(Say("no")) as proxy:
+        headers = {"x-api-key": KEY, "content-encoding": "gzip"}
+        answer = await proxy.http.post(
+            PATHS["chat"], content=gzip.compress(b'{"model":"m"}'), headers=headers
+        )
+    assert (answer.status_code, proxy.server.requests) == (415, [])
 
 
 async def test_embeddings_are_charged_and_counting_tokens_is_free():

@@ -56,7 +56,7 @@ UNITS = ("usd_micro", "tokens", "model_calls", "tool_calls")
     "--max-output-tokens",
     type=click.IntRange(1, 100_000_000),
     metavar="N",
-    help="The limit for a request without one, if the budget needs it (default: 4096; 16384 for models that think).",
+    help="The limit for each request without one (default: only if the budget needs it, 4096; 16384 for models that think).",
 )
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
 def guard(

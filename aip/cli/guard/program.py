@@ -127,6 +127,10 @@ async def run_guarded(
                 total = await ProxyLedgerClient(cell.peers()).budget_used(account.name) if shared else None
         except (AIPError, TimeoutError):
             session.say("warning: the platform does not answer, so the transcript may lack its end")
+            if shared:
+                session.say(
+                    f"warning: the account {shared} may be charged the last calls' whole reservations"
+                )
     finally:
         await cell.leave(END_S)
         for one in vendors.upstreams.values():

@@ -8,7 +8,7 @@
 The proxy adds two fields to a request, where it could not keep the budget without them:
 
     `stream_options.include_usage`    to a streamed chat completion; the usage is taken out of the answer again
-    a limit of the output             to a request without one, if the budget has no room for the model's whole window
+    a limit of the output             to a request without one, if one is set, or the budget has no room for the whole window
 
 Retries are the client's: each is a request with its own reservation.
 """
@@ -112,12 +112,21 @@ class ProxyExchange:
 
         if (limit := request.output_limit()) is not None:
             return await held(limit)
-        if not is_limited:
-            return await held(config.max_output_tokens)
-        if config.context_tokens is not None:
-            with suppress(BudgetExceeded):
-                return await held(config.context_tokens, waits=False)
-        found = await held(config.max_output_tokens)
+        if self._upstream.output_tokens_max is None:
+            if not is_limited:
+                return await held(config.max_output_tokens)
+            if config.context_tokens is not None:
+                with suppress(BudgetExceeded):
+                    return await held(config.context_tokens, waits=False)
+        try:
+            found = await held(config.max_output_tokens)
+        except BudgetExceeded as error:
+            if error.details.get("unit") in ("usd_micro", "tokens"):
+                error.hint += (
+                    f"; this request has none, so {config.max_output_tokens:,} tokens were reserved: "
+                    "see `--max-output-tokens`, or `proxy.max_output_tokens` in gateway.yaml"
+                )
+            raise
         field = config.output_limit_field if request.api == "chat" else LIMIT_FIELDS[request.api][0]
         self.added[field] = config.max_output_tokens
         return found

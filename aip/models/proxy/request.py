@@ -67,6 +67,21 @@ _USUAL = {
     ("reasoning", "mode"): ("standard",),
     ("prompt_cache_options", "ttl"): ("30m",),
 }
+_READ = {
+    *_FIELDS,
+    *(path[0] for path in _USUAL),
+    *(name for names in LIMIT_FIELDS.values() for name in names),
+}
+_READ |= {
+    "n",
+    "tools",
+    "messages",
+    "input",
+    "system",
+    "prediction",
+    "previous_response_id",
+    "context_management",
+}
 _PICTURES = ("image", "image_url", "input_image", "computer_screenshot")
 _FILES = ("file", "input_file", "input_audio", "input_video", "video_url", "container_upload")
 
@@ -159,6 +174,9 @@ def _parsed(body: bytes) -> Json:
         )
     if len({name.casefold() for name in document}) < len(document):  # Go's reader ignores case.
         raise InvalidPayload("two fields of the body differ only by case")
+    for name in document:
+        if name not in _READ and name.casefold() in _READ:
+            raise InvalidPayload(f"the field `{name}` differs from `{name.casefold()}` only by case")
     return dict(document)
 
 

@@ -37,7 +37,7 @@ STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 
 class Upstream:
     """Making one blocks: do it in a thread. `prices` go before the catalogue's.
 
-    `output_tokens_max` is for requests that need a limit and have none.
+    `output_tokens_max` is added to each request that has no limit.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Upstream:
         self.key = key
         self.base_url = base_url.rstrip("/")
         self._prices = prices
-        self._output_tokens_max = output_tokens_max
+        self.output_tokens_max = output_tokens_max
         url = urlsplit(base_url)
         same_host = (name for name, one in PROVIDERS.items() if urlsplit(one.base_url).netloc == url.netloc)
         self._provider = next(same_host, vendor)
@@ -66,8 +66,8 @@ class Upstream:
         given = with_defaults({"provider": self._provider, "model": model, "base_url": self.base_url})
         if model in self._prices:
             given["prices"] = self._prices[model]
-        if self._output_tokens_max:
-            given["max_output_tokens"] = self._output_tokens_max
+        if self.output_tokens_max:
+            given["max_output_tokens"] = self.output_tokens_max
         # OpenAI's reasoning models refuse `max_tokens`, and other servers ignore its successor.
         if self._provider == "openai" and (
             self.base_url == PROVIDERS["openai"].base_url or catalogue.find("openai", model)
