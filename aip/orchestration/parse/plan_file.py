@@ -29,7 +29,6 @@ from ...errors import InvalidPayload, UsageError
 from ...formats.amounts import duration_s
 from ...formats.text_file import nearest
 from ...ids import OWN_CODE
-from ...runtime.sessions import PLAN_SETTING
 from ...settings import DEFAULT_LIMITS, Limits
 from ...system.sized_cache import SizedCache
 from ..expression import LATE_RUN_FIELDS, Template
@@ -85,6 +84,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
         _check_header(reader, found)
     name, labels, description = _metadata(found)
     if "untrusted" in found:
+        from ...runtime.sessions import PLAN_SETTING
+
         labels[PLAN_SETTING] = _untrusted(reader, found["untrusted"])
     if "transcripts" in found:
         labels[v.TRANSCRIPTS] = _transcripts(reader, found["transcripts"])
