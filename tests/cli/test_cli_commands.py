@@ -169,6 +169,16 @@ def test_init_writes_a_plan_that_checks(hello: Path, typed: Type) -> None:
     assert result.stdout == "hello: 2 tasks, 1 agent, longest chain 2: no problem found\n"
 
 
+def test_the_check_of_a_plan_warns_of_a_misspelt_rule(hello: Path, typed: Type, platform: Double) -> None:
+    rules = hello.with_name("rules.yaml")
+    rules.write_text("rules: [{capability: greeter.gret, then: deny}]")
+    assert typed("policy", "reload", str(rules)).exit_code == 0
+    platform.manifests["agents:Greeter"]["type"] = "greeter"
+    result = typed("plan", "check", str(hello))
+    assert result.exit_code == 0, result.output
+    assert "did you mean `greeter.greet`?" in result.stderr
+
+
 def test_init_writes_agents_whose_own_test_passes(hello: Path) -> None:
     command = [sys.executable, "-c", "import test_agents; test_agents.test_a_greeter_greets()"]
     subprocess.run(command, cwd=hello.parent, check=True, timeout=30)

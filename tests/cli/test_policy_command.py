@@ -334,3 +334,11 @@ def test_rules_are_checked_explained_signed_and_rolled_back(typed: Type, folder:
     assert "cannot be evaluated  rules.yaml:2" in explained.stdout
     typed("policy rollback")
     assert typed("policy explain --call shop.refund --exit-code").exit_code == 0
+
+
+def test_a_misspelt_capability_in_a_rule_is_a_warning(typed: Type, folder: Path) -> None:
+    (folder / "rules.yaml").write_text("rules:\n- {capability: clerk.reads, then: deny}")
+    shutil.copytree(
+        Path(__file__).parents[1] / "journals" / "registry-2", folder / "home" / "state" / "registry"
+    )
+    assert "did you mean `clerk.read`?" in typed("policy reload rules.yaml").stderr

@@ -18,6 +18,7 @@ from aip.governance.policy import rollout
 from aip.governance.policy.decision import BundleRejected
 from aip.governance.policy.engine import RegorusEngine
 from aip.governance.policy.load_gate import pass_gate
+from aip.governance.policy.rule_typos import KnownAgent, typos
 from aip.governance.policy.rules import Rule, RuleBook, UntrustedText, config_of
 from aip.governance.policy.rules_file import KEYS, RulesFile
 from aip.orchestration.cel import ExpressionFailed
@@ -110,6 +111,14 @@ def test_rules_without_a_base_do_not_replace_strict(tmp_path):
         ("tools.mail", "tools.mail", "get", True, False),
         ("desk.support.refund", "support", "refund", True, False),
         ("support.refund", "billing", "refund", False, False),
+        ("OrderDesk.refund", "order-desk", "refund", True, False),
+        ("mail.send_*", "tools.mail", "send_all", True, False),
+        ("desk.tools.mail.send", "tools.mail", "send", True, False),
+        ("tools.my_mail.send", "tools.my-mail", "send", True, False),
+        ("tools.mail*", "tools.mail_admin", "get", True, False),
+        ("effects.*", "effects.tickets", "post", True, False),
+        ("tools.mail.*", "mail", "get", False, False),
+        ("shop.search", "search", "get", False, False),
     ],
 )
 def test_patterns(pattern, agent, capability, restricts, exempts):
@@ -148,3 +157,24 @@ def test_no_form_of_a_value_hides_it_from_a_condition():
     assert plain_values([b"root", SecretStr("root")]) == ["root", "root"]
     with pytest.raises(InvalidPayload):
         plain_values({"usd": float("inf")})
+
+
+@pytest.mark.parametrize(
+    ("pattern", "meant"),
+    [
+        ("refnud", "refund"),
+        ("suport.refund", "support.refund"),
+        ("desk.support.refunds", "support.refund"),
+        ("suport.*", "support.*"),
+        ("refnu*", "refun*"),
+        ("tools.mails.send", "tools.mail.send"),
+        ("Support.refund", ""),
+        ("billing.refund", ""),
+        ("tools.git.send", ""),
+        ("close", ""),
+    ],
+)
+def test_a_pattern_that_nearly_matches_is_a_typo(pattern, meant):
+    book = RuleBook({"aip": {"config": {"untrusted_text": {"writes": [pattern]}}}})
+    found = typos(book, [KnownAgent(("support",), ["refund"]), KnownAgent(("tools.mail",), ["send"])])
+    assert [one.suggestion for one in found] == ([f"did you mean `{meant}`?"] if meant else [])

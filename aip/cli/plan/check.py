@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import NotFound, PlanInvalid, UsageError
+from ...errors import AIPError, NotFound, PlanInvalid, UsageError
 from ...settings import DEFAULT_LIMITS
 from ..framework import text
 from ..framework.command import Command, chosen_output
@@ -102,6 +102,36 @@ def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> l
     return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time())]
 
 
+def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:
+    """Rules of the policy in force that nearly name a capability of this plan."""
+    if session.is_remote or not (session.home.root / "policy").exists():
+        return []
+    from ...governance.policy.rollout import active_bundle
+    from ...governance.policy.rule_typos import KnownAgent, typos
+    from ...governance.policy.rules import RuleBook
+    from ...orchestration.parse import Problem
+
+    try:
+        bundle = active_bundle(session.home)
+    except AIPError:
+        return []  # No fault of the plan: `aip policy show` reports it.
+    if bundle is None or (book := RuleBook(bundle.data)).is_empty:
+        return []
+    agents = [
+        KnownAgent((name, one["type"]), [*one["capabilities"], *_listed_tools(plan, name)])
+        for name, one in manifests(plan, path, session.client).items()
+    ]
+    found = [(plan.agents[one.agent].position, one) for one in typos(book, agents)]
+    return [
+        Problem("plan.rule", at.file, at.line, at.column, one.message, one.suggestion) for at, one in found
+    ]
+
+
+def _listed_tools(plan: Plan, name: str) -> list[str]:
+    allowed = plan.agents[name].config.get("allow") if name.startswith("tools.") else None
+    return [one for one in allowed or () if "*" not in one]
+
+
 def manifests(plan: Plan, path: Path, client: Client) -> Mapping[str, Mapping[str, Any]]:
     """The capabilities of each agent, by its name in the plan."""
     folder = path.absolute().parent
@@ -139,6 +169,7 @@ def check(session: Session, path: Path, no_code: bool) -> None:
 
     plan = parse_file(path) if no_code else check_file(path, session.client)
     warnings = [*unused_keys(plan), *cautions(plan), *model_warnings(session, plan)]
+    warnings += [] if no_code else rule_warnings(session, plan, path)
     models: dict[str, Any] = {}
     lines: list[str] = []
     if has_models(plan):

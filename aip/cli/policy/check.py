@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import Corrupt, NotFound, Unavailable, UsageError
+from ...errors import AIPError, Corrupt, NotFound, Unavailable, UsageError
 from ..framework import text
 from ..framework.command import Command
 from ..framework.exit_code import ExitCode
@@ -90,6 +90,29 @@ def show_rules(session: Session, described: dict[str, Any]) -> None:
         )
     if (then := described["untrusted"]["then"]) != "allow":
         session.write(f"rule    writes after untrusted text: {then}")
+
+
+def warn_of_typos(session: Session, bundle: Bundle) -> list[str]:
+    """Compare the rules with the agents that this data directory has run. Returns the warnings."""
+    from aip.actors.records.deployed_types import deployed_types
+
+    from ...governance.policy.rule_typos import KnownAgent, typos
+    from ...governance.policy.rules import RuleBook
+    from ...ids import plain_type
+
+    book, types = RuleBook(bundle.data), {}
+    if not book.is_empty:
+        with suppress(
+            AIPError, OSError
+        ):  # A policy must load while the registry's journal is locked or damaged.
+            types = deployed_types(session.home.state / "registry")
+    agents = {
+        KnownAgent((plain_type(name),), tuple(one.manifest["capabilities"])) for name, one in types.items()
+    }
+    warnings = [f"{one.message}; {one.suggestion}" for one in typos(book, agents)]
+    for warning in () if session.machine else warnings:
+        session.say(text.line(f"warning: {warning}"))
+    return warnings
 
 
 @contextmanager
@@ -220,6 +243,7 @@ def check(session: Session, path: Path | None, config: Path | None, trust: Path 
         "engine": ready.engine.name,
         "compared_on": certificate.decided if certificate else 0,
         "why": ready.why,
+        "warnings": warn_of_typos(session, bundle),
     }
 
     def render() -> None:

@@ -12,7 +12,7 @@ from ..framework import text
 from ..framework.command import Command
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import CONFIG, PATH, describe, read_bundle, rejections_shown, show_rules
+from .check import CONFIG, PATH, describe, read_bundle, rejections_shown, show_rules, warn_of_typos
 
 if TYPE_CHECKING:
     from ...governance.policy.signature import PrivateKey
@@ -133,6 +133,7 @@ def reload(session: Session, path: Path | None, config: Path | None) -> None:
         "digest": version.digest,
         "engine": ready.engine.name,
         "why": ready.why,
+        "warnings": warn_of_typos(session, read_bundle(None, None)),
     }
     line = f"{version.revision} is in force ({ready.engine.name})"
     show_value(session, result, lambda: session.say(text.line(line)))

@@ -4,12 +4,13 @@
     `rules_file.py`                                       `actors/guard/call_rules.py`         `policies/aip/rules.rego`
 
 A pattern is `CAPABILITY` or `AGENT.CAPABILITY`, and may end in `*`. It covers every spelling of the capability. A pattern that
-restricts is read generously, since a miss would be silent: it may also be a bare `AGENT`, or begin with a service's name.
+restricts is read generously, since a miss would be silent: it may also be a bare `AGENT`, begin with a service's name, spell
+the agent as its class does, or leave out `tools.`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -24,6 +25,7 @@ RULES_MAX = 500  # A person keeps the list.
 PATTERNS_MAX = 1_000
 CONCERNS_MAX = 10_000  # Pairs of agent and capability whose rules are remembered.
 TOOLS = "tools"
+GROUPS = (f"{TOOLS}.", "models.", "effects.")
 # MCP's requests beside `tools/call`.
 MCP_READS = frozenset(
     {
@@ -102,25 +104,23 @@ class RuleBook:
         return found
 
     def _find(self, names: Iterable[str], capability: str, is_source: bool, writes: bool) -> Concern:
-        agents = {name.partition("@")[0] for name in names}
-        agents |= {name.partition(".")[0] for name in agents if name.startswith((f"{TOOLS}.", "models."))}
+        agents = _agents(names)
         if TOOLS in agents and capability in MCP_READS:
             writes = False
 
         def exempts(patterns: Iterable[str]) -> bool:
             return any(_matches(one, agents, capability) for one in patterns)
 
-        def restricts(patterns: Collection[str]) -> bool:
-            served = (one.partition(".")[2] for one in patterns if not one.startswith(f"{TOOLS}."))
-            more = [*patterns, *(one for one in served if one.partition(".")[0] in agents and "." in one)]
-            return exempts(more) or not agents.isdisjoint(patterns)
-
         listed = self.untrusted
         return Concern(
-            tuple(one for one in self.rules if one.then != "allow" and restricts(one.capability)),
+            tuple(
+                one
+                for one in self.rules
+                if one.then != "allow" and restricts(one.capability, agents, capability)
+            ),
             tuple(one for one in self.rules if one.then == "allow" and exempts(one.capability)),
-            restricts(listed.sources) or (is_source and not exempts(listed.trusted)),
-            restricts(listed.writes) or (writes and not exempts(listed.reads)),
+            restricts(listed.sources, agents, capability) or (is_source and not exempts(listed.trusted)),
+            restricts(listed.writes, agents, capability) or (writes and not exempts(listed.reads)),
         )
 
 
@@ -129,6 +129,32 @@ def config_of(data: Mapping[str, Any]) -> Mapping[str, Any]:
     own = data.get("aip")
     config = own.get("config") if isinstance(own, Mapping) else None
     return config if isinstance(config, Mapping) else {}
+
+
+def restricts(patterns: Iterable[str], names: Iterable[str], capability: str) -> bool:
+    """Whether one of these restricting patterns covers a capability of the agent with these names."""
+    agents = _agents(names)
+    grouped = [name for name in agents if name.startswith(GROUPS)]
+    spellings = {identity(name) for name in (*agents, *(name.partition(".")[2] for name in grouped))}
+    for pattern in patterns:
+        if pattern in agents or _matches(pattern, agents, capability):
+            return True
+        is_grouped = pattern.startswith(GROUPS)
+        if is_grouped and pattern.endswith("*") and any(name.startswith(pattern[:-1]) for name in grouped):
+            return True
+        words = pattern.split(".")
+        # The words that may name the agent: the first ones, or those after a service.
+        for start, end in ((0, 2),) if is_grouped else ((0, 1), (1, 2), (1, 3)):
+            rest = ".".join(words[end:])
+            if rest and identity(".".join(words[start:end])) in spellings and _matches(rest, (), capability):
+                return True
+    return False
+
+
+def _agents(names: Iterable[str]) -> set[str]:
+    """An agent's names without versions, and its group."""
+    agents = {name.partition("@")[0] for name in names}
+    return agents | {name.partition(".")[0] for name in agents if name.startswith((f"{TOOLS}.", "models."))}
 
 
 def _matches(pattern: str, agents: Iterable[str], capability: str) -> bool:

@@ -27,6 +27,7 @@ _FORMS = {
     "approvers": "write persons and roles such as [role:editor, user:ada]",
     "name": "write letters, digits, - and _",
     "then": "write deny, approval or allow",
+    "message": "write a text of up to 400 characters",
     "expires": "write a duration such as 24h",
     **dict.fromkeys(("when", "unless"), "write a condition such as args.usd > 500"),
 }

@@ -1,0 +1,51 @@
+"""Finds patterns of rules that match no known capability, but nearly do. Pure.
+
+A policy holds for plans that are not written yet, so a pattern without a match is no fault by itself.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from .rules import RuleBook, restricts
+
+SIMILAR_MIN = 0.8  # Two swapped letters of five.
+
+
+class KnownAgent(NamedTuple):
+    names: tuple[str, ...]
+    capabilities: Collection[str]
+
+
+class Typo(NamedTuple):
+    message: str
+    suggestion: str
+    agent: str  # The first name of the agent that was probably meant.
+
+
+def typos(book: RuleBook, agents: Iterable[KnownAgent]) -> Iterator[Typo]:
+    known = [(one.names, capability) for one in agents for capability in one.capabilities]
+    listed = [(f"the rule {one.name}", one.capability) for one in book.rules]
+    listed += [(f"`untrusted.{key}`", getattr(book.untrusted, key)) for key in ("sources", "writes")]
+    for place, pattern in ((place, one) for place, patterns in listed for one in patterns):
+        if any(restricts([pattern], names, capability) for names, capability in known):
+            continue
+        agent, _, wanted = pattern.rpartition(".")
+        near = {
+            f"{name}.{meant}".lstrip("."): names[0]
+            for names, capability in known
+            if _is_near(wanted, meant := f"{capability[: len(wanted) - 1]}*" if "*" in wanted else capability)
+            for name in (names if agent else ("",))
+            if _is_near(agent.rpartition(".")[2], name.rpartition(".")[2])
+        }
+        for best in difflib.get_close_matches(pattern, near, n=1, cutoff=0):
+            yield Typo(
+                f"`{pattern}` of {place} matches no known capability", f"did you mean `{best}`?", near[best]
+            )
+
+
+def _is_near(one: str, other: str) -> bool:
+    matcher = difflib.SequenceMatcher(None, one.lower(), other.lower())
+    return matcher.quick_ratio() >= SIMILAR_MIN and matcher.ratio() >= SIMILAR_MIN
