@@ -18,7 +18,7 @@ import random
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -52,7 +52,7 @@ from ..clients.node import NodeClient
 from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
-from ..ipc.peers import NAMESPACE, NotOpen, Peers, Position
+from ..ipc.peers import NAMESPACE, RUN, NotOpen, Peers, Position
 from ..ipc.platform_keys import is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
 from ..records.health import HealthPage
@@ -66,7 +66,7 @@ REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 
-_request = msgspec.msgpack.Decoder(tuple[str, bytes, bytes, Position])
+_request = msgspec.msgpack.Decoder(tuple[str, bytes, bytes, Position, str])
 
 P = TypeVar("P")
 
@@ -116,17 +116,13 @@ class Process:
             if not self.site.is_control:
                 await self._admitted()
             sockets = Path(self.site.sockets)
-            key = link_key(self.site.home)
-            write_client_key(sockets, key)
+            self._link_key = link_key(self.site.home)
+            write_client_key(sockets, self._link_key)
             self.clock = clock_of(self.site)
-            self.verifier = PeerVerifier(self.name, key)
-            prover = PeerProver(
-                lambda: PeerIdentity(self.name, self.generation), lambda peer: peer_key(key, peer)
-            )
-            self.peers = Peers(sockets, prover, self.site.node, self.clock)
-            self.label_sync = self.peers.label_sync = LabelSync(
+            self.label_sync = LabelSync(
                 SessionLabels(self.site.home.state / "sessions"), self.site.node, self._ask_labels, sockets
             )
+            self.peers = self.peers_as(lambda: PeerIdentity(self.name, self.generation))
             self.fence = Fence(self.site.fence, self.name)
             self.kill_check = KillCheck.at(self.fence, self.places())
             self.feed = AuditFeed(f"{self.name}#{self.generation}", self._send_audit, self.clock)
@@ -138,12 +134,7 @@ class Process:
                 self.replicas = Replicas(self.peers.flush_replicas)
                 use_replicas(self.replicas)
             await self.opened()
-            if self.replicas is not None and self.waits_for_replicas:
-                self.methods.update(
-                    {name: partial(_limit_waiting, one) for name, one in self.methods.items()}
-                )
-            self.endpoint = Endpoint(self.methods, self.verifier, self._refuse)
-            await self.endpoint.open(self.peers.socket(self.name))
+            self.endpoint = await self._listen(self.name, self.methods)
             self.begin()
             self.task(self._beat())
             self.task(self.meter.run())
@@ -151,6 +142,25 @@ class Process:
                 self.task(self.feed.run())
             self._opened = True
         return {"pid": os.getpid(), "generation": self.generation, "node": self.site.node}
+
+    def peers_as(self, identity: Callable[[], PeerIdentity]) -> Peers:
+        """Connections that prove the identity of this process, or of a run in it."""
+        prover = PeerProver(identity, partial(peer_key, self._link_key))
+        peers = Peers(Path(self.site.sockets), prover, self.site.node, self.clock)
+        peers.label_sync, peers.run_hosts = self.label_sync, self.site.limits.run_hosts
+        return peers
+
+    async def _listen(self, name: str, methods: dict[str, Handler]) -> Endpoint:
+        """Answer requests under the name of this process, or of a run in it."""
+        if self.replicas is not None and self.waits_for_replicas:
+            methods.update({method: partial(_limit_waiting, one) for method, one in methods.items()})
+        endpoint = Endpoint(methods, PeerVerifier(name, self._link_key), self._refuse)
+        await endpoint.open(self.peers.socket(name))
+        return endpoint
+
+    def endpoint_of(self, name: str) -> Endpoint:
+        """The endpoint for a call through Ray. Raises `NotOpen`."""
+        return self.endpoint
 
     async def node_name(self) -> str:
         """The node on which Ray has placed this process, known before `open`."""
@@ -189,19 +199,21 @@ class Process:
         return ()
 
     async def serve(
-        self, method: str, payload: bytes, seal: bytes = b"", position: Position | None = None
+        self, method: str, payload: bytes, seal: bytes = b"", position: Position | None = None, name: str = ""
     ) -> tuple[bytes, Position]:
         if not self._opened:
             raise NotOpen(f"{self.name} is not open yet")
         # As GOAWAY on a socket (`ipc/link.py`): the request can go to the next process.
         if self._has_gone_away:
             raise NotOpen(f"{self.name} is leaving")
+        endpoint = self.endpoint_of(name or self.name)
+        assert endpoint.verifier is not None
         try:
-            PEER.set(self.verifier.open(seal, method, payload, self.clock()))
+            PEER.set(endpoint.verifier.open(seal, method, payload, self.clock()))
         except PeerNotAuthenticated as refusal:
             self._refuse(refusal)
             raise
-        handler = self.methods.get(method)
+        handler = endpoint.handlers.get(method)
         if handler is None:
             raise NotFound(f"{self.name} has no method {method!r}")
         if position is not None and method != NodeClient.sightings.name:
@@ -209,6 +221,8 @@ class Process:
                 await self.label_sync.catch_up(position)
             except (AIPError, NotSent, CellLost) as error:
                 raise NotOpen(f"{self.name} cannot learn what {position[0]} has seen") from error
+            if self.endpoint_of(name or self.name) is not endpoint:
+                raise NotOpen(f"{name} has left meanwhile")
         answer = await handler(payload)
         return answer, self.label_sync.position()
 
@@ -260,12 +274,14 @@ class Process:
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.feed.note(
-                "process.task_failed", self.name, {"error": f"{type(error).__name__}: {error}"[:2000]}
-            )
-            asyncio.get_running_loop().call_exception_handler(
-                {"message": f"{self.name}: a task failed", "exception": error}
-            )
+            self.report_failure(self.name, error)
+
+    def report_failure(self, name: str, error: BaseException) -> None:
+        """Log and audit the failure of a task of this process, or of a run in it."""
+        self.feed.note("process.task_failed", name, {"error": f"{type(error).__name__}: {error}"[:2000]})
+        asyncio.get_running_loop().call_exception_handler(
+            {"message": f"{name}: a task failed", "exception": error}
+        )
 
     @handles(Client.ping)
     async def _ping(self, payload: bytes) -> bytes:
@@ -340,7 +356,7 @@ class JsonLogHandler(logging.Handler):
 
     def _entry(self, record: logging.LogRecord) -> dict[str, Any]:
         process, turn = self._process, CURRENT.get()
-        own_run = process.name.removeprefix("run-") if process.role == "run" else ""
+        own_run = process.name.removeprefix(RUN) if process.name.startswith(RUN) else ""
         entry = {
             "at": round(record.created, 3),
             "level": record.levelname,
@@ -371,3 +387,10 @@ def only_clients(what: str) -> None:
     peer = PEER.get()
     if peer is not None and peer != VISITOR:
         raise SenderNotAllowed(f"{peer.name} may not {what}")
+
+
+def check_sender(*allowed: str) -> None:
+    """Raise `SenderNotAllowed` for a request of any other process."""
+    peer = PEER.get()
+    if peer is not None and peer.name not in allowed:
+        raise SenderNotAllowed(f"{peer.name} may not make this request")

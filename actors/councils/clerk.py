@@ -24,14 +24,14 @@ from aip.runtime.peer_identity import VISITOR
 from aip.runtime.supervision import ChildSpec
 from aip.stored_runs import last_view
 
-from ..base.process import Process
+from ..base.process import Process, check_sender
 from ..base.supervisor import Branch, Child
 from ..clients.councils import replica_name
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient, run_process
 from ..ipc.request import handlers_of, handles
 from .client import CouncilClient
-from .replica import NO_ANSWER, CouncilReplica, check_sender
+from .replica import NO_ANSWER, CouncilReplica
 
 LOOK_EVERY_S = 5.0  # For gates that wait no more. A decision is delivered at once.
 RESTARTS_MAX = 10  # Of one replica in a minute.

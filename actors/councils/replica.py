@@ -19,13 +19,12 @@ from aip.council.pbft import Replica
 from aip.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
 from aip.runtime.disk import DiskStorage
-from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import DiskFull
 from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state_journal import StateJournal
 
-from ..base.process import Process
+from ..base.process import Process, check_sender
 from ..clients.councils import Position, ReplicaClient, replica_name
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import NodePaths
@@ -39,13 +38,6 @@ NO_ANSWER = (AIPError, NotSent, CellLost, TimeoutError)
 
 class Frame(msgspec.Struct, frozen=True):
     messages: Annotated[list[Message], msgspec.Meta(max_length=QUEUED_MAX)]
-
-
-def check_sender(*allowed: str) -> None:
-    """Raise `SenderNotAllowed` for a request of any other process."""
-    peer = PEER.get()
-    if peer is not None and peer.name not in allowed:
-        raise SenderNotAllowed(f"{peer.name} may not ask this of a council")
 
 
 class CouncilReplica(Process):

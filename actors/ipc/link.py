@@ -110,6 +110,11 @@ class _PacketProtocol(asyncio.Protocol):
         if outgoing and self.transport is not None and not self.transport.is_closing():
             self.transport.write(b"".join(outgoing))
 
+    def close(self) -> None:
+        self.flush()
+        if self.transport is not None:
+            self.transport.close()
+
     def packet(self, request: int, verb: int, method: str, payload: bytes) -> None:
         raise NotImplementedError
 
@@ -119,13 +124,13 @@ class _ServerConnection(_PacketProtocol):
 
     def __init__(self, endpoint: Endpoint) -> None:
         super().__init__()
-        self._handlers = endpoint._handlers
+        self._handlers = endpoint.handlers
         self._tasks = endpoint._tasks
         self._connections = endpoint._connections
         self._last_request = 0
         self._unanswered = 0
         self._has_gone_away = False
-        self._verifier = endpoint._verifier
+        self._verifier = endpoint.verifier
         self._on_refusal = endpoint._on_refusal
         self._challenge = b"" if self._verifier is None else os.urandom(CHALLENGE_BYTES)
         self._peer: PeerIdentity | None = None
@@ -207,8 +212,8 @@ class Endpoint:
         verifier: PeerVerifier | None = None,
         on_refusal: OnRefusal = lambda _: None,
     ) -> None:
-        self._handlers = handlers
-        self._verifier = verifier
+        self.handlers = handlers
+        self.verifier = verifier
         self._on_refusal = on_refusal
         self._tasks: set[asyncio.Task[None]] = set()
         self._connections: set[_ServerConnection] = set()
@@ -240,7 +245,7 @@ class Endpoint:
             for task in list(self._tasks):
                 task.cancel()
             for connection in connections:
-                connection.flush()
+                connection.close()  # Else the callers of cancelled requests would wait as long as this process lives.
 
 
 class Connection(_PacketProtocol):
@@ -324,11 +329,6 @@ class Connection(_PacketProtocol):
         for future in self._open.values():
             if not future.done():
                 future.set_exception(CellLost(self.path))
-
-    def close(self) -> None:
-        self.flush()
-        if self.transport is not None:
-            self.transport.close()
 
 
 def client_prover(sockets: Path) -> PeerProver | None:

@@ -1,7 +1,8 @@
 """Requests from one process to another by name: over the node's socket where both are on one node, through Ray elsewhere.
 
 Every actor has a name (`checkpoint-0`, `cell-3f2a-1`, `run-r-…`), is the Ray actor of that name in namespace `aip`, and answers
-the same methods on both ways. A name outlives its process: the next incarnation of an actor opens the same socket.
+the same methods on both ways. A name outlives its process: the next incarnation of an actor opens the same socket. A
+run that shares a process has a socket too, and is reached through Ray at its host (`host_of`).
 
     process                          node
     cells                            as the membership says; before there is one, here if their socket is here
@@ -21,6 +22,7 @@ import asyncio
 import os
 import re
 import time
+import zlib
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from pathlib import Path
@@ -32,6 +34,7 @@ from aip.errors import AIPError, PlatformUnavailable, UsageError, from_record, t
 from aip.runtime.backoff import Backoff
 from aip.runtime.peer_identity import PeerNotAuthenticated, PeerProver
 from aip.runtime.ports import CellLost, Clock, NotSent
+from aip.settings import DEFAULT_LIMITS
 
 from .link import Connection, client_prover
 from .paths import CONTROL
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 RELAY, SIGHTINGS = "relay", "sightings"  # Of node agents.
 NAMESPACE = "aip"
 CLIENT = "client-"
+RUN, RUN_HOST = "run-", "runs-"
 REPLICATOR = "replicator"
 BACKOFF = Backoff(initial_s=0.01, max_s=0.5)
 NONCE_BYTES = 16
@@ -84,6 +88,11 @@ _served = msgspec.msgpack.Decoder(tuple[bytes, Position])
 _handles: dict[str, Any] = {}
 
 
+def host_of(name: str, hosts: int) -> str:
+    """The host of the run `run-RUN`, unless that has a process of its own."""
+    return f"{RUN_HOST}{zlib.crc32(name.encode()) % hosts}"
+
+
 class Peers:
     """Connections to other processes. `request` tries once, `request_with_retry` until a deadline.
 
@@ -99,6 +108,7 @@ class Peers:
         self._clock = clock
         # The node of a cell, as far as it is known; set by the owner of a membership.
         self.where: NodeOf = lambda cell: None
+        self.run_hosts = DEFAULT_LIMITS.run_hosts
         self.label_sync: LabelSync | None = None
         self._connections: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Future[Connection]] = {}
@@ -198,7 +208,10 @@ class Peers:
             raise NotSent(name)
         seal = prover.seal(name, method, payload, self._clock(), os.urandom(NONCE_BYTES))
         if self._prover is not None and self.label_sync is not None and not name.startswith(CLIENT):
-            answer, position = await through_ray(name, method, payload, seal, self.label_sync.position())
+            host = host_of(name, self.run_hosts) if name.startswith(RUN) else ""
+            answer, position = await through_ray(
+                name, method, payload, seal, self.label_sync.position(), host
+            )
             if method != SIGHTINGS:
                 await self.label_sync.catch_up(position)
             return answer
@@ -219,15 +232,15 @@ class Peers:
 
 
 async def through_ray(
-    name: str, method: str, payload: bytes, seal: bytes, position: Position
+    name: str, method: str, payload: bytes, seal: bytes, position: Position, host: str = ""
 ) -> tuple[bytes, Position]:
     """One sealed call of an actor by name, wherever it lives. Raises `NotSent`, `CellLost`, or its own typed error."""
-    request = _encode((method, payload, seal, position))
-    return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request)))
+    request = _encode((method, payload, seal, position, name))
+    return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
 
 
-async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:
-    """The answer of an actor through Ray. Raises as `through_ray` does."""
+async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]], host: str = "") -> Any:
+    """The answer of an actor through Ray, or of `host` if there is none of that name. Raises as `through_ray` does."""
     import ray  # Not at the top: a client speaks over sockets only and starts ten times faster without.
 
     handle = _handles.get(name)
@@ -235,7 +248,7 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:
         if len(_handles) >= HANDLES_MAX:
             _handles.clear()
         try:
-            handle = _handles[name] = await asyncio.to_thread(ray.get_actor, name, NAMESPACE)
+            handle = _handles[name] = await asyncio.to_thread(_find_actor, name, host)
         except ValueError as error:
             _handles.pop(name, None)
             raise NotSent(name) from error
@@ -251,8 +264,21 @@ async def by_name(name: str, ask: Callable[[Any], Awaitable[Any]]) -> Any:
             isinstance(cause, PeerNotAuthenticated) and cause.details.get("untimely")
         ):
             # The seal grew old on a busy machine, or a clock was set. The next attempt has a new one.
+            if host:
+                _handles.pop(name, None)  # The run may have got a process of its own.
             raise NotSent(name) from error
         raise cause if isinstance(cause, AIPError) else from_record(to_record(cause)) from None
+
+
+def _find_actor(name: str, host: str) -> Any:
+    import ray
+
+    try:
+        return ray.get_actor(name, NAMESPACE)
+    except ValueError:
+        if not host:
+            raise
+    return ray.get_actor(host, NAMESPACE)
 
 
 async def relay(peers: Peers, label_sync: LabelSync, payload: bytes) -> bytes:

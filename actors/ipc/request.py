@@ -66,11 +66,9 @@ class Request(Generic[P, R]):
         return {self.name: self._serving(handler)}
 
     def _serving(self, handler: Callable[..., Awaitable[Any]]) -> Handler:
-        whole, result = self._whole, self._type("return")
-        if whole and self._type(whole) is Encoded and result is Encoded:
+        whole, (decode, typed, result) = self._whole, self._types
+        if whole and self._is_encoded and result is Encoded:
             return handler
-        decode = _decoder(self._type(whole) if whole else Any)
-        typed = {} if whole else {name: kind for name in self._names if (kind := self._type(name)) is not Any}
 
         async def serve(payload: bytes) -> bytes:
             if whole:
@@ -83,6 +81,13 @@ class Request(Generic[P, R]):
             return answer if result is Encoded else _encode(answer)
 
         return serve
+
+    @cached_property
+    def _types(self) -> tuple[Callable[[bytes], Any], dict[str, Any], Any]:
+        """The decoder of a payload, the arguments that are converted with their types, and the type of the result."""
+        whole = self._whole
+        typed = {} if whole else {name: kind for name in self._names if (kind := self._type(name)) is not Any}
+        return _decoder(self._type(whole) if whole else Any), typed, self._type("return")
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         if self._whole:

@@ -14,6 +14,8 @@ does not yield, or a thread. It ends these processes:
     a plan                     its runs; cells as below
     any other target           runs of that name; cells that have a running turn, or are silent
 
+A host of many runs has no code of a plan and obeys the fence, so an order on less than its node ends it only if it is silent.
+
 A cell hosts agents of many runs; the others continue from their checkpoints. A pid on a health page counts only if that process
 descends from our own Ray (`records/processes.py`), so that a stale page never names a foreign process.
 """
@@ -31,6 +33,7 @@ from aip.governance.kill.orders import PLAN
 from aip.ids import pool_of
 from aip.settings import DEFAULT_LIMITS, Home
 
+from ..ipc.peers import RUN, RUN_HOST
 from ..records.health import Health, read_all
 from ..records.platform import read_record
 from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_until_gone
@@ -39,13 +42,15 @@ from ..records.processes import KILL_WAIT_S, owned_processes, signal_all, wait_u
 def is_covered(page: Health, target: str, runs: Collection[str] = ()) -> bool:
     """Whether an order on `target` ends the process of this page. `runs` are those of a plan. Pure."""
     cell = page.name.startswith("cell-")
-    if not cell and not page.name.startswith("run-"):
+    if not cell and not page.name.startswith((RUN, RUN_HOST)):
         return False
     kind, _, name = target.partition(":")
     if target == PLATFORM or kind == "node":
         return True
     if kind == "pool":
         return pool_of(page.name) == name
+    if page.name.startswith(RUN_HOST):
+        return not page.ok
     if not cell:
         return f"run/{page.name.removeprefix('run-')}" in (target, *runs)
     return page.turns > 0 or not page.ok or bool(page.blocked_by)

@@ -45,7 +45,7 @@ from .worker import FORK_SERVER, TAKEN, WORKER
 UNUSED_COMMANDS = ("ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 # Modules that most processes need. The others of actors import libraries that a cell does not need, and of which the code of a
 # plan may bring another version.
-ACTORS = ("cell.process", "runs.run", "audit.process", "registry.process", "nodes.agent", "shard.process")
+ACTORS = ("cell.process", "runs.host", "audit.process", "registry.process", "nodes.agent", "shard.process")
 POLICY_ENGINES = ("regopy", "regorus")
 # Ray imports these in each worker before its first task, and AIP those at the end before its first agent: a fifth of a start.
 LATE_IMPORTS = (

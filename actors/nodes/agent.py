@@ -2,7 +2,7 @@
 
 A cell's own watchdog names an agent that blocks the loop, and ends the cell after `loop_fatal_s`. Code that holds the
 interpreter lock stops that thread too. This process is separate: it kills a cell whose health page is silent for that long, and
-its supervisor starts the next one.
+its supervisor starts the next one. The same holds for a host of runs.
 
 It also enforces kill orders. A turn that continues after an order stopped it (it catches its cancellation, runs in a thread,
 blocks the loop) is ended with its cell, `END_GRACE_S` after it was first seen. The other agents continue from their
@@ -67,7 +67,7 @@ from ..clients.kill import KillClient
 from ..clients.node import ControlClient, NodeClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.paths import CONTROL, NodePaths
-from ..ipc.peers import RELAY, NotOpen, relay
+from ..ipc.peers import RELAY, RUN_HOST, NotOpen, relay
 from ..ipc.platform_keys import forget_key, link_key, link_key_of, store_key
 from ..ipc.request import handlers_of, handles
 from ..records.health import Health, read_all
@@ -216,7 +216,11 @@ class NodeAgent(Process):
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             for page in read_all(self.site.health):
-                if page.name.startswith("cell-") and page.beat_age_s > fatal_s and pid_exists(page.pid):
+                if (
+                    page.name.startswith(("cell-", RUN_HOST))
+                    and page.beat_age_s > fatal_s
+                    and pid_exists(page.pid)
+                ):
                     self._end(page)
 
     # Kill orders

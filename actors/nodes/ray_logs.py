@@ -1,4 +1,4 @@
-"""Removes Ray's logs of the platform's ended processes, but for the latest. Each run is a process, and Ray removes none.
+"""Removes Ray's logs of the platform's ended processes, but for the latest. Ray removes none.
 
 Ray names the files of a worker by its id and its pid, and writes the actor's `repr` to the beginning of its output. Workers of
 other programs on the same Ray are left alone. Source: `get_worker_log_file_name` and `default_worker.py` of Ray 2.61.

@@ -21,6 +21,8 @@ from aip.system import allocate
 _COUNTS = struct.Struct("<QQQQQQQ")
 _TEXT_AT = 128
 _TEXT_BYTES = 1024
+_RUN_BYTES = 128
+_RUN = slice(_TEXT_AT + _TEXT_BYTES, _TEXT_AT + _TEXT_BYTES + _RUN_BYTES)
 STALE_AFTER_S = 2.0  # Twenty missed heartbeats.
 READ_TRIES = 100
 
@@ -36,10 +38,24 @@ class Health:
     waiting: int
     calls: int
     blocked_by: str
+    working_on: str = ""  # The run whose step the process is in, or has died in.
 
     @property
     def ok(self) -> bool:
         return self.beat_age_s < STALE_AFTER_S
+
+
+class WorkingOn:
+    """Names a run on a page for the time of a block."""
+
+    def __init__(self, page: mmap.mmap, run: str) -> None:
+        self._page, self._run = page, run.encode()[:_RUN_BYTES].ljust(_RUN_BYTES, b"\0")
+
+    def __enter__(self) -> None:
+        self._page[_RUN] = self._run
+
+    def __exit__(self, *_: object) -> None:
+        self._page[_RUN.start] = 0
 
 
 class HealthPage:
@@ -74,6 +90,9 @@ class HealthPage:
         data = text.encode()[: _TEXT_BYTES - 1]
         self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
 
+    def working_on(self, run: str) -> WorkingOn:
+        return WorkingOn(self._page, run)
+
     def read(self) -> Health | None:
         """The page; None if it was never written."""
         for _ in range(READ_TRIES):
@@ -84,7 +103,8 @@ class HealthPage:
             if sequence % 2 == 0 and sequence == self._words[0]:
                 text = self._page[_TEXT_AT : _TEXT_AT + _TEXT_BYTES].rstrip(b"\0").decode(errors="replace")
                 age_s = (time.monotonic_ns() - beat_ns) / 1e9
-                return Health(self.name, age_s, pid, generation, agents, turns, waiting, calls, text)
+                run = self._page[_RUN].partition(b"\0")[0].decode(errors="replace")
+                return Health(self.name, age_s, pid, generation, agents, turns, waiting, calls, text, run)
         return None  # Its writer died in the middle of a write.
 
     def close(self) -> None:
@@ -94,14 +114,15 @@ class HealthPage:
 
 def read_all(folder: Path) -> list[Health]:
     """All pages of the node, by name."""
-    found = []
-    for path in sorted(folder.iterdir()) if folder.is_dir() else []:
-        try:
-            page = HealthPage(folder, path.name, create=False)
-        except FileNotFoundError:
-            continue
-        health = page.read()
-        page.close()
-        if health is not None:
-            found.append(health)
-    return found
+    names = sorted(path.name for path in folder.iterdir()) if folder.is_dir() else []
+    return [health for name in names if (health := read_page(folder, name)) is not None]
+
+
+def read_page(folder: Path, name: str) -> Health | None:
+    try:
+        page = HealthPage(folder, name, create=False)
+    except FileNotFoundError:
+        return None
+    health = page.read()
+    page.close()
+    return health

@@ -20,9 +20,15 @@ def decode(payload: bytes) -> Membership:
 
 def adopt(placement: Placement, cell: Cell, membership: Membership | bytes) -> bool:
     """Take over a membership, and tell the cell which others have ended. False if a newer one is known."""
+    if (gone := offer(placement, membership)) is not None:
+        cell.moved(gone)
+    return gone is not None
+
+
+def offer(placement: Placement, membership: Membership | bytes) -> list[str] | None:
+    """Take over a membership. Returns the cells that have ended; None if a newer one is known."""
     old = placement.membership
     if not placement.offer(decode(membership) if isinstance(membership, bytes) else membership):
-        return False
+        return None
     alive = {record.cell_id: record.generation for record in placement.membership.cells()}
-    cell.moved([record.cell_id for record in old.cells() if alive.get(record.cell_id) != record.generation])
-    return True
+    return [record.cell_id for record in old.cells() if alive.get(record.cell_id) != record.generation]

@@ -17,27 +17,24 @@ from aip.governance.kill.orders import PLAN
 from aip.orchestration.run_lifecycle import ENDED
 from aip.projects import RunQueued
 from aip.runtime.disk_space import is_no_room, with_room
-from aip.runtime.supervision import ChildSpec, ChildState, Restart
 from aip.stored_runs import last_view
 
 from ..base.process import Process
-from ..base.supervisor import Branch, Child
 from ..clients.orchestrator import OrchestratorClient
-from ..clients.run import run_process
 from ..ipc.request import handles
 from ..records.declarations import Declarations, Kind, RunRecord
 from ..records.run_spec import RunSpec, ownership, plan_name, read_spec
 from ..retention.wiring import Retention
-from ..runs.run import RunProcess
 from ..runs.service import service_pool
 from .capacity import node_capacity, refuse_unplaceable, slot_requests, slots_in_reach
 from .pools import Pools, refuse_in_lockdown
 from .project_quotas import ProjectQuotas
 from .run_queue import RunQueue
+from .run_supervisors import RunSupervisors, journaled_bytes
 from .slot_markets import Money, SlotMarkets
 
 START_AGAIN_S = 1.0  # On a full disk.
-RESTARTS_MAX = 50  # Of all runs in a minute.
+STARTED_WITHIN_S = 1.0  # A submission waits so long for a running host, so that its client need not poll.
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -48,7 +45,7 @@ class Runs:
     declarations: Declarations
     write: Callable[[int, bytes], None]
     durable: Callable[[], Awaitable[None]]
-    new_supervisor: Callable[..., Branch]
+    supervisors: RunSupervisors
     pools: Pools
     quotas: ProjectQuotas
     retention: Retention
@@ -60,7 +57,6 @@ class Runs:
 
     def __post_init__(self) -> None:
         home, note = self.process.site.home, self.process.feed.note
-        self.supervisor = self.new_supervisor("runs", RESTARTS_MAX)
         self.slot_markets = SlotMarkets(
             home, self._start, self._slots, self.money, note, is_unpaid=self.is_unpaid
         )
@@ -74,11 +70,6 @@ class Runs:
         await self.queue.resume(list(self._active))
         await self.slot_markets.keep()
 
-    async def replace_supervisor(self) -> None:
-        self.supervisor = self.new_supervisor("runs", RESTARTS_MAX, after=self.supervisor)
-        self.supervisor.begin()
-        await self.queue.resume(list(self._active))
-
     def _slots(self, kind: str) -> int:
         return slots_in_reach(self._home, self.pools.staying_nodes(), kind)
 
@@ -89,7 +80,11 @@ class Runs:
         self.mark_used()
         naming = self.pools.naming if spec.serves else contextlib.nullcontext()
         async with self.accepting.setdefault(spec.idempotency_key or spec.run, asyncio.Lock()), naming:
-            return await self._accept(spec, is_bound)
+            run = await self._accept(spec, is_bound)
+        if self.supervisors.starts_at_once(run):
+            with contextlib.suppress(TimeoutError):
+                await self.supervisors.started(run, STARTED_WITHIN_S)
+        return run
 
     async def _accept(self, run: RunSpec, is_bound: bool) -> str:
         refuse_in_lockdown(self.process.kill_check, f"run/{run.run}", f"{PLAN}{run.plan}")
@@ -161,17 +156,14 @@ class Runs:
             await self.durable()
             begin = self.slot_markets.begin if verb else self.queue.begin
             await (self._start(run) if verb == "cancel" else begin(run))
-            await self.supervisor.started(run_process(run))
+            await self.supervisors.started(run)
 
     @handles(OrchestratorClient.recode)
     async def _recode(self, spec: RunSpec, by: str) -> None:
         if (service := service_pool(spec)) is not None:
             await self.pools.declare_service(service)
         known = await asyncio.to_thread(read_spec, self._home, spec.run)
-        name = run_process(spec.run)
-        self.supervisor.remove(name)
-        while name in self.supervisor.living:  # noqa: ASYNC110 - an end that `_watch` reports
-            await asyncio.sleep(0.05)
+        await self.supervisors.stop(spec.run)
         self.pools.colocation.end(spec.run)
         await asyncio.gather(*self.pools.release_agents(spec.run))
         # The limit on money may have been raised since the run was submitted.
@@ -187,8 +179,7 @@ class Runs:
 
     async def _start(self, run: str) -> None:
         try:
-            spec = await asyncio.to_thread(read_spec, self._home, run)
-            plan = await asyncio.to_thread(plan_name, spec)
+            spec, plan, journal_bytes = await asyncio.to_thread(self._stored, run)
             # Entered before the process of the run reads the fence.
             self.process.kill_check.record_spawn(f"{PLAN}{plan}", f"run/{run}")
             await self.pools.add_for(spec)
@@ -196,7 +187,7 @@ class Runs:
                 # The last orchestrator may have ended before it did.
                 await self.pools.declare_service(service)
             # The process of the run asks for the membership when it opens.
-            self.process.task(self.pools.membership.publish())
+            self.process.task(self.pools.membership.publish_changes())
         except (AIPError, OSError) as error:
             if is_no_room(error):
                 self.process.task(self._start_later(run))
@@ -205,14 +196,12 @@ class Runs:
             else:
                 raise
             return
-        name = run_process(run)
-        while name in self.supervisor.living and self.supervisor.living[name].leaving:  # noqa: ASYNC110 - an end that `_watch` reports
-            await asyncio.sleep(0.05)  # The last process is still leaving, and holds the journal.
-        self.supervisor.forget_finished()
-        if name not in self.supervisor.living and self.supervisor.state(name) is not ChildState.STARTING:
-            self.supervisor.remove(name)
-        child = ChildSpec(name, restart=Restart.TRANSIENT, shutdown_s=10.0)
-        self.supervisor.add(Child(child, RunProcess, (run,)))
+        await self.supervisors.start(spec, journal_bytes)
+
+    def _stored(self, run: str) -> tuple[RunSpec, str, int]:
+        """The specification of a run, the name of its plan, and the bytes of its journal."""
+        spec = read_spec(self._home, run)
+        return spec, plan_name(spec), journaled_bytes(self._home, run)
 
     async def _start_later(self, run: str) -> None:
         await asyncio.sleep(START_AGAIN_S)
@@ -241,5 +230,4 @@ class Runs:
         task(self.quotas.ended(run))
         task(self.retention.keeper.changed(run))
         self.pools.release_agents(run)
-        if (process := self.supervisor.living.get(run_process(run))) is not None:
-            process.leaving = True
+        self.supervisors.expect_end(run)

@@ -23,7 +23,7 @@ from ..base.supervisor import Branch
 from ..records.health import read_all
 
 EVERY_S = 60.0
-PASSING = ("run-", "cell-")
+PASSING = ("run-", "runs-", "cell-")
 
 
 async def keep_removing(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -16,7 +16,6 @@ from aip.runtime.ports import CellLost, NotSent
 
 from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
-from ..clients.run import run_process
 from ..ipc.peers import Peers
 from ..ipc.request import handles
 from ..records.pool import Pool
@@ -42,7 +41,6 @@ class MembershipPublisher:
         peers: Peers,
         pools: Mapping[str, Pool],
         predecessors: Mapping[str, tuple[str, ...]],
-        runs: Collection[str],
         epoch: int,
     ) -> None:
         self.epoch = epoch
@@ -52,7 +50,8 @@ class MembershipPublisher:
         self._peers = peers
         self._pools = pools
         self._predecessors = predecessors
-        self._runs = runs
+        self.run_processes: set[str] = set()  # Hosts, and the processes of single runs.
+        self._published: Membership | None = None
         self.clients: dict[str, ClientLease] = {}
 
     def node_of(self, cell: str) -> str | None:
@@ -98,10 +97,16 @@ class MembershipPublisher:
     async def publish(self) -> None:
         if self.is_complete.is_set():
             self.epoch += 1
-            payload = _encode(await self.newest())
+            self._published = await self.newest()
+            payload = _encode(self._published)
             cells = [name for pool in self._pools.values() for name in pool.members]
-            runs = map(run_process, self._runs)
-            await asyncio.gather(*(self._push(name, payload) for name in (*cells, *runs, *self.clients)))
+            names = (*cells, *self.run_processes, *self.clients)
+            await asyncio.gather(*(self._push(name, payload) for name in names))
+
+    async def publish_changes(self) -> None:
+        """Publish only if the last membership is out of date. Most new runs change nothing."""
+        if self.is_complete.is_set() and await self.newest() != self._published:
+            await self.publish()
 
     async def _push(self, name: str, payload: bytes) -> None:
         try:

@@ -9,7 +9,7 @@ It is a detached, named actor, which Ray restarts however often it ends.
     ├─ consensus replicator, m-1, m-2, …        only with replicas
     ├─ pool-…    its cells                      one_for_one, one supervisor a pool
     ├─ councils  a replica for each member      one supervisor a replica
-    └─ runs      one run-… per active run       one_for_one, transient
+    └─ runs      runs-0, …; each active run     one supervisor a run, transient
 
 Its state is a journal of declarations (`records/declarations.py`). After a restart it adopts the running children as they are,
 and starts the missing ones. Its parts answer most requests (`clients/orchestrator.py`): `pools.py`, `admission.py`,
@@ -26,7 +26,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -66,6 +66,7 @@ from ..clients.worker import WorkerClient
 from ..councils.clerk import Clerk
 from ..effects.process import EffectGateway
 from ..ipc.paths import CONTROL, NodePaths
+from ..ipc.peers import RUN_HOST
 from ..ipc.request import handlers_of, handles
 from ..kill.enforcement import RayKillFallback
 from ..kill.process import KillSwitch
@@ -86,6 +87,7 @@ from .pools import Pools
 from .project_quotas import ProjectQuotas
 from .proxy_budgets import ProxyBudgets
 from .readiness import Readiness
+from .run_supervisors import RunSupervisors
 from .schedules import Schedules
 from .service_updates import ServiceUpdates
 
@@ -147,7 +149,7 @@ class Orchestrator(Process):
             self._journal.durable,
             self._pools,
             pool_supervisors,
-            has_process=lambda run: run_process(run) in self.runs.supervisor.living,
+            has_process=lambda run: self.run_supervisors.has_process(run),  # noqa: PLW0108 - made later
         )
         self.schedules = Schedules(
             home,
@@ -166,9 +168,7 @@ class Orchestrator(Process):
         self._mark_used()
         self.quotas = ProjectQuotas(home, self.generation, self._pools, self.retention.keeper.store)
         epoch = self.generation * GENERATIONS_PER_TERM
-        self.membership = MembershipPublisher(
-            self.peers, self._pools, declarations.predecessors, declarations.active, epoch
-        )
+        self.membership = MembershipPublisher(self.peers, self._pools, declarations.predecessors, epoch)
         self.peers.where = self.membership.node_of
         self._set_up_tree()
         self.readiness = Readiness(self, self.control, self._journal.journal.check, self._close)
@@ -208,7 +208,7 @@ class Orchestrator(Process):
             self._declarations,
             self._write,
             self._journal.durable,
-            self._new_supervisor,
+            self.run_supervisors,
             self.pools,
             self.quotas,
             self.retention,
@@ -238,7 +238,7 @@ class Orchestrator(Process):
             **OrchestratorClient.keep_node_agents.by(self.cluster.keep_agents),
             **OrchestratorClient.outlived.by(kill_fallback.outlived),
         }
-        for supervisor in (self.control, self.nodes, self.state, self.runs.supervisor):
+        for supervisor in (self.control, self.nodes, self.state):
             supervisor.begin()
         self.task(self.cluster.keep())
         self._start_consensus()
@@ -265,7 +265,7 @@ class Orchestrator(Process):
     # The tree
 
     def _supervisors(self) -> Iterator[Branch]:
-        yield from (self.control, self.nodes, self.state, self.runs.supervisor)
+        yield from (self.control, self.nodes, self.state, *self.run_supervisors.of_processes())
         yield from self.pools.supervisors.values()
 
     def _new_supervisor(
@@ -309,6 +309,8 @@ class Orchestrator(Process):
         self.nodes.declare({CONTROL: Child(ChildSpec(CONTROL), NodeAgent)})
         self.cluster = ClusterNodes(self.site, self.nodes, self.feed.note, self._nodes_with_cells)
         self.state.declare({ShardClient.process: Child(ChildSpec(ShardClient.process), CheckpointShard)})
+        hosts = self._new_supervisor("runs", restarts_max=0)
+        self.run_supervisors = RunSupervisors(self, hosts, self.membership, self._child_changed)
 
     def _start_consensus(self) -> None:
         if self.site.is_replicated:
@@ -353,7 +355,8 @@ class Orchestrator(Process):
             self.control.add(Child(ChildSpec(name), ON_DEMAND[name]))
 
     async def _child_changed(self, name: str, living: Living | None, reason: str) -> None:
-        self.peers.forget(name)
+        if not name.startswith(RUN_HOST):  # Its runs are watched over that connection.
+            self.peers.forget(name)
         if name == AuditClient.process:
             self.readiness.audit_log_changed()
         if living is None:
@@ -372,8 +375,6 @@ class Orchestrator(Process):
             self.pools.replace_supervisor(pool)
         elif name in self.clerk.supervisors:
             self.clerk.supervise(name)
-        elif name == "runs":
-            await self.runs.replace_supervisor()
         else:
             # Every other part depends on control and state: the orchestrator restarts itself and adopts the running actors.
             os._exit(1)
@@ -383,24 +384,29 @@ class Orchestrator(Process):
         pools = list(self._declarations.pools.values())
         alive = await asyncio.to_thread(ray.util.list_named_actors)
         self.cluster.adopt(alive)
+        self.run_supervisors.adopt(alive)
         await asyncio.to_thread(remove_reservations)
         for name in ON_DEMAND:
             # The broker may have messages to deliver, and the bank settlements in doubt.
             if name in alive or (name != EFFECTS and (self.site.home.state / name).exists()):
                 await self._want(name)
         # Runs that may be at work on calls from outside: they count as cells.
-        self._serving = [run_process(spec.run) for spec in pools if run_process(spec.run) in alive]
+        self._serving = [spec.run for spec in pools if run_process(spec.run) in alive]
         for spec in pools:
             self.pools.restore(spec, alive)
 
     async def _await_adoption(self) -> None:
         """Publish the first membership once all surviving cells are adopted: a cell missing from it would count as dead."""
-        cells = {
-            cell: self.pools.supervisors[name] for name, pool in self._pools.items() for cell in pool.wanted
+        waiting: dict[str, Awaitable[object]] = {
+            cell: self.pools.supervisors[name].started(cell, ADOPTED_WITHIN_S)
+            for name, pool in self._pools.items()
+            for cell in pool.wanted
         }
-        cells |= dict.fromkeys(self._serving, self.runs.supervisor)
-        waiting = [supervisor.started(name, ADOPTED_WITHIN_S) for name, supervisor in cells.items()]
-        for name, back in zip(cells, await asyncio.gather(*waiting, return_exceptions=True), strict=True):
+        for run in self._serving:
+            waiting[run_process(run)] = self.run_supervisors.started(run, ADOPTED_WITHIN_S)
+        for name, back in zip(
+            waiting, await asyncio.gather(*waiting.values(), return_exceptions=True), strict=True
+        ):
             if isinstance(back, BaseException):
                 self.feed.note("cell.not_adopted", name, {"error": f"{type(back).__name__}: {back}"[:500]})
         self.membership.adopt_clients()
@@ -444,6 +450,7 @@ class Orchestrator(Process):
             self.membership.end_leases(now)
             await self.pools.resize(now)
             self.runs.wake_due()
+            self.run_supervisors.end_idle_hosts(now)
             agents = any(sum(pool.load.values()) for pool in self._pools.values())
             if declarations.active or self.membership.clients or agents or self.schedules.active:
                 self._used_at = now
@@ -453,7 +460,8 @@ class Orchestrator(Process):
                     return
                 self._used_at = now
             is_busy = bool(self.runs.accepting) or self.pools.naming.locked() or self._drained is not None
-            if self._ended_children >= self.site.limits.ended_processes_max and not is_busy:
+            is_due = self._ended_children >= self.site.limits.ended_processes_max and not is_busy
+            if is_due or self.run_supervisors.generations_used > GENERATIONS_PER_TERM // 2:
                 await self._restart()
 
     async def _restart(self) -> None:
@@ -491,7 +499,8 @@ class Orchestrator(Process):
 
     def _working(self) -> dict[str, Role]:
         """The living processes that send or handle messages."""
-        senders = [*self.runs.supervisor.living, *({BROKER} & self.control.living.keys())]
+        senders = [name for one in self.run_supervisors.of_processes() for name in one.living]
+        senders += {BROKER} & self.control.living.keys()
         found = dict.fromkeys(senders, Role.SENDER)
         for name, pool in self._pools.items():
             role = Role.OWN_AGENTS if pool.spec.at_control else Role.AGENTS
@@ -521,13 +530,17 @@ class Orchestrator(Process):
 
     @handles(OrchestratorClient.status)
     async def _status(self) -> PlatformStatus:
-        supervisors = {"control": self.control, "nodes": self.nodes, "state": self.state}
+        supervisors: dict[str, Branch | RunSupervisors] = {
+            "control": self.control,
+            "nodes": self.nodes,
+            "state": self.state,
+        }
         if self.consensus is not None:
             supervisors["consensus"] = self.consensus.supervisor
         supervisors |= {
             f"pool-{name}": self.pools.supervisors[name] for name, pool in self._pools.items() if pool.wanted
         }
-        supervisors["runs"] = self.runs.supervisor
+        supervisors["runs"] = self.run_supervisors
         children: list[ProcessTree] = [
             {"name": name, "state": "running", "pid": None, "restarts": 0, "children": supervisor.tree()}
             for name, supervisor in supervisors.items()

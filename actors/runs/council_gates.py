@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Coroutine
+from typing import Any, Protocol
 
 import msgspec
 
@@ -12,23 +14,35 @@ from aip.council.messages import decode
 from aip.council.proofs import Decision
 from aip.council.store import CouncilStore
 from aip.errors import AIPError, PlatformUnavailable
+from aip.governance.audit.feed import AuditFeed
 from aip.ids import COUNCIL, council_of
 from aip.orchestration import run_messages as msg
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import TaskState
 from aip.projects import DEFAULT
 
-from ..base.process import Process
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import RunClient
+from ..ipc.paths import NodePaths
+from ..ipc.peers import Peers
 from ..ipc.request import handles
 
 ASK_AGAIN_S = 1.0
 
 
+class GatedRun(Protocol):
+    """An `ActiveRun`, as far as its gates use it."""
+
+    site: NodePaths
+    peers: Peers
+    feed: AuditFeed
+
+    def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]: ...
+
+
 class CouncilGates:
-    def __init__(self, process: Process, driver: RunDriver, tenant: str) -> None:
-        self._process = process
+    def __init__(self, run: GatedRun, driver: RunDriver, tenant: str) -> None:
+        self._run = run
         self._driver = driver
         self._project = tenant or DEFAULT
         # The run must not rest before the council has these questions.
@@ -37,7 +51,7 @@ class CouncilGates:
     def open(self, gate: msg.OpenGate) -> None:
         """Put the question of a gate to its council, if it has one. After a restart the council knows it already."""
         if (council := council_of(gate.approvers)) and (question := self._question(council, gate.task)):
-            task = self._process.task(self._ask(council, question))
+            task = self._run.task(self._ask(council, question))
             self.asking.add(task)
             task.add_done_callback(self.asking.discard)
 
@@ -55,7 +69,7 @@ class CouncilGates:
         await self._driver.durable()  # A power cut must not leave a question without its gate.
         while self._question(council, question.task) == question:
             try:
-                await OrchestratorClient(self._process.peers).council_ask(council, question)
+                await OrchestratorClient(self._run.peers).council_ask(council, question)
             except AIPError as error:
                 if error.retryable:
                     await asyncio.sleep(ASK_AGAIN_S)
@@ -66,11 +80,11 @@ class CouncilGates:
     @handles(RunClient.council_decided)
     async def _decided(self, payload: bytes) -> None:
         decision = decode(payload, Decision)
-        decision.verify(CouncilStore(self._process.site.home).council(decision.council))
+        decision.verify(CouncilStore(self._run.site.home).council(decision.council))
         council, outcome, by = decision.council, decision.outcome, f"{COUNCIL}{decision.council}"
         question = outcome.question
         if self._question(council, question.task) == question:
-            await self._process.feed.record(
+            await self._run.feed.record(
                 "council.decided", f"run/{question.run}", msgspec.to_builtins(decision)
             )
             if self._driver.over or self._driver.closed:
@@ -89,4 +103,4 @@ class CouncilGates:
             act = msg.Decide(question.task, decision, by, note, council=council)
             self._driver.apply(self._driver.machine.handle(act, time.time()))
             detail = {"by": by, "task": question.task, "approve": decision == "approve", "comment": note}
-            self._process.feed.note("run.decide", question.run, detail)
+            self._run.feed.note("run.decide", question.run, detail)

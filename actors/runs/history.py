@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from aip.errors import AIPError
 from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.plan import Plan
-from aip.orchestration.planner import measure, weights
+from aip.orchestration.planner import Measured, measure, weights
 from aip.runtime import journal
 from aip.settings import DEFAULT_LIMITS, Home
 from aip.stored_runs import VIEW_FILE
@@ -26,14 +27,34 @@ from aip.stored_runs.catalog import reading
 RUNS_MAX = 3  # The newest count most, and a thousand steps take about 30 ms to read.
 LOOKED_AT_MAX = 50  # Runs of other plans in between.
 FILE_BYTES_MAX = 8 * 2**20  # Of a view, and of a journal: a plan of 20,000 tasks.
+FRESH_S = 10.0  # Measurements of RUNS_MAX runs serve the next runs of their plan for so long.
 
 Earlier = tuple[Plan, list[dict[str, Any]]]
 
 
-def measured_weights(
-    home: Home, run: str, plan: Plan, inputs: Mapping[str, Any]
-) -> tuple[dict[str, float] | None, dict[str, str]]:
-    """Seconds by task, if earlier runs tell; and the runs that could not be read, with the reason."""
+class History:
+    """The measurements that the runs of one process share. Threads may use it."""
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._recent: dict[str, tuple[float, Measured]] = {}  # By the name of the plan, with their time.
+
+    def weights(
+        self, run: str, plan: Plan, inputs: Mapping[str, Any]
+    ) -> tuple[dict[str, float] | None, dict[str, str]]:
+        """Seconds by task, if earlier runs tell; and the runs that could not be read, with the reason."""
+        now = time.monotonic()
+        recent = {name: one for name, one in self._recent.items() if now - one[0] < FRESH_S}
+        if plan.name in recent:
+            return weights(plan, recent[plan.name][1], inputs), {}
+        found, unreadable = _earlier(self._home, run, plan)
+        measured = measure(reversed(found))
+        if len(found) >= RUNS_MAX:
+            self._recent = {**recent, plan.name: (now, measured)}
+        return weights(plan, measured, inputs), unreadable
+
+
+def _earlier(home: Home, run: str, plan: Plan) -> tuple[list[Earlier], dict[str, str]]:
     found: list[Earlier] = []
     unreadable: dict[str, str] = {}
     for folder in _ended(home, run, plan.name):
@@ -44,7 +65,7 @@ def measured_weights(
             unreadable[folder.name] = str(error)[:200]
         if len(found) >= RUNS_MAX:
             break
-    return weights(plan, measure(reversed(found)), inputs), unreadable
+    return found, unreadable
 
 
 def _ended(home: Home, run: str, plan: str) -> Iterator[Path]:

@@ -1,5 +1,5 @@
-"""The process of a run. `aip.orchestration.run` decides what happens next, and this process does it: it calls agents, stores
-values, keeps the budget, and answers people.
+"""A run in its process (`host.py`). `aip.orchestration.run` decides what happens next, and `ActiveRun` does it: it calls agents,
+stores values, keeps the budget, and answers people.
 
     input ──► machine.handle ──► events ──► journal (one write) ──► commands ──► messages, timers, artifacts ──► inputs …
 
@@ -14,8 +14,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -39,11 +38,13 @@ from aip.errors import (
 )
 from aip.formats.amounts import unit_name
 from aip.governance.kill import ENDING, KillOrder
+from aip.governance.kill.fence import Lineage
+from aip.governance.kill.orders import PLAN
 from aip.governance.policy.approval import refuse_unanswerable
 from aip.ids import record_name
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as msg
-from aip.orchestration.artifact import ArtifactRef, ArtifactStore
+from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.budget import account_of
 from aip.orchestration.decision import approval_record
 from aip.orchestration.parse import check, parse
@@ -63,52 +64,40 @@ from aip.runtime.disk import DiskStorage
 from aip.runtime.disk_space import is_no_room, with_room
 from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import Envelope, Kind
-from aip.runtime.guard import Check, Guard
 from aip.runtime.journal import DiskFull
 from aip.runtime.mailbox import PASSED_ON
-from aip.runtime.placement import Membership, Placement
 from aip.runtime.question import encode_answers, questions_in
 from aip.runtime.router import Overtaken
 from aip.runtime.sessions import PLAN_SETTING, served_session
 from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
-from aip.telemetry.metrics import Measure
 
-from ..base.process import Process
-from ..base.run_log import RunLogs, begin_new_log, log_path
+from ..base.run_log import begin_new_log, log_path
 from ..base.waker import Waker
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.kill import KillClient
-from ..clients.orchestrator import OrchestratorClient
-from ..clients.ready_gate import ReadyGate
 from ..clients.registry import CHANGE_EVERY_S, RegistryClient
 from ..clients.resolver import RegistryResolver
-from ..clients.run import RunClient
+from ..clients.run import RunClient, run_process
 from ..clients.shard import ShardClient
-from ..clients.worker import WorkerClient
-from ..guard.local_policy import LocalPolicy
-from ..guard.principal import PrincipalCheck
-from ..ipc.paths import NodePaths
+from ..ipc.peers import Peers
 from ..ipc.request import handlers_of, handles
-from ..records.membership import adopt
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
 from .council_gates import CouncilGates
 from .evidence import evidence_of
-from .history import measured_weights
 from .people import RunPeople
 from .room import across_full_disk
 from .service import NoCheckpoints, passed_labels, service_types
 from .service_update import successions
-from .spending import SpendReporter, WatchedUnits
+from .shared import Shared
+from .spending import SpendReporter
 from .sub_run import LentBudgets, child_id, child_spec, outcome, outputs_of, within_budget
 
-FENCE_EVERY_S = 0.2
-REFRESH_EVERY_S = 2.0
 LOADED_MAX = 256  # Opened artifacts kept in memory.
 INPUT_CHARS_MAX = 2_000  # Of an attempt's input, in its error.
 REPORT_S = 10.0  # The registry may be restarting. The end of the run waits for it.
-LINGER_S = 1.0  # The process stays this long after the end, so that watching clients can read the last view.
+LINGER_S = 1.0  # A run stays this long after the end, so that watching clients can read the last view.
 START_AGAIN_S = 0.5
 # A view has all tasks. After each, watchers wait this many times as long as it took, so that they do not slow a large run.
 VIEW_PAUSE_TIMES = 20
@@ -118,85 +107,89 @@ RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 _STOPS: dict[str, type[msg.Cancel | msg.Pause]] = {"cancel": msg.Cancel, "pause": msg.Pause}
 
 
-class RunProcess(Process):
-    role = "run"
+class ActiveRun:
     cell: Cell
 
-    def __init__(self, site: NodePaths, name: str, generation: int, run: str) -> None:
-        super().__init__(site, name, generation)
-        self.run = run
-
-    async def opened(self) -> None:
-        home = self.site.home
-        self._orchestrator, self._registry = OrchestratorClient(self.peers), RegistryClient(self.peers)
-        self._spec_version = spec_version(home, self.run)
+    def __init__(
+        self, shared: Shared, run: str, generation: int, peers: Peers, depart: Callable[[], None]
+    ) -> None:
+        """`peers` prove the run's own name. `depart` asks the process to close this run."""
+        process = shared.process
+        self.run, self.name, self.generation = run, run_process(run), generation
+        self.peers, self.depart = peers, depart
+        self.site, self.feed, self.rng, self.kill_check = (
+            process.site,
+            process.feed,
+            process.rng,
+            process.kill_check,
+        )
+        self._shared, self.policy, self.placement = shared, shared.policy, shared.placement
+        self._orchestrator, self._registry = shared.orchestrator, RegistryClient(peers)
+        self._gate, self._store = shared.gate, shared.artifacts
+        self._at_work = process.page.working_on(run)
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._opened = contextlib.AsyncExitStack()
         self._updating = asyncio.Lock()
-        self._spec = await asyncio.to_thread(read_spec, home, self.run)
-        self._plan = within_budget(
-            parse(self._spec.plan_source, self._spec.plan_file, DEFAULT_LIMITS), self._spec
-        )
-        self._agents = Addresses(self._spec, self._plan)
         self._lent = LentBudgets()
-        self._logs = RunLogs(home.runs, time.time)
-        self._children: set[str] = set()  # Runs that were started for running tasks.
-        self._store = ArtifactStore(home.artifacts)
         self._loaded: dict[ArtifactRef, Any] = {}
-        self._driver = RunDriver(
-            self._plan,
-            DiskStorage(folder(home, self.run) / "journal", holder=f"{self.name}#{self.generation}"),
-            ThreadPoolExecutor(1, thread_name_prefix="fsync"),
-            clock=time.time,
-            task=self.task,
-            attempt=self._attempt,
-            perform=self._perform,
-            on_step=self._after_step,
-        )
-        self._accounts = RunAccounts(self.run, self._plan, self._driver)
-        self._council_gates = CouncilGates(self, self._driver, self._spec.project)
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
-        self._sequence = self.generation << 32
+        self._sequence = generation << 32
         self._changed = asyncio.Event()
         self._version = 0
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
         self._next_view_s = 0.0
-        await self._read_history()
-        await self._open_cell()
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
-        if weighs_reputation(self._plan):
-            await self._read_reputation()
-        self.methods |= handlers_of(self._accounts, self._council_gates)
 
-    async def _read_history(self) -> None:
-        """Read how long tasks took in earlier runs, which decides the order of ready tasks.
-
-        Without measurements the order follows from the number of tasks that depend on each.
-        """
-        self._weights: dict[str, float] | None = None
-        if self._spec.rank_by == "hops":
-            return
-        inputs = codec.decode(self._spec.inputs)
-        self._weights, unreadable = await asyncio.to_thread(
-            measured_weights, self.site.home, self.run, self._plan, inputs
-        )
+    async def open(self) -> None:
+        """Read the run's files, and make `methods`. `close` must follow, also after an error."""
+        unreadable = await asyncio.to_thread(self._open_files)
+        self._opened.push_async_callback(self._driver.journal.close)
         for run, why in unreadable.items():
             self.feed.note("run.history_unreadable", run, {"why": why})
-
-    async def _open_cell(self) -> None:
-        self.placement = Placement(Membership(epoch=0))
-        self.peers.where = self.placement.node
-        self._gate = ReadyGate(self.peers, lambda: self.placement.membership)
-        self.policy = LocalPolicy(
-            self.site.home,
-            self.feed.note,
-            self.placement.isolation,
-            known=self.placement.known,
-            level=self.kill_check.level,
-        )
-        await self.policy.open()
-        self.placement.offer(await self._orchestrator.membership())
-        credentials = self.policy.credentials
+        self._agents = Addresses(self._spec, self._plan)
+        self._accounts = RunAccounts(self.run, self._plan, self._driver)
+        self._council_gates = CouncilGates(self, self._driver, self._spec.project)
         self.people = self._people_of(self._spec)
-        checks: list[Check] = [PrincipalCheck(credentials, self.kill_check.credential), self.policy.check]
+        self._open_cell()
+        self._opened.callback(self._driver.close)
+        await self._succeed(self._spec)
+        if weighs_reputation(self._plan):
+            await self._read_reputation()
+        self.methods = handlers_of(self, self._accounts, self._council_gates)
+        self.methods |= CellClient.deliver.by(self.cell.receive)
+
+    def _open_files(self) -> Mapping[str, str]:
+        """Read the specification and the history, and open the journal. Returns the earlier runs that cannot be read."""
+        home = self.site.home
+        self._spec_version = spec_version(home, self.run)
+        self._spec = spec = read_spec(home, self.run)
+        self._plan = within_budget(parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS), spec)
+        # Without measurements, the order of ready tasks follows from the number of tasks that depend on each.
+        self._weights, unreadable = (
+            (None, {})
+            if spec.rank_by == "hops"
+            else self._shared.history.weights(self.run, self._plan, codec.decode(spec.inputs))
+        )
+        storage = DiskStorage(folder(home, self.run) / "journal", holder=f"{self.name}#{self.generation}")
+        try:
+            self._driver = RunDriver(
+                self._plan,
+                storage,
+                self._shared.syncing,
+                clock=time.time,
+                task=self.task,
+                attempt=self._attempt,
+                perform=self._perform,
+                on_step=self._after_step,
+                stepping=self._at_work,
+            )
+        except BaseException:
+            storage.close()
+            raise
+        return unreadable
+
+    def _open_cell(self) -> None:
+        self.peers.where = self.placement.node
         self.cell = Cell(
             self.name,
             self.generation,
@@ -205,18 +198,29 @@ class RunProcess(Process):
             transport=PeerTransport(self.peers),
             checkpoints=NoCheckpoints(),
             audit=self.feed,
-            guard=Guard(self.kill_check, checks, again=checks, judges=False),
+            guard=self._shared.guard,
             clock=time.time,
             rng=self.rng,
-            credentials=credentials,
-            wake=Waker(self, lambda: self.cell).wake,
+            credentials=self.policy.credentials,
+            wake=Waker(self._shared.process, lambda: self.cell).wake,
             limits=self.site.limits,
         )
-        self.cell.start()
+        self.cell.start(sweeps=False)
+        self._opened.push_async_callback(self.cell.stop)
         self._cell_drain = CellDrain(self.cell)
-        await self._succeed(self._spec)
         self._resolver = RegistryResolver(self.peers, self.rng)
-        self.methods |= CellClient.deliver.by(self.cell.receive)
+
+    def task(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Start a task that ends with this run at the latest."""
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+        return task
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._shared.process.report_failure(self.name, error)
 
     def _people_of(self, spec: RunSpec) -> RunPeople:
         policy = self.policy
@@ -229,13 +233,15 @@ class RunProcess(Process):
 
     def begin(self) -> None:
         """Accept a new run, or continue one that has a journal."""
-        self.task(self.policy.follow())
-        self.task(self._refresh_membership())
-        self.task(self._watch_fence())
-        self.task(self._rest_when_waiting())
+        with self._at_work:
+            self._recover()
+        self._check_kill_order()
         self._reporting = self.task(self._report_spending())
         if self._reputation:
             self.task(self._follow_reputation())
+        self.task(self._start_replicas())
+
+    def _recover(self) -> None:
         step = self._driver.recover(
             load=self._load, rng=self.rng, weights=self._weights, reputation=self._reputation
         )
@@ -250,7 +256,6 @@ class RunProcess(Process):
         if self._spec.updated_by:
             with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
                 self._journal_update(self._spec, self._plan)
-        self.task(self._start_replicas())
 
     async def _start_replicas(self) -> None:
         """Start the replicas that run from the beginning."""
@@ -279,14 +284,34 @@ class RunProcess(Process):
                     return  # A call of this replica reports the error.
             await asyncio.sleep(START_AGAIN_S)
 
-    def counts(self) -> tuple[int, int, int, int]:
-        return 0, 0, len(self._driver.inbox), len(self._driver.attempts)
+    # Upkeep, by its process
 
-    def measures(self) -> Iterable[Measure]:
-        yield Measure("aip_runs", 1, str(self.machine.run.state))
-        yield Measure("aip_attempts", len(self._driver.attempts))
-        for unit, spent in self._ledger.spent().items():
-            yield Measure("aip_spent_total", spent, unit)
+    @property
+    def attempts(self) -> int:
+        return len(self._driver.attempts)
+
+    def spent(self) -> Mapping[str, int]:
+        return self._ledger.spent()
+
+    def holds(self) -> list[str]:
+        return list(self._ledger.holds)
+
+    def sweep(self) -> None:
+        """End the run under a kill order, whatever its agents do, and let it rest if it only waits."""
+        self.cell.sweep()
+        self._check_kill_order()
+        if not self._driver.over and self._has_waited():
+            self._driver.over = True
+            self.task(self._rest())
+
+    async def refresh(self, holds: list[str]) -> None:
+        """Charge those of `holds` whose cells are no members, and look for an update."""
+        with contextlib.suppress(AIPError):
+            if holds:
+                self._accounts.charge_lost(holds, self.placement.membership.cells())
+            if self._spec.serves and not self._driver.over:
+                await self._update()  # The orchestrator may have ended before it told of one.
+        begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
 
     # Machine and journal
 
@@ -318,12 +343,6 @@ class RunProcess(Process):
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    async def _watch_fence(self) -> None:
-        """End the run under a kill order, whatever its agents do."""
-        while True:
-            self._check_kill_order()
-            await asyncio.sleep(FENCE_EVERY_S)
-
     def _check_kill_order(self) -> None:
         """Submit a kill order on this run, if there is one.
 
@@ -335,7 +354,10 @@ class RunProcess(Process):
 
     def _kill_order(self) -> KillOrder | None:
         """The order in force that ends the whole run."""
-        order = self.kill_check.order_on(f"run/{self.run}")
+        if not self.kill_check.standing:
+            return None
+        # The lineage forgets the plan of a run after some 100,000 later runs.
+        order = self.kill_check.order_on(f"run/{self.run}", f"{PLAN}{self._plan.name}")
         return order if order is not None and order.level >= ENDING else None
 
     async def _finish(self, command: msg.Finish) -> None:
@@ -382,35 +404,38 @@ class RunProcess(Process):
             with contextlib.suppress(AIPError):
                 await self._read_reputation()
 
-    async def _rest_when_waiting(self) -> None:
-        """End this process and the run's agents while the run only waits for a person, a time or a call from outside.
+    def _has_waited(self) -> bool:
+        """Whether the run has only waited for a person, a time or a call from outside, for `limits.idle_run_s`."""
+        driver, idle_s = self._driver, self.site.limits.idle_run_s
+        at_work = driver.attempts or driver.inbox or self.cell.host.turns or self._ledger.holds
+        if (
+            at_work
+            or not (self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None)
+            or driver.due_s - time.time() < idle_s
+            or driver.is_ahead
+            or self._gate.is_closed
+            or self._council_gates.asking
+        ):
+            self._busy_at_s = time.monotonic()
+        return time.monotonic() - self._busy_at_s > idle_s
 
-        A person's command, a timer of the orchestrator or a call starts the process again, which continues from its journal.
+    async def _rest(self) -> None:
+        """Leave the process, and end the run's agents.
+
+        A person's command, a timer of the orchestrator or a call starts the run again, which continues from its journal.
         """
-        while not self._driver.over:
-            await asyncio.sleep(FENCE_EVERY_S)
-            soon = self._driver.due_s - time.time() < self.site.limits.idle_run_s
-            at_work = (
-                self._driver.attempts or self._driver.inbox or self.cell.host.turns or self._ledger.holds
-            )
-            waits = self.machine.run.state in RESTING or self.machine.run.wakes_at_s is not None
-            is_held_up = self._driver.is_ahead or self._gate.is_closed
-            if not waits or at_work or soon or is_held_up or self._council_gates.asking:
-                self._busy_at_s = time.monotonic()
-            elif time.monotonic() - self._busy_at_s > self.site.limits.idle_run_s:
-                self._driver.over = True
-                # From now on calls wait with their senders, for the next process.
-                await self.cell.host.stop_all()
-                await self._driver.durable()
-                await with_room(lambda: asyncio.to_thread(self._write_view))
-                await self.feed.flush()
-                if not self._driver.over or self.cell.host.turns or self.cell.router.stalls.any:
-                    # A person has acted in the meantime, or a call has come.
-                    self._driver.over = self.cell.host.closing = False
-                    remove_file(self._view_path())
-                    continue
-                due_s = 0.0 if self._driver.due_s == inf else self._driver.due_s
-                await self._report_end(str(self.machine.run.state), due_s)
+        # From now on calls wait with their senders, for the next process.
+        await self.cell.host.stop_all()
+        await self._driver.durable()
+        await with_room(lambda: asyncio.to_thread(self._write_view))
+        await self.feed.flush()
+        if not self._driver.over or self.cell.host.turns or self.cell.router.stalls.any:
+            # A person has acted in the meantime, or a call has come.
+            self._driver.over = self.cell.host.closing = False
+            remove_file(self._view_path())
+            return
+        due_s = 0.0 if self._driver.due_s == inf else self._driver.due_s
+        await self._report_end(str(self.machine.run.state), due_s)
 
     def _view_path(self) -> Path:
         return folder(self.site.home, self.run) / VIEW_FILE
@@ -450,7 +475,6 @@ class RunProcess(Process):
         lease, name, account = start.lease, start.attempt, start.budget_account
         key = f"{start.idempotency_key}#{start.number}"
         child = child_id(self.run, key)
-        self._children.add(child)
         spent: dict[str, int] = {}
         try:
             lent: dict[str, int] = {}
@@ -467,7 +491,8 @@ class RunProcess(Process):
             async def submit() -> None:
                 await self._gate.until_open()
                 # Kill orders on this run include the child.
-                self.fence.record_spawn(f"run/{self.run}", f"run/{child}")
+                with contextlib.closing(Lineage(self.site.fence / "lineage", self.name)) as lineage:
+                    lineage.record_spawn(f"run/{self.run}", f"run/{child}")
                 await self._orchestrator.submit(spec)
 
             await with_room(submit)
@@ -500,7 +525,6 @@ class RunProcess(Process):
         else:
             self._driver.submit(msg.Succeeded(name, lease, value, spent))
         finally:
-            self._children.discard(child)
             self._lent.give_back(account, child)
 
     async def _send(self, dispatch: msg.Dispatch) -> bytes:
@@ -579,7 +603,7 @@ class RunProcess(Process):
         if unit := self._ledger.used_up():
             raise BudgetExceeded(f"the service {self._plan.name} has spent its budget of {unit_name(unit)}")
         self._sequence += 1
-        self._busy_at_s = time.monotonic()  # Most calls are too short for `_rest_when_waiting` to see them.
+        self._busy_at_s = time.monotonic()  # Most calls are too short for `_has_waited` to see them.
         deadline = envelope.deadline or time.time() + self.site.limits.call_timeout_s
         return msgspec.structs.replace(
             envelope,
@@ -615,7 +639,9 @@ class RunProcess(Process):
         text = f"{call.capability} failed{place}: {error.message} [{error.code}]"
         text += f"; {error.hint}" if error.hint else ""
         with contextlib.suppress(OSError):  # A full disk must not take the place of the caller's error.
-            self._logs.append(self.run, call.recipient, agent, "ERROR", text, (*call.chain, call.recipient))
+            self._shared.logs.append(
+                self.run, call.recipient, agent, "ERROR", text, (*call.chain, call.recipient)
+            )
 
     # Updates of a service (`service_update.py`)
 
@@ -678,8 +704,8 @@ class RunProcess(Process):
 
     async def _report_spending(self) -> None:
         if self._accounts.has_budget:
-            units = WatchedUnits(self.site.home)
-            await SpendReporter(self.run, units, self._ledger.spent, KillClient(self.peers)).keep()
+            units, kill = self._shared.watched_units, KillClient(self._shared.process.peers)
+            await SpendReporter(self.run, units, self._ledger.spent, kill).keep()
 
     @handles(RunClient.approved)
     async def _approved(self, attempt: str, digest: str) -> list[str]:
@@ -731,10 +757,11 @@ class RunProcess(Process):
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         while self.machine.run.state is RunState.RUNNING:
                             await self._changed.wait()
-        if self.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
+        if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
             await self._driver.journal.durable()  # Its outputs are acknowledged by this answer.
         began_s = time.thread_time()
-        shown = self._current_view()
+        with self._at_work:
+            shown = self._current_view()
         self._next_view_s = time.monotonic() + VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
         return shown
 
@@ -794,42 +821,22 @@ class RunProcess(Process):
         self.feed.note(f"run.{verb}", self.run, detail)
         return self._current_view()
 
-    async def _refresh_membership(self) -> None:
-        """Request memberships that this process missed. The orchestrator pushes each only once."""
-        while True:
-            with contextlib.suppress(AIPError):
-                # Their cells are in every membership that is asked for after this.
-                held = list(self._ledger.holds)
-                newest = await self._orchestrator.epoch()
-                if newest > self.placement.epoch:
-                    adopt(self.placement, self.cell, await self._orchestrator.membership())
-                if self._spec.serves and not self._driver.over:
-                    await self._update()  # The orchestrator may have ended before it told of one.
-                if held and newest == self.placement.epoch:
-                    self._accounts.charge_lost(held, self.placement.membership.cells())
-            begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
-            await asyncio.sleep(REFRESH_EVERY_S)
-
-    @handles(CellClient.membership)
-    async def _membership(self, membership: bytes) -> None:
-        adopt(self.placement, self.cell, membership)
-
-    @handles(WorkerClient.drain)
-    async def _drain(self, step: Step) -> Work:
+    async def drain(self, step: Step) -> Work:
         self._driver.hold()
         if step >= Step.CUT:
             self._driver.cut()
         work = await self._cell_drain.take(step)
         if step == Step.FLUSH:
-            await asyncio.gather(self._driver.journal.durable(), self.feed.flush())
+            await self._driver.journal.durable()
         return work
 
-    async def closing(self) -> None:
-        # Attempts that end now have no outcome: the next process sends them again.
-        self._driver.closed = True
-        self._driver.cancel_attempts()
-        await self.cell.stop()
-        await self._driver.journal.close()
+    async def close(self) -> None:
+        """Release the journal. Attempts in flight get no outcome: the next start sends them again."""
+        try:
+            await self._opened.aclose()
+        finally:
+            for task in self._tasks:
+                task.cancel()
 
 
 def _with_input(error: AIPError, dispatch: msg.Dispatch | msg.StartRun) -> ErrorRecord:

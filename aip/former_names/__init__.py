@@ -102,6 +102,7 @@ SPLIT = {
     "aip.actors.launch.replicas": {"aip.actors.clients.replicas": "await_majority is_confirmed"},
     "aip.actors.registry": {"aip.actors.registry.process": "Registry"},
     "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
+    "aip.actors.runs.run": {"aip.actors.runs.host": "RunProcess"},
     "aip.client.local": {"aip.client.local_runs": "StoredRuns"},
 }
 

@@ -20,6 +20,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Any
 
@@ -43,7 +44,8 @@ class RunDriver:
     """Belongs to one event loop.
 
     `attempt` does the work of an attempt and submits its outcome; `perform` gets all commands that are not the driver's own;
-    `on_events` gets the events of a step when they are in the journal, `on_step` is called after each step.
+    `on_events` gets the events of a step when they are in the journal, `on_step` is called after each step. The machine
+    handles inputs within `stepping`.
     """
 
     machine: RunMachine
@@ -60,6 +62,7 @@ class RunDriver:
         perform: Callable[[msg.Command], None],
         on_events: Callable[[Sequence[ev.AnyEvent]], None] = lambda events: None,
         on_step: Callable[[], None] = lambda: None,
+        stepping: AbstractContextManager[None] | None = None,
     ) -> None:
         self._plan = plan
         self._history = ev.ServiceHistory() if plan.serves else None
@@ -77,6 +80,7 @@ class RunDriver:
         self._command = perform
         self._on_events = on_events
         self._on_step = on_step
+        self._stepping = stepping or nullcontext()
         self.attempts: dict[int, asyncio.Task[None]] = {}  # By lease.
         self.inbox: list[msg.Input] = []
         self.due_s = inf  # When the machine next wants to be woken.
@@ -140,7 +144,8 @@ class RunDriver:
         """Handle the submitted inputs now."""
         inbox, self.inbox = self.inbox, []
         if inbox and not self.over and not self.closed:
-            self.apply(self.machine.handle_all(inbox, self._clock()))
+            with self._stepping:
+                self.apply(self.machine.handle_all(inbox, self._clock()))
 
     def apply(self, step: msg.Step) -> None:
         """Write the events of a step, then perform its commands."""
@@ -207,6 +212,13 @@ class RunDriver:
             self.flush()
             self.closed = True
             self.cancel_attempts()
+
+    def close(self) -> None:
+        """Drop all further inputs. A timer would keep the run in memory."""
+        self.closed = True
+        self.cancel_attempts()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def cancel_attempts(self) -> None:
         for attempt in list(self.attempts.values()):

@@ -158,11 +158,12 @@ class Cell:
         self._count = 0
         self._sweeps = 0
 
-    def start(self) -> None:
-        """Begin to watch deadlines; call once, on the loop that the cell runs on."""
+    def start(self, *, sweeps: bool = True) -> None:
+        """Begin to watch deadlines; call once, on the loop that the cell runs on. Without `sweeps` its owner calls `sweep`."""
         send_to_callers()
         self.tasks.bind()
-        self.tasks.start(self._watch())
+        if sweeps:
+            self.tasks.start(self._watch())
 
     async def stop(self) -> None:
         """Let every agent finish its turn, checkpoint and stop, and send the remaining messages; then end all other tasks."""
@@ -477,11 +478,15 @@ class Cell:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_S)
-            now = self.clock()
-            self.host.enforce(now)
-            self.calls.enforce(self.guard.fence, now)
-            self.calls.probe(now)
-            self.router.retry_overdue(now)
-            self._sweeps += 1
-            if self._sweeps % PASSIVATE_EVERY == 0:
-                self.host.passivate_idle(now)
+            self.sweep()
+
+    def sweep(self) -> None:
+        """Enforce deadlines and kill orders. Due every `SWEEP_S`."""
+        now = self.clock()
+        self.host.enforce(now)
+        self.calls.enforce(self.guard.fence, now)
+        self.calls.probe(now)
+        self.router.retry_overdue(now)
+        self._sweeps += 1
+        if self._sweeps % PASSIVATE_EVERY == 0:
+            self.host.passivate_idle(now)

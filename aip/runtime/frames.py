@@ -18,7 +18,7 @@ even while the sender is no member, since a cell that was taken for dead may be 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -41,6 +41,7 @@ NON_MEMBER_TRIES_MAX = 20
 CATCH_UP_S = 2.0  # A cell learns of a membership by a push, at the latest with its next heartbeat.
 FLUSH_S = 1.0  # How long a cell that leaves waits for its last items to go out.
 ACK_HOLD_S = 0.001  # How long an ack waits for the replies to its own frame: a quick agent answers within one delivery.
+SOURCES_MAX = 20_000  # Whose last frames are remembered: twice the cells of a platform. Each run is one.
 NOTHING: Mapping[int, str] = {}
 
 
@@ -288,7 +289,8 @@ class FrameReceiver:
         self._serves = serves
         self._handle = handle
         self.auth = FrameAuth(locator)
-        self._last: dict[str, tuple[int, int]] = {}  # Source cell -> generation and number of its last frame.
+        # Source cell -> generation and number of its last frame. The longest silent one comes first.
+        self._last: OrderedDict[str, tuple[int, int]] = OrderedDict()
 
     async def receive(self, frame: Frame, peer: PeerIdentity | None) -> Ack:
         """Handle every item in order. `peer` is the process that sent the frame, where it has proven its identity."""
@@ -298,6 +300,9 @@ class FrameReceiver:
         if (frame.generation, frame.number) <= self._last.get(frame.source, (-1, 0)):
             return Ack(accepted=False)
         self._last[frame.source] = (frame.generation, frame.number)
+        self._last.move_to_end(frame.source)
+        if len(self._last) > SOURCES_MAX:
+            self._last.popitem(last=False)
         if frame.epoch > self._locator.epoch and not all(
             self._serves(item.recipient) for item in frame.items if isinstance(item, Envelope)
         ):

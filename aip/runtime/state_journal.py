@@ -195,8 +195,10 @@ class StateJournal:
 
     async def close(self, *, snapshot: bool = False) -> None:
         """Sync, and let go of the folder. With a `snapshot` the next start replays nothing."""
-        await self._commit.synced()
-        if snapshot and self._state is not None:
-            await self._take_snapshot(self._state)
-        async with self._is_taking_snapshot:
-            self.journal.close()
+        try:
+            await self._commit.synced()
+            if snapshot and self._state is not None:
+                await self._take_snapshot(self._state)
+        finally:
+            async with self._is_taking_snapshot:
+                self.journal.close()

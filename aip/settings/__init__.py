@@ -62,6 +62,8 @@ class Limits:
     # Journals
     segment_bytes_max: int = 32 * 2**20
     record_bytes_max: int = 16 * 2**20
+    # Runs
+    run_hosts: int = 2  # Processes that runs share.
 
     def but(self, **changes: float) -> Limits:
         """A copy with some limits changed."""

@@ -82,6 +82,9 @@ class LimitSettings(Section):
             description="A run that only waits for a person or a call this long has no process.",
         ),
     ] = BY_DEFAULT.idle_run_s
+    run_hosts: Annotated[
+        int, Field(ge=1, le=64, description="Processes that runs share, up to 4,000 runs each.")
+    ] = BY_DEFAULT.run_hosts
     idle_stop_s: Annotated[
         float,
         Field(

@@ -38,6 +38,7 @@ from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.registry import process as registry
 from aip.actors.runs import run
+from aip.actors.runs.host import RunProcess
 from aip.actors.shard.process import CheckpointShard
 from aip.agent import manifest
 from aip.gateway import service
@@ -335,7 +336,7 @@ class Processes:
         write_spec(
             self.site.home, RunSpec(name, plan, "plan.yaml", codec.encode({}), types, [], "user:ada", 0.0)
         )
-        process = run.RunProcess(self.site, f"run-{name}", 1, name)
+        process = RunProcess(self.site, f"run-{name}", 1, name)
         self._opened.append(process)
         self.costs.clear()
         await process.open()
@@ -345,7 +346,7 @@ class Processes:
             seen = msgspec.msgpack.decode(await process.peers.request(process.name, "view", asked))
         while not (self.site.home.runs / name / "view.json").exists():
             await asyncio.sleep(0.01)
-        assert str(process.machine.run.state) == "succeeded", process.machine.run.error
+        assert str(process.runs[name].machine.run.state) == "succeeded", process.runs[name].machine.run.error
         return name
 
 

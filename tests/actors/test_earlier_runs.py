@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from aip.actors.runs.history import LOOKED_AT_MAX, RUNS_MAX, measured_weights
+from aip.actors.runs.history import LOOKED_AT_MAX, RUNS_MAX, History
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as cmd
 from aip.orchestration import run_messages as inp
@@ -63,30 +63,30 @@ def an_earlier_run(home: Home, run: str, text: str = PLAN, slower: float = 1.0, 
 
 def test_what_a_task_took_is_what_it_weighs(home: Home) -> None:
     an_earlier_run(home, "r-1")
-    assert measured_weights(home, "r-2", plan_of(PLAN), {}) == (pytest.approx(TOOK_S), {})
+    assert History(home).weights("r-2", plan_of(PLAN), {}) == (pytest.approx(TOOK_S), {})
 
 
 def test_an_edited_plan_keeps_what_its_agents_were_measured_at(home: Home) -> None:
     an_earlier_run(home, "r-1")
     edited = PLAN.replace("  long:", "  renamed:") + "  more: {agent: a, capability: short, needs: [short]}\n"
-    found, _ = measured_weights(home, "r-2", plan_of(edited), {})
+    found, _ = History(home).weights("r-2", plan_of(edited), {})
     assert found == pytest.approx({"short": 1.0, "renamed": 9.0, "more": 1.0})
 
 
 @pytest.mark.parametrize("ended", [True, False])
 def test_where_there_is_no_history_nothing_is_weighed(ended: bool, home: Home) -> None:
-    assert measured_weights(home, "r-2", plan_of(PLAN), {}) == (None, {})
+    assert History(home).weights("r-2", plan_of(PLAN), {}) == (None, {})
     an_earlier_run(home, "r-1", PLAN.replace("name: p", "name: other"), ended=ended)
     an_earlier_run(home, "r-2")  # Itself, at work or brought back.
     an_earlier_run(home, "r-3", ended=False)
-    assert measured_weights(home, "r-2", plan_of(PLAN), {}) == (None, {})
+    assert History(home).weights("r-2", plan_of(PLAN), {}) == (None, {})
 
 
 def test_only_the_newest_runs_count(home: Home) -> None:
     an_earlier_run(home, "r-0", slower=1000.0)
     for number in range(1, RUNS_MAX + 1):
         an_earlier_run(home, f"r-{number}")
-    found, _ = measured_weights(home, "r-x", plan_of(PLAN), {})
+    found, _ = History(home).weights("r-x", plan_of(PLAN), {})
     assert found == pytest.approx(TOOK_S)
 
 
@@ -95,10 +95,10 @@ def test_no_more_runs_are_looked_at_than_a_start_may_wait_for(home: Home) -> Non
     for number in range(1, LOOKED_AT_MAX):
         (home.runs / f"r-{number:03}").mkdir()
         (home.runs / f"r-{number:03}" / "view.json").write_text('{"plan": "other"}')
-    assert measured_weights(home, "r-x", plan_of(PLAN), {})[0] is not None
+    assert History(home).weights("r-x", plan_of(PLAN), {})[0] is not None
     (home.runs / "r-999").mkdir()
     (home.runs / "r-999" / "view.json").write_text('{"plan": "other"}')
-    assert measured_weights(home, "r-x", plan_of(PLAN), {})[0] is None
+    assert History(home).weights("r-x", plan_of(PLAN), {})[0] is None
 
 
 def test_a_run_that_cannot_be_read_is_left_out_and_told(home: Home) -> None:
@@ -109,7 +109,7 @@ def test_a_run_that_cannot_be_read_is_left_out_and_told(home: Home) -> None:
     data[150] ^= 0xFF
     segment.write_bytes(bytes(data))
     (an_earlier_run(home, "r-3") / "view.json").write_text("{")
-    found, unreadable = measured_weights(home, "r-x", plan_of(PLAN), {})
+    found, unreadable = History(home).weights("r-x", plan_of(PLAN), {})
     assert found == pytest.approx(TOOK_S)
     assert sorted(unreadable) == ["r-2", "r-3"]
 

@@ -83,7 +83,7 @@ def test_a_forked_process_has_the_environment_of_its_request_and_a_process_group
 
 
 def test_ray_and_the_actors_are_imported_already(server: Server) -> None:
-    wanted = ["ray", "aip.actors.cell.process", "aip.actors.runs.run", *fork_server.LATE_IMPORTS]
+    wanted = ["ray", "aip.actors.cell.process", "aip.actors.runs.host", *fork_server.LATE_IMPORTS]
     _, output = server.run("describe", *wanted, FORKED="yes")
     assert output.split()[2 : 2 + len(wanted)] == wanted
 

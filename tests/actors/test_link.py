@@ -309,7 +309,7 @@ async def test_a_new_orchestrator_tells_the_living_clients_of_the_last_one(tmp_p
     client, peers = Endpoint({"membership": membership}), Peers(tmp_path)
     await client.open(tmp_path / "client-1.s")
     (tmp_path / "client-killed.s").touch()
-    publisher = MembershipPublisher(peers, {}, {}, (), epoch=7)
+    publisher = MembershipPublisher(peers, {}, {}, epoch=7)
     publisher.adopt_clients()
     publisher.is_complete.set()
     await publisher.publish()

@@ -1,0 +1,287 @@
+"""The supervisors of runs, and the choice of their processes (`runs/host.py`).
+
+Each active run has a supervisor of its own, so that a run that keeps failing stops no other. Runs share `limits.run_hosts`
+processes, by a hash of their names. A host starts with its first run, and ends after `limits.idle_pool_s` without one.
+
+A run has a process of its own if it could hold up others:
+
+    a service                     all calls of its agents pass through it
+    a large run                   its plan and inputs, its journal or its number of agents exceed the limits below
+    the run in a host's last step the host died or was ended for its silence, perhaps because of this run
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection
+
+from aip.errors import AIPError
+from aip.results.platform import ProcessTree
+from aip.runtime.journal import journal_files
+from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.supervision import ChildSpec, Restart, SupervisorSpec
+from aip.runtime.supervisor_runner import Living, OnChange
+from aip.settings import Home
+
+from ..base.process import Process
+from ..base.supervisor import Branch, Child, RayProcesses
+from ..clients.run import run_process
+from ..clients.run_host import RunHostClient
+from ..ipc.peers import RUN, RUN_HOST, host_of
+from ..records.health import read_page
+from ..records.run_spec import RunSpec, folder
+from ..runs.host import RunHost, RunProcess
+from .membership import MembershipPublisher
+
+# Of a run that shares a process. At each of them its start or one step takes some tenths of a second.
+SHARED_SPEC_BYTES_MAX = 256 * 2**10
+SHARED_JOURNAL_BYTES_MAX = 4 * 2**20
+SHARED_AGENTS_MAX = 1_000
+# The backoff keeps a run below this number of restarts, so its supervisor never gives up.
+SUPERVISION = SupervisorSpec(restarts_max=10_000, ordered=False)
+SHUTDOWN_S = 10.0
+LOOK_AGAIN_S = 0.05
+
+
+def journaled_bytes(home: Home, run: str) -> int:
+    with contextlib.suppress(FileNotFoundError):  # Only a service removes segments.
+        return sum(path.stat().st_size for path in journal_files(folder(home, run) / "journal"))
+    return SHARED_JOURNAL_BYTES_MAX
+
+
+def needs_own_process(spec: RunSpec, journal_bytes: int) -> bool:
+    return (
+        bool(spec.serves)
+        or len(spec.plan_source) + len(spec.inputs) > SHARED_SPEC_BYTES_MAX
+        or journal_bytes > SHARED_JOURNAL_BYTES_MAX
+        or spec.demand.agents > SHARED_AGENTS_MAX
+    )
+
+
+class RunSupervisors:
+    def __init__(
+        self, process: Process, hosts: Branch, membership: MembershipPublisher, on_change: OnChange
+    ) -> None:
+        """`on_change` hears of the runs that have a process of their own."""
+        self.process = process
+        self.hosts = hosts
+        self.membership = membership
+        self.on_change = on_change
+        self._runs: dict[str, _Supervised] = {}
+        self._survivors: set[str] = set()  # Processes of single runs that the last orchestrator has left.
+        self._used_at: dict[str, float] = {}  # By host.
+        self._first_generation = hosts.next_generation
+        self.generations_used = 0  # By any run that is no longer here.
+        self._added = asyncio.Event()
+
+    def adopt(self, alive: Collection[str]) -> None:
+        """Take note of the actors that have survived the last orchestrator."""
+        self._survivors = {name for name in alive if name.startswith(RUN)}
+        for name in alive:
+            if name.startswith(RUN_HOST):
+                self._want_host(name)
+
+    # Runs
+
+    async def start(self, spec: RunSpec, journal_bytes: int) -> None:
+        """Start a run, unless it is supervised already."""
+        while (known := self._runs.get(spec.run)) is not None:
+            if not known.is_leaving:
+                return
+            await known.ended.wait()  # It holds the journal.
+        name = run_process(spec.run)
+        is_alone = name in self._survivors or needs_own_process(spec, journal_bytes)
+        self._survivors.discard(name)
+        # Generations must grow under one name only, so new runs use up none.
+        generation = self._first_generation + (self.generations_used if journal_bytes else 0)
+        self._runs[spec.run] = _Supervised(self, spec, generation, is_alone)
+        added, self._added = self._added, asyncio.Event()
+        added.set()
+
+    async def started(self, run: str, timeout_s: float = 60.0) -> None:
+        """Wait until a run answers requests, also while it is queued. Raises `TimeoutError`."""
+        async with asyncio.timeout(timeout_s):
+            while run not in self._runs:
+                await self._added.wait()
+            await self._runs[run].branch.started(run_process(run), timeout_s)
+
+    async def stop(self, run: str) -> None:
+        if (known := self._runs.get(run)) is not None:
+            await known.stop()
+
+    def expect_end(self, run: str) -> None:
+        """Take the end of this run's process for no failure."""
+        if (known := self._runs.get(run)) is not None and known.living is not None:
+            known.living.leaving = True
+
+    def forget(self, known: _Supervised) -> None:
+        used = known.branch.next_generation - self._first_generation
+        self.generations_used = max(self.generations_used, used)
+        self._used_at[known.host] = time.monotonic()
+        self.membership.run_processes.discard(known.name)
+        del self._runs[known.run]
+
+    def has_process(self, run: str) -> bool:
+        return run in self._runs
+
+    def starts_at_once(self, run: str) -> bool:
+        """Whether the run waits neither in a queue nor for a new process."""
+        known = self._runs.get(run)
+        return known is not None and not known.is_alone and known.host in self.hosts.living
+
+    # Processes
+
+    async def living_host(self, name: str) -> Living:
+        """Start a host, if need be. Raises the error of its start."""
+        while (living := self.hosts.living.get(name)) is None or living.leaving:
+            self._want_host(name)
+            if living is not None:
+                await asyncio.sleep(LOOK_AGAIN_S)
+            with contextlib.suppress(TimeoutError):
+                await self.hosts.started(name, 10 * LOOK_AGAIN_S)
+            if name in self.hosts.start_errors:
+                raise self.hosts.start_errors[name]
+        return living
+
+    def _want_host(self, name: str) -> None:
+        self.hosts.forget_finished()
+        if name not in self.hosts.names:
+            self._used_at[name] = time.monotonic()
+            self.membership.run_processes.add(name)
+            # The supervisors of its runs ask for the next one.
+            self.hosts.add(Child(ChildSpec(name, Restart.TEMPORARY, SHUTDOWN_S), RunHost))
+
+    def end_idle_hosts(self, now: float) -> None:
+        self.hosts.forget_finished()
+        used = {one.host for one in self._runs.values() if not one.is_alone}
+        for name in self.hosts.living.keys() - used:
+            if now - self._used_at[name] > self.process.site.limits.idle_pool_s:
+                self.hosts.living[name].leaving = True
+                self.hosts.remove(name)
+
+    def of_processes(self) -> list[Branch]:
+        """The supervisors whose children are actors."""
+        return [self.hosts, *(one.branch for one in self._runs.values() if one.is_alone)]
+
+    def tree(self) -> list[ProcessTree]:
+        """The hosts, and each run with the pid of its process."""
+        return [*self.hosts.tree(), *(row for one in self._runs.values() for row in one.branch.tree())]
+
+
+class _Supervised:
+    """A run with its supervisor, whose `ChildProcesses` it is: an actor, or a place in a host."""
+
+    def __init__(self, runs: RunSupervisors, spec: RunSpec, generation: int, is_alone: bool) -> None:
+        process = runs.process
+        self._runs = runs
+        self.run, self.name = spec.run, run_process(spec.run)
+        self.host = host_of(self.name, process.site.limits.run_hosts)
+        self.is_alone = is_alone
+        self.living: Living | None = None
+        self.ended = asyncio.Event()
+        self._is_stopped = False
+        self._may_be_hosted = not needs_own_process(spec, 0)
+        self._is_nested = spec.submitted_by.startswith("run/")
+        self._actors = RayProcesses(process.site)
+        self._client = RunHostClient(process.peers, self.host)
+        self.branch = Branch(
+            "runs",
+            SUPERVISION,
+            self,
+            first_generation=generation,
+            rng=process.rng,
+            clock=time.monotonic,
+            on_change=self._changed,
+            on_escalate=lambda *_: self.stop(),
+            note=process.feed.note,
+            task=process.task,
+        )
+        self.branch.add(Child(ChildSpec(self.name, Restart.TRANSIENT, SHUTDOWN_S), RunProcess, (self.run,)))
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._is_stopped or (self.living is not None and self.living.leaving)
+
+    async def stop(self) -> None:
+        self._is_stopped = True
+        await self.branch.stop()
+        self._end()
+
+    def _end(self) -> None:
+        if not self.ended.is_set():
+            self._runs.forget(self)
+            self.ended.set()
+
+    async def _changed(self, name: str, living: Living | None, reason: str) -> None:
+        self.living = living or self.living
+        if self.is_alone:
+            await self._runs.on_change(name, living, reason)
+        if living is None:
+            if self.is_leaving:
+                self._end()
+            self.living = None
+
+    async def adopt(self, name: str) -> Living | None:
+        if not self.is_alone:
+            return None  # `start` finds a run that its host has.
+        if self._may_be_hosted:
+            # Its journal may have grown large in a host, under the last orchestrator.
+            with contextlib.suppress(NotSent, CellLost):
+                if await self._client.has.once(self.run):
+                    self.is_alone = False
+                    return None
+        self._runs.membership.run_processes.add(name)
+        return await self._actors.adopt(name)
+
+    async def start(self, child: Child, generation: int, is_wanted: Callable[[], bool]) -> Living | None:
+        if self.is_alone:
+            return await self._actors.start(child, generation, is_wanted)
+        while True:
+            host = await self._runs.living_host(self.host)
+            if not is_wanted():
+                return None
+            try:
+                epoch = self._runs.membership.epoch
+                generation = await self._client.start.once(self.run, generation, epoch, self._is_nested)
+                break
+            except NotSent:  # Its supervisor is yet to hear of its death.
+                await asyncio.sleep(LOOK_AGAIN_S)
+            except CellLost:
+                self._host_died()
+                raise
+        living = Living(host, {**host.info, "generation": generation})
+        if self._is_stopped:
+            await self.leave(living)
+        return living if is_wanted() else None
+
+    async def watch(self, living: Living) -> str:
+        if self.is_alone:
+            return await self._actors.watch(living)
+        try:
+            await self._client.until_left.once(self.run, living.info["generation"])
+        except (NotSent, CellLost, AIPError):
+            self._host_died()
+            return f"its host {self.host} has ended"
+        living.leaving = True
+        return "left"
+
+    def _host_died(self) -> None:
+        site = self._runs.process.site
+        page = read_page(site.health, self.host)
+        is_suspect = page is not None and page.working_on == self.run
+        self.is_alone = is_suspect or journaled_bytes(site.home, self.run) > SHARED_JOURNAL_BYTES_MAX
+
+    async def leave(self, living: Living) -> None:
+        if self.is_alone:
+            await self._actors.leave(living)
+        else:
+            with contextlib.suppress(NotSent, CellLost):  # `watch` reports it.
+                await self._client.stop.once(self.run, living.info["generation"])
+
+    def kill(self, living: Living) -> None:
+        self._actors.kill(living if self.is_alone else living.handle)
+
+    def kill_unadopted(self, name: str) -> bool:
+        return self.is_alone and self._actors.kill_unadopted(name)

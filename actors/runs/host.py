@@ -1,0 +1,229 @@
+"""The processes of runs. Most runs share a `RunHost`; a service or a large run has a `RunProcess` (`root/run_supervisors.py`).
+
+In a host each run keeps what others know it by: its name `run-RUN`, its generation, its socket and its proof of identity. So
+cells, clients and the checks of senders need not know where a run lives. Only calls through Ray go to the host's actor.
+
+A run that cannot start fails alone. The death of a host is the death of each of its runs, which continue from their journals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from aip.errors import AIPError, PlatformUnavailable
+from aip.runtime.cell import SWEEP_S
+from aip.runtime.drain import NAMED_MAX, Step, Work
+from aip.runtime.peer_identity import PeerIdentity
+from aip.runtime.placement import Membership
+from aip.system import open_files_max
+from aip.telemetry.metrics import Measure
+
+from ..base.process import Process, check_sender
+from ..clients.cell import CellClient
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.run import run_process
+from ..clients.run_host import RunHostClient
+from ..clients.worker import WorkerClient
+from ..ipc.link import Endpoint
+from ..ipc.paths import NodePaths
+from ..ipc.peers import NotOpen
+from ..ipc.request import handles
+from ..records.membership import offer
+from .run import ActiveRun
+from .shared import Shared
+
+REFRESH_EVERY_S = 2.0
+FILES_OF_RUN = 16  # Its journal, its socket, and connections to a few cells and clients.
+RUNS_MAX = 4_000  # Of a host, which looks at each ten times a second.
+
+
+class _WithRuns(Process):
+    """The upkeep of runs, done once for all in a process."""
+
+    role = "run"
+
+    async def opened(self) -> None:
+        self.runs: dict[str, ActiveRun] = {}  # Those that have begun.
+        self._spent_by_ended: Counter[str] = Counter()
+        self.shared = Shared(self)
+        await self.shared.open()
+
+    def begin(self) -> None:
+        self.task(self.shared.policy.follow())
+        self.task(self._sweep())
+        self.task(self._refresh_membership())
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            for run in list(self.runs.values()):
+                try:
+                    run.sweep()
+                except Exception as error:  # noqa: BLE001 - the other runs go on
+                    self.report_failure(run.name, error)
+
+    async def _refresh_membership(self) -> None:
+        """Request memberships that this process missed. The orchestrator pushes each only once."""
+        while True:
+            # Their cells are in every membership that is asked for after this.
+            holds = {run: run.holds() for run in self.runs.values()}
+            is_newest = False
+            with contextlib.suppress(AIPError):
+                newest = await self.shared.orchestrator.epoch()
+                await self._catch_up(newest)
+                is_newest = newest == self.shared.placement.epoch
+            for run, held in holds.items():
+                if self.runs.get(run.run) is run:
+                    run.task(run.refresh(held if is_newest else []))
+            await asyncio.sleep(REFRESH_EVERY_S)
+
+    async def _catch_up(self, epoch: int) -> None:
+        if epoch > self.shared.placement.epoch:
+            self._adopt(await self.shared.orchestrator.membership())
+
+    @handles(CellClient.membership)
+    async def _membership(self, membership: bytes) -> None:
+        self._adopt(membership)
+
+    def _adopt(self, membership: Membership | bytes) -> None:
+        if (gone := offer(self.shared.placement, membership)) is not None:
+            for run in list(self.runs.values()):
+                run.cell.moved(gone)
+
+    @handles(WorkerClient.drain)
+    async def _drain(self, step: Step) -> Work:
+        each = await asyncio.gather(*(run.drain(step) for run in self.runs.values()))
+        if step == Step.FLUSH:
+            await self.feed.flush()
+        agents = tuple(agent for work in each for agent in work.agents)[:NAMED_MAX]
+        return Work(any(work.is_busy for work in each), agents, sum(work.turns_ended for work in each))
+
+    def counts(self) -> tuple[int, int, int, int]:
+        return 0, 0, 0, sum(run.attempts for run in self.runs.values())
+
+    def measures(self) -> Iterable[Measure]:
+        for state, count in Counter(run.machine.run.state for run in self.runs.values()).items():
+            yield Measure("aip_runs", count, str(state))
+        yield Measure("aip_attempts", self.counts()[3])
+        spent = self._spent_by_ended.copy()
+        for run in self.runs.values():
+            spent.update(run.spent())
+        for unit, amount in spent.items():
+            yield Measure("aip_spent_total", amount, unit)
+
+
+class RunProcess(_WithRuns):
+    """A process for one run, whose name it has."""
+
+    def __init__(self, site: NodePaths, name: str, generation: int, run: str) -> None:
+        super().__init__(site, name, generation)
+        self.run = run
+
+    async def opened(self) -> None:
+        await super().opened()
+        self._run = ActiveRun(self.shared, self.run, self.generation, self.peers, self.depart)
+        await self._run.open()
+        self.methods |= self._run.methods
+
+    def begin(self) -> None:
+        self._run.begin()
+        self.runs[self.run] = self._run
+        super().begin()
+
+    async def closing(self) -> None:
+        await self._run.close()
+
+
+@dataclass(slots=True)
+class _Hosted:
+    generation: int
+    begun: asyncio.Future[None]
+    leaving: asyncio.Event = field(default_factory=asyncio.Event)
+    left: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class RunHost(_WithRuns):
+    """A process for many runs."""
+
+    async def opened(self) -> None:
+        await super().opened()
+        self._hosted: dict[str, _Hosted] = {}
+        self._endpoints: dict[str, Endpoint] = {}  # By the name of their run's process.
+        files_max = open_files_max(os.getpid()) or RUNS_MAX * FILES_OF_RUN
+        self._runs_max = min(RUNS_MAX, files_max // FILES_OF_RUN)
+
+    def endpoint_of(self, name: str) -> Endpoint:
+        if name == self.name:
+            return self.endpoint
+        if name not in self._endpoints:
+            raise NotOpen(f"{name} is not open in {self.name}")
+        return self._endpoints[name]
+
+    @handles(RunHostClient.start)
+    async def _start(self, run: str, generation: int, epoch: int, is_nested: bool) -> int:
+        check_sender(OrchestratorClient.process)
+        await self._catch_up(epoch)
+        while (hosted := self._hosted.get(run)) is not None and hosted.leaving.is_set():
+            await hosted.left.wait()  # It holds the journal.
+        if hosted is None:
+            # The parent of a nested run has a place, and would wait for ever.
+            if len(self._hosted) >= self._runs_max and not is_nested:
+                raise PlatformUnavailable(
+                    f"{self.name} has {self._runs_max} runs, its limit: this one waits for a place",
+                    hint="raise limits.run_hosts in aip.yaml, or the limit of open files (`aip doctor`)",
+                )
+            hosted = self._hosted[run] = _Hosted(generation, asyncio.get_running_loop().create_future())
+            self.task(self._host(run, hosted))
+        await asyncio.shield(hosted.begun)
+        return hosted.generation
+
+    async def _host(self, run: str, hosted: _Hosted) -> None:
+        """Take a run from its start to its end, and release all that it has opened."""
+        name = run_process(run)
+        peers = self.peers_as(lambda: PeerIdentity(name, hosted.generation))
+        active = ActiveRun(self.shared, run, hosted.generation, peers, hosted.leaving.set)
+        try:
+            async with contextlib.AsyncExitStack() as opened:
+                opened.callback(peers.close)
+                opened.push_async_callback(active.close)
+                await active.open()
+                endpoint = await self._listen(name, active.methods)
+                opened.push_async_callback(endpoint.close)
+                active.begin()
+                self.runs[run], self._endpoints[name] = active, endpoint
+                hosted.begun.set_result(None)
+                await hosted.leaving.wait()
+                del self.runs[run], self._endpoints[name]
+                self._spent_by_ended.update(active.spent())
+        except Exception as error:
+            if hosted.begun.done():
+                raise
+            hosted.begun.set_exception(error)
+        finally:
+            del self._hosted[run]
+            hosted.left.set()
+
+    @handles(RunHostClient.has)
+    async def _has(self, run: str) -> bool:
+        return run in self._hosted
+
+    @handles(RunHostClient.until_left)
+    async def _until_left(self, run: str, generation: int) -> None:
+        if (hosted := self._hosted.get(run)) is not None and hosted.generation == generation:
+            await hosted.left.wait()
+
+    @handles(RunHostClient.stop)
+    async def _stop(self, run: str, generation: int) -> None:
+        check_sender(OrchestratorClient.process)
+        if (hosted := self._hosted.get(run)) is not None and hosted.generation == generation:
+            hosted.leaving.set()
+
+    async def closing(self) -> None:
+        for hosted in self._hosted.values():
+            hosted.leaving.set()
+        await asyncio.gather(*(hosted.left.wait() for hosted in self._hosted.values()))
