@@ -21,7 +21,7 @@ import importlib
 import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Concatenate, Generic, ParamSpec, TypeVar, overload
 
@@ -193,11 +193,22 @@ def handlers_of(*parts: object) -> dict[str, Handler]:
     """The marked methods of these objects, as the methods of an endpoint."""
     found: dict[str, Handler] = {}
     for part in parts:
-        for kind in reversed(type(part).__mro__):
-            for name, method in vars(kind).items():
-                for request in getattr(method, "handles", ()) if inspect.isfunction(method) else ():
-                    found |= request.by(getattr(part, name))
+        kind: type = type(part)
+        for request, name in _marked(kind):
+            found |= request.by(getattr(part, name))
     return found
+
+
+@cache
+def _marked(kind: type) -> list[tuple[Request[..., Any], str]]:
+    """The requests that a class handles, each with the name of its method."""
+    return [
+        (request, name)
+        for base in reversed(kind.__mro__)
+        for name, method in vars(base).items()
+        if inspect.isfunction(method)
+        for request in getattr(method, "handles", ())
+    ]
 
 
 class Client:

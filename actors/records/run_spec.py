@@ -90,12 +90,13 @@ def folder(home: Home, run: str) -> Path:
     return home.runs / run
 
 
-def write_spec(home: Home, spec: RunSpec) -> None:
-    """Write the whole specification, durably."""
-    place = folder(home, spec.run)
-    place.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_file(place / SPEC_FILE, msgspec.msgpack.encode(spec))
-    sync_folder(place.parent)
+def write_spec(home: Home, spec: RunSpec, *more: RunSpec) -> None:
+    """Write whole specifications, durably."""
+    for one in (spec, *more):
+        place = folder(home, one.run)
+        place.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_file(place / SPEC_FILE, msgspec.msgpack.encode(one))
+    sync_folder(home.runs)
 
 
 def read_spec(home: Home, run: str) -> RunSpec:

@@ -14,9 +14,11 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,6 +29,7 @@ from aip.ids import KEY
 from aip.orchestration.artifact import ArtifactStore
 from aip.orchestration.run_lifecycle import ENDED
 from aip.results.runs import RunView
+from aip.runtime.batcher import Batcher
 from aip.runtime.journal import DiskFull
 from aip.settings import Home
 from aip.stored_runs import USD, has_begun, stored_run
@@ -69,6 +72,9 @@ class CatalogKeeper:
         self._catching_up = asyncio.Lock()
         self._built = asyncio.Event()
         self._is_first_look = True
+        # Runs that come or end at the same time share a transaction.
+        self._new: Batcher[RunSpec, None] = Batcher(partial(self.call, self._store_new), lambda spec: 0)
+        self._changed: Batcher[str, None] = Batcher(self._file_changed)
         self._missed = set(declarations.active)  # The last orchestrator may not have entered them as open.
         if self.catalog.noted("progress") != Progress.BUILDING:
             self._built.set()
@@ -88,30 +94,37 @@ class CatalogKeeper:
 
     async def store(self, spec: RunSpec) -> None:
         """Write the specification of a run that is accepted, updated or given new code."""
+        if folder(self._home, spec.run).exists():
+            await asyncio.to_thread(write_spec, self._home, spec)
+        else:
+            await self._new.submit(spec)
 
-        def work() -> None:
-            place = folder(self._home, spec.run)
-            is_new = not place.exists()
-            try:
-                if is_new:
-                    with self.catalog.changing_folder():
-                        place.mkdir(mode=0o700, parents=True)
-                        self.catalog.enter([_open_entry(spec.run, spec)])
-                write_spec(self._home, spec)
-            except BaseException:
-                if is_new:
-                    with contextlib.suppress(OSError):
-                        place.rmdir()
-                raise
-
-        await self.call(work)
+    def _store_new(self, specs: list[RunSpec]) -> list[None]:
+        """Store all of these runs or none."""
+        made: list[Path] = []
+        try:
+            with self.catalog.changing_folder():
+                for spec in specs:
+                    folder(self._home, spec.run).mkdir(mode=0o700, parents=True)
+                    made.append(folder(self._home, spec.run))
+                self.catalog.enter(_open_entry(spec.run, spec) for spec in specs)
+            write_spec(self._home, *specs)
+        except BaseException:
+            for place in made:
+                shutil.rmtree(place, ignore_errors=True)
+            raise
+        return [None] * len(specs)
 
     async def changed(self, run: str) -> None:
         """Enter a run that has continued, ended or begun to rest. After a failure `catch_up` does."""
+        await self._changed.submit(run)
+
+    async def _file_changed(self, runs: list[str]) -> list[None]:
         try:
-            await self.file([run])
+            await self.file(runs)
         except (AIPError, OSError):
-            self._missed.add(run)
+            self._missed.update(runs)
+        return [None] * len(runs)
 
     async def file(self, runs: Sequence[str]) -> None:
         """Enter runs as their files are now. Active ones are open."""

@@ -179,7 +179,8 @@ class Runs:
 
     async def _start(self, run: str) -> None:
         try:
-            spec, plan, journal_bytes = await asyncio.to_thread(self._stored, run)
+            spec, journal_bytes = read_spec(self._home, run), journaled_bytes(self._home, run)
+            plan = spec.plan or await asyncio.to_thread(plan_name, spec)
             # Entered before the process of the run reads the fence.
             self.process.kill_check.record_spawn(f"{PLAN}{plan}", f"run/{run}")
             await self.pools.add_for(spec)
@@ -197,11 +198,6 @@ class Runs:
                 raise
             return
         await self.supervisors.start(spec, journal_bytes)
-
-    def _stored(self, run: str) -> tuple[RunSpec, str, int]:
-        """The specification of a run, the name of its plan, and the bytes of its journal."""
-        spec = read_spec(self._home, run)
-        return spec, plan_name(spec), journaled_bytes(self._home, run)
 
     async def _start_later(self, run: str) -> None:
         await asyncio.sleep(START_AGAIN_S)

@@ -156,8 +156,8 @@ class ProjectQuotas:
 
     async def ended(self, run: str) -> None:
         """Update the usage after a run has ended or rests."""
-        known = await asyncio.to_thread(ownership, self._home, run)
-        await self.count(run, known.project)
+        if self._usages:
+            await self.count(run, ownership(self._home, run).project)
 
     def cell_left(self, cell: str) -> None:
         self._agents_by_run.pop(cell, None)

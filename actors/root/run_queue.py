@@ -26,6 +26,7 @@ from ..records.run_spec import Ownership, folder, ownership
 from .autoscaler_hints import LINE
 
 CLAIM_S = 10.0
+CAPACITY_FRESH_S = 1.0  # Ray takes longer to tell the slots than a small run takes.
 GROWTH = 2  # A long queue requests this multiple of the current slots, up to the maximum of the cluster.
 
 Start = Callable[[str], Awaitable[None]]
@@ -43,14 +44,15 @@ class RunQueue:
         self._start = start
         self._capacity = capacity
         self._scheduler = FairScheduler(0)
+        self._capacity_until = 0.0
         self._claimed_until: dict[str, float] = {}  # Claimed runs, and until when their place is kept.
 
     async def begin(self, run: str) -> None:
         """Start a run when its turn comes. Returns once it is queued or started."""
-        known = await asyncio.to_thread(ownership, self._home, run)
+        known = ownership(self._home, run)
         if not known.demand.ordinary().slots:
             await self._start(run)
-        elif await asyncio.to_thread(self._has_begun, run):
+        elif self._has_begun(run):
             self._scheduler.began(run, *self._scheduling_of(known))
             await self._start(run)
         else:
@@ -59,12 +61,12 @@ class RunQueue:
 
     async def claim(self, run: str) -> None:
         """Return if it is the turn of a run that is to continue. Raises `RunQueued` if not."""
-        known = await asyncio.to_thread(ownership, self._home, run)
+        known = ownership(self._home, run)
         if not known.demand.ordinary().slots or (
             self._scheduler.holds(run) and run not in self._claimed_until
         ):
             return
-        if await asyncio.to_thread(self._has_begun, run):
+        if self._has_begun(run):
             self._claimed_until[run] = time.monotonic() + CLAIM_S
             self._scheduler.enqueue(run, *self._scheduling_of(known))
             await self.start_fitting()
@@ -105,7 +107,14 @@ class RunQueue:
         for run in [run for run, until in self._claimed_until.items() if until < time.monotonic()]:
             del self._claimed_until[run]
             self._scheduler.ended(run)
-        self._scheduler.capacity = await asyncio.to_thread(self._capacity)
+        if time.monotonic() < self._capacity_until:
+            await self._start_next()
+        if self._scheduler.has_waiting:
+            self._scheduler.capacity = await asyncio.to_thread(self._capacity)
+            self._capacity_until = time.monotonic() + CAPACITY_FRESH_S
+            await self._start_next()
+
+    async def _start_next(self) -> None:
         for run in self._scheduler.start_next():
             if run not in self._claimed_until:  # Its claim starts it.
                 await self._start(run)

@@ -63,7 +63,7 @@ class SlotMarkets:
 
     async def begin(self, run: str) -> None:
         """Start a run, or queue it for slots on its kind of node."""
-        known = await asyncio.to_thread(ownership, self._home, run)
+        known = ownership(self._home, run)
         demand, project = known.demand, known.project or DEFAULT
         if not demand.kinds:
             await self._start(run)

@@ -101,6 +101,7 @@ LINGER_S = 1.0  # A run stays this long after the end, so that watching clients 
 START_AGAIN_S = 0.5
 # A view has all tasks. After each, watchers wait this many times as long as it took, so that they do not slow a large run.
 VIEW_PAUSE_TIMES = 20
+VIEW_PAUSE_S_MIN = 0.1  # A person reads no faster. The end of a run is shown at once.
 # Parts of a service's budget (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
 PARTS_KEPT_MAX = 10_000
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
@@ -135,6 +136,7 @@ class ActiveRun:
         self._busy_at_s = time.monotonic()  # When the run last did anything but wait.
         self._sequence = generation << 32
         self._changed = asyncio.Event()
+        self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
         self._version = 0
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
         self._next_view_s = 0.0
@@ -339,6 +341,10 @@ class ActiveRun:
             task = self.machine.run.tasks.get(account.partition("/")[2])
             if task is None or task.state.terminal:
                 self._ledger.end(account)
+        if self.machine.run.has_ended or self.machine.run.state in RESTING:
+            self._stopped.set()
+        else:
+            self._stopped.clear()
         self._version += 1
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
@@ -755,14 +761,15 @@ class ActiveRun:
                     if self._version <= after:
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
-                        while self.machine.run.state is RunState.RUNNING:
-                            await self._changed.wait()
+                        await self._stopped.wait()
         if self._shared.process.replicas is not None and self.machine.run.state is RunState.SUCCEEDED:
             await self._driver.journal.durable()  # Its outputs are acknowledged by this answer.
         began_s = time.thread_time()
         with self._at_work:
             shown = self._current_view()
-        self._next_view_s = time.monotonic() + VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
+        self._next_view_s = time.monotonic() + max(
+            VIEW_PAUSE_S_MIN, VIEW_PAUSE_TIMES * (time.thread_time() - began_s)
+        )
         return shown
 
     @handles(RunClient.short)

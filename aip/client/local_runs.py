@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 LONG_POLL_S = 10.0
 FOLLOW_EVERY_S = 0.2
 STARTING_POLL_S = 0.02  # Until a run's process has a socket. Each poll looks for two files.
-VIEWS_PAUSE_S = 0.05
 CHANGES_PAUSE_S = 0.25  # A person reads no faster.
 LEAVE_S = 1.0  # A reader of `views` who has left is noticed after it.
 # These wait for a person or for calls; after a while such a run has no process.
@@ -165,7 +164,7 @@ class LiveRuns(StoredRuns):
         return RunIndex(self._home, keeps=True)
 
     def watch(self, run_id: str) -> Iterator[RunView]:
-        version, began, waiting_since, is_asleep = -1, 0.0, time.monotonic(), False
+        version, waiting_since, is_asleep = -1, time.monotonic(), False
         while True:
             view = self._live(run_id, version, LONG_POLL_S)
             now = time.monotonic()
@@ -192,14 +191,12 @@ class LiveRuns(StoredRuns):
                     raise PlatformUnavailable(f"the process of run {run_id} did not restart")
                 time.sleep(STARTING_POLL_S)
                 continue
-            waiting_since, began, is_asleep = now, began or now, False
+            waiting_since, is_asleep = now, False
             if view["version"] != version:
                 version = view["version"]
                 yield view
             if view["state"] in ENDED | WAITING:
                 return
-            # A short run is over before a pause would be; a long one has about ten views a second.
-            time.sleep(min(VIEWS_PAUSE_S, (now - began) / 10))
 
     def views(self, run_id: str) -> Iterator[RunView | None]:
         version, written = -1, -1  # Of the process's view, and of the last view that it left.

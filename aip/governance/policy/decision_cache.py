@@ -24,6 +24,7 @@ Some rules learn less of a field than its value, and that is the same for many p
 
     data.aip.members[input.principal.id]            the entry of that table: ("principal", "id", FROM, "aip", "members")
     startswith(input.principal.id, "user:")         whether it begins so: ("principal", "id", STARTS, "user:")
+    own if input.run != ""                          whether it is that text: ("run", EQUALS, "")
     is_string(input.principal.id)                   nothing: an `Input` has the types of its schema
 """
 
@@ -46,7 +47,7 @@ ENTRIES_MAX = 16_384  # At some 2 KB each: 32 MB of a cell, pairs of agents that
 Field = tuple[str, ...]
 Span = tuple[int, int]  # The first token, and the one after the last.
 # Marks behind a field of which a rule learns only this. No field has these names.
-FROM, STARTS = "[]", "startswith()"
+FROM, STARTS, EQUALS = "[]", "startswith()", "=="
 TYPE_TESTS = frozenset({"is_array", "is_boolean", "is_number", "is_object", "is_string"})
 BUNDLES_KEPT = 8  # Every thread that decides analyses the same one.
 # Outside of all brackets, a name right after a term begins the next rule, unless it is one of these words.
@@ -105,11 +106,11 @@ def _partial_reads(found: Iterable[Field], data: Any) -> list[Callable[[Input], 
     """Functions that return what the rules learn of a field without reading its value."""
     reads: list[Callable[[Input], Any]] = []
     for path in sorted(found):
-        if STARTS in path:
-            *field, _, text = path
-            reads.append(partial(_starts, _getter([tuple(field)]), text))
-        elif FROM in path:
-            at = path.index(FROM)
+        at = len(field_of(path))
+        if path[at : at + 1] in ((STARTS,), (EQUALS,)):
+            test = str.startswith if path[at] == STARTS else str.__eq__
+            reads.append(partial(_tested, _getter([path[:at]]), test, path[-1]))
+        elif at < len(path):
             table = data
             for name in path[at + 1 :]:
                 table = table.get(name) if isinstance(table, Mapping) else None
@@ -117,9 +118,9 @@ def _partial_reads(found: Iterable[Field], data: Any) -> list[Callable[[Input], 
     return reads
 
 
-def _starts(field: Callable[[Input], Any], text: str, input: Input) -> Any:
+def _tested(field: Callable[[Input], Any], test: Callable[[str, str], bool], text: str, input: Input) -> Any:
     value = field(input)
-    return value.startswith(text) if isinstance(value, str) else value
+    return test(value, text) if isinstance(value, str) else value
 
 
 def _entry(field: Callable[[Input], Any], table: Any, input: Input) -> Any:
@@ -173,6 +174,8 @@ class _Rule:
             source = imported.get(token.text, ())
             if path[-1] is None and None not in path[:-1] and source[:1] == ("data",):
                 self.tables[end] = (*source[1:], *map(str, path[1:-1]))
+            if None not in path and self._is_comparison(start, end):
+                self.tests[start, end] = (EQUALS, found[end + 1].text)
             if None in path or not self.is_mark(end, "("):
                 continue
             first, *others = map(str, path)
@@ -188,6 +191,17 @@ class _Rule:
                 function = self.function = (*package, first, *others)
                 self.parameters = _variables([found[one:other] for one, other in spans])
             self.arguments |= {span: (function, number) for number, span in enumerate(spans)}
+
+    def _is_comparison(self, start: int, end: int) -> bool:
+        """Whether this reference, `==` or `!=`, and a string are all that follows the `if` of a rule."""
+        found = self.tokens
+        return (
+            start > 0
+            and found[start - 1][:2] == (Kind.NAME, "if")
+            and (self.is_mark(end, "==") or self.is_mark(end, "!="))
+            and end + 2 == len(found)
+            and found[-1].kind is Kind.STRING
+        )
 
     def declared(self, value: Span) -> str | None:
         """The variable that a body declares with this reference as its whole value."""
@@ -250,7 +264,7 @@ def fields_read(modules: tuple[Module, ...], leaves: frozenset[Field]) -> frozen
 
 def field_of(path: Field) -> Field:
     """The field of a path, without the mark that says how little is learnt of it."""
-    return next((path[:at] for at, name in enumerate(path) if name in (FROM, STARTS)), path)
+    return next((path[:at] for at, name in enumerate(path) if name in (FROM, STARTS, EQUALS)), path)
 
 
 def _rules(module: Module) -> Iterator[_Rule]:
