@@ -172,8 +172,8 @@ class Orchestrator(Process):
         self.peers.where = self.membership.node_of
         self._set_up_tree()
         self.readiness = Readiness(self, self.control, self._journal.journal.check, self._close)
+        self._set_up_pools(pool_supervisors)  # Before the first wait, in which a child may start.
         await self.readiness.look()
-        self._set_up_pools(pool_supervisors)
         self.task(self._keep_policy_active())
         await self._restore()
         self._set_up_runs()
