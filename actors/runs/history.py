@@ -27,7 +27,8 @@ from aip.stored_runs.catalog import reading
 RUNS_MAX = 3  # The newest count most, and a thousand steps take about 30 ms to read.
 LOOKED_AT_MAX = 50  # Runs of other plans in between.
 FILE_BYTES_MAX = 8 * 2**20  # Of a view, and of a journal: a plan of 20,000 tasks.
-FRESH_S = 10.0  # Measurements of RUNS_MAX runs serve the next runs of their plan for so long.
+# Measurements serve the next runs of their plan for this many times as long as it took to read them.
+FRESH_TIMES = 1_000
 
 Earlier = tuple[Plan, list[dict[str, Any]]]
 
@@ -37,20 +38,21 @@ class History:
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._recent: dict[str, tuple[float, Measured]] = {}  # By the name of the plan, with their time.
+        self._recent: dict[str, tuple[float, Measured]] = {}  # By the name of the plan, with their expiry.
 
     def weights(
         self, run: str, plan: Plan, inputs: Mapping[str, Any]
     ) -> tuple[dict[str, float] | None, dict[str, str]]:
         """Seconds by task, if earlier runs tell; and the runs that could not be read, with the reason."""
-        now = time.monotonic()
-        recent = {name: one for name, one in self._recent.items() if now - one[0] < FRESH_S}
+        now, began_s = time.monotonic(), time.thread_time()
+        recent = {name: one for name, one in self._recent.items() if now < one[0]}
         if plan.name in recent:
             return weights(plan, recent[plan.name][1], inputs), {}
         found, unreadable = _earlier(self._home, run, plan)
         measured = measure(reversed(found))
-        if len(found) >= RUNS_MAX:
-            self._recent = {**recent, plan.name: (now, measured)}
+        if found:
+            until = now + FRESH_TIMES * (time.thread_time() - began_s)
+            self._recent = {**recent, plan.name: (until, measured)}
         return weights(plan, measured, inputs), unreadable
 
 

@@ -139,6 +139,7 @@ class ActiveRun:
         self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
         self._version = 0
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
+        self._last_view: RunView | None = None  # Of an ended run: its watchers and its file share one.
         self._next_view_s = 0.0
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
 
@@ -736,16 +737,17 @@ class ActiveRun:
     def _current_view(self) -> RunView:
         if self._driver.is_ahead:
             return self._journaled_view()
-        shown = view(self.machine)
-        succeeded = self.machine.run.state is RunState.SUCCEEDED
-        outputs = self.machine.outputs() if succeeded else None
-        return {
-            **shown,
-            "outputs": outputs,
-            "plan_file": self._spec.plan_file,
-            "version": self._version,
-            "fsyncs": self._driver.journal.syncs,
-        }
+        shown, version = self._last_view, self._version
+        if shown is None or shown["version"] != version:
+            outputs = self.machine.outputs() if self.machine.run.state is RunState.SUCCEEDED else None
+            shown = {
+                **view(self.machine),
+                "outputs": outputs,
+                "plan_file": self._spec.plan_file,
+                "version": version,
+            }
+            self._last_view = shown if self.machine.run.has_ended else None
+        return {**shown, "fsyncs": self._driver.journal.syncs}
 
     def _journaled_view(self) -> RunView:
         index = self._driver.journal.journal.last_index

@@ -333,10 +333,10 @@ def _error_of(record: Json) -> AIPError:
 
 
 class Chaos:
-    """`--chaos SEED`: kills a cell and the run's own process with SIGKILL while the run works, once each.
+    """`--chaos SEED`: kills a cell and the run's process with SIGKILL while the run works, once each.
 
-    It demonstrates that a run survives with the same result. The seed decides the order and the times. No process is touched
-    except the run's own and one cell with its code. `with Chaos(...)` waits for the thread at the end.
+    It demonstrates that a run survives with the same result. The seed decides the order and the times. Other runs that
+    share these processes recover likewise. `with Chaos(...)` waits for the thread at the end.
     """
 
     def __init__(self, session: Session, platform: PlatformAPI, run_id: str, seed: int) -> None:
@@ -367,7 +367,7 @@ class Chaos:
             self._session.say("chaos: the run ended before all processes were killed")
 
     def _find_processes(self) -> list[tuple[str, int]]:
-        """A cell of the run's code and the run's own process, as soon as both exist; none if the run ends first."""
+        """A cell of the run's code and the run's process, as soon as both exist; none if the run ends first."""
         from aip.actors.records.run_spec import read_spec
 
         run_process = f"run-{self._run}"

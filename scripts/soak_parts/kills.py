@@ -1,7 +1,7 @@
 """The `kill -9` of the soak test. A process that is killed often shows no leak, so most are spared while they are measured.
 
 first eighth of the time    each process of AIP once
-until the end of the time   only the process of a run, and the cell of the agent `victim`, whose twin lives on
+until the end of the time   only one host of runs, and the cell of the agent `victim`; their twins live on
 afterwards                  each process of AIP once, with the state that it has gathered, then all of Ray
 """
 
@@ -72,7 +72,7 @@ class Kills:
                 self._kill("a run", [self._next_run()])
 
     def is_run(self, name: str) -> bool:
-        return name.startswith("run-") and name != self._service
+        return name == "runs-0" or (name.startswith("run-") and name != self._service)
 
     def _lasting(self) -> dict[int, str]:
         named = named_processes(self._home)

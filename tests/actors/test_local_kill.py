@@ -37,6 +37,12 @@ def test_what_is_ended_for_which_target(target, ended):
     assert {one.name for one in pages if kill_enforcement.is_covered(one, target)} == ended
 
 
+def test_a_host_of_runs_is_ended_for_one_run_only_if_it_is_silent():
+    assert kill_enforcement.is_covered(page("runs-0"), "platform")
+    assert not kill_enforcement.is_covered(page("runs-0"), "run/r-1")
+    assert kill_enforcement.is_covered(page("runs-0", beat_age_s=9.0), "run/r-1")
+
+
 def test_a_page_that_outlived_its_platform_names_nobody(tmp_path):
     """This very process, under the name of a cell: without a platform of ours there is no proof, and nothing is signalled."""
     home = Home(tmp_path)

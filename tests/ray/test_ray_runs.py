@@ -59,23 +59,6 @@ def test_a_plan_runs_to_its_outputs(platform, tmp_path):
     assert sorted(marks(tmp_path / "m")) == sorted([*ITEMS, "l!"])
 
 
-def test_the_tree_forgets_a_finished_run_when_the_next_one_starts(platform, tmp_path):
-    """Its supervisor holds 2,000 children at most."""
-
-    def states():
-        (runs,) = (one for one in platform.status()["tree"]["children"] if one["name"] == "runs")
-        return {child["name"].removeprefix("run-"): child["state"] for child in runs["children"]}
-
-    def finished():
-        run = platform.submit(AGENTS / "marks.yaml", {"path": str(tmp_path / "m"), "seconds": 0.0})
-        assert last(platform.watch(run))["state"] == "succeeded"
-        until(lambda: states().get(run) in ("finished", None))  # A run of another test may have started.
-        return run
-
-    first, _ = finished(), finished()
-    assert first not in states()
-
-
 def test_no_actor_starts_an_interpreter_not_even_a_run_or_a_new_cell(platform, tmp_path):
     """The fork server has imported what they need. Each interpreter would take a second of processor time."""
     path = tmp_path / "m"

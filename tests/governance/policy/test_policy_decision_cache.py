@@ -14,7 +14,7 @@ from aip.governance.policy import decision_cache as caches
 from aip.governance.policy import rollout
 from aip.governance.policy.bundle import Bundle, from_files
 from aip.governance.policy.decision import Decision
-from aip.governance.policy.decision_cache import FROM, DecisionCache, input_fields_read
+from aip.governance.policy.decision_cache import EQUALS, FROM, DecisionCache, input_fields_read
 from aip.governance.policy.enforcement import ActivePolicy
 from aip.governance.policy.engine import RegorusEngine, decide
 from aip.governance.policy.input import CHANGING, Input, Kill, Principal, Session, Subject, Target
@@ -43,6 +43,10 @@ READS = {
     'input["kill"].level == 1': {("kill", "level")},
     "input.labels[0] == 1": {("labels",)},
     "input[x] == 1": set(input_fields_read(bundle(rules="package aip\n\nx := input\n", tests=None))),
+    'input.run != ""': {("run", EQUALS, "")},
+    'data.x < input.run == "a"': {("run",)},
+    'input.run == "a" in data.x': {("run",)},
+    'input.run > "a"': {("run",)},
     "data.x == 1": set(),
 }
 
@@ -62,6 +66,14 @@ def test_a_fact_that_no_rule_reads_is_not_in_the_key() -> None:
     cache = DecisionCache(CALM)
     assert cache.key(message()) == cache.key(message(run="r-9", budget={"usd": 3.0}, now_s=5.0))
     assert cache.key(message()) != cache.key(message(capability="pay"))
+
+
+def test_runs_share_decisions_unless_a_rule_names_one() -> None:
+    rules = 'package aip\n\nx if input.run != ""\n\ny if input.run == "[]"\n'
+    cache = DecisionCache(bundle(rules=rules, tests=None))
+    none, named, one, other = (cache.key(message(run=run)) for run in ("", "[]", "r-1", "r-2"))
+    assert one == other
+    assert len({none, named, one}) == 3
 
 
 AWAY_FROM_REST = {
