@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
@@ -66,7 +66,16 @@ REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
 # One per class: Ray pickles each new one, analyses it, and sends it to every worker.
 _REMOTE: dict[type[Process], Any] = {}
 
-_request = msgspec.msgpack.Decoder(tuple[str, bytes, bytes, Position, str])
+
+class _RayRequest(NamedTuple):
+    method: str
+    payload: bytes
+    seal: bytes
+    position: Position
+    name: str = ""  # Of a run, which may live in a host.
+
+
+_request = msgspec.msgpack.Decoder(_RayRequest)
 
 P = TypeVar("P")
 

@@ -235,7 +235,7 @@ async def through_ray(
     name: str, method: str, payload: bytes, seal: bytes, position: Position, host: str = ""
 ) -> tuple[bytes, Position]:
     """One sealed call of an actor by name, wherever it lives. Raises `NotSent`, `CellLost`, or its own typed error."""
-    request = _encode((method, payload, seal, position, name))
+    request = _encode((method, payload, seal, position, *([name] if host else [])))
     return _served.decode(await by_name(name, lambda actor: actor.serve_encoded.remote(request), host))
 
 

@@ -13,7 +13,7 @@ import contextlib
 import gc
 import os
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
 from aip.errors import AIPError, PlatformUnavailable
@@ -44,6 +44,12 @@ YOUNG_OBJECTS_MAX = 20_000  # Between garbage collections. At Python's 700, each
 RUNS_MAX = 4_000  # Of a host, which looks at each ten times a second.
 
 
+async def _every(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await work()
+        await asyncio.sleep(pause_s)
+
+
 class _WithRuns(Process):
     """The upkeep of runs, done once for all in a process."""
 
@@ -57,32 +63,28 @@ class _WithRuns(Process):
 
     def begin(self) -> None:
         self.task(self.shared.policy.follow())
-        self.task(self._sweep())
-        self.task(self._refresh_membership())
+        self.task(_every(SWEEP_S, self._sweep))
+        self.task(_every(REFRESH_EVERY_S, self._refresh_membership))
 
     async def _sweep(self) -> None:
-        while True:
-            await asyncio.sleep(SWEEP_S)
-            for run in list(self.runs.values()):
-                try:
-                    run.sweep()
-                except Exception as error:  # noqa: BLE001 - the other runs go on
-                    self.report_failure(run.name, error)
+        for run in list(self.runs.values()):
+            try:
+                run.sweep()
+            except Exception as error:  # noqa: BLE001 - the other runs go on
+                self.report_failure(run.name, error)
 
     async def _refresh_membership(self) -> None:
         """Request memberships that this process missed. The orchestrator pushes each only once."""
-        while True:
-            # Their cells are in every membership that is asked for after this.
-            holds = {run: run.holds() for run in self.runs.values()}
-            is_newest = False
-            with contextlib.suppress(AIPError):
-                newest = await self.shared.orchestrator.epoch()
-                await self._catch_up(newest)
-                is_newest = newest == self.shared.placement.epoch
-            for run, held in holds.items():
-                if self.runs.get(run.run) is run:
-                    run.task(run.refresh(held if is_newest else []))
-            await asyncio.sleep(REFRESH_EVERY_S)
+        # Their cells are in every membership that is asked for after this.
+        holds = {run: run.holds() for run in self.runs.values()}
+        is_newest = False
+        with contextlib.suppress(AIPError):
+            newest = await self.shared.orchestrator.epoch()
+            await self._catch_up(newest)
+            is_newest = newest == self.shared.placement.epoch
+        for run, held in holds.items():
+            if self.runs.get(run.run) is run:
+                run.task(run.refresh(held if is_newest else []))
 
     async def _catch_up(self, epoch: int) -> None:
         if epoch > self.shared.placement.epoch:

@@ -80,7 +80,7 @@ from ..clients.registry import CHANGE_EVERY_S, RegistryClient
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient, run_process
 from ..clients.shard import ShardClient
-from ..ipc.peers import Peers
+from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
@@ -137,6 +137,7 @@ class ActiveRun:
         self._sequence = generation << 32
         self._changed = asyncio.Event()
         self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
+        self._is_leaving = False
         self._version = 0
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
         self._last_view: RunView | None = None  # Of an ended run: its watchers and its file share one.
@@ -384,7 +385,12 @@ class ActiveRun:
         await self._report_end(str(command.state), self.machine.next_expiry_s() or 0.0)
 
     async def _report_end(self, state: str, wake_at: float) -> None:
-        await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at))
+        self._is_leaving = True
+        try:
+            await with_room(lambda: self._orchestrator.run_ended(self.run, state, wake_at))
+        except AIPError:
+            self._is_leaving = False
+            raise
         self.depart()
 
     # Reputation
@@ -793,6 +799,8 @@ class ActiveRun:
         answer: Any = None,
         role: str = "",
     ) -> RunView:
+        if self._is_leaving:  # The orchestrator takes it for ended, and would not go on with it.
+            raise NotOpen(f"run {self.run} is leaving its process", hint="try again")
         if self._driver.is_ahead:
             raise DiskFull(f"the disk has no room for the journal of run {self.run}")
         input: msg.Input

@@ -246,7 +246,10 @@ class LiveRuns(StoredRuns):
         self, run_id: str, verb: str, by: str, *, current_code: bool = False, **details: Unpack[_Details]
     ) -> None:
         """Send a person's action to the run's process, which is started again if the run has ended."""
-        from aip.actors.clients.run import RunClient
+        from aip.actors.clients.run import AWAKE_S, RunClient
+        from aip.actors.ipc.peers import NotOpen
+
+        from ..runtime.ports import CellLost, NotSent
 
         stored_run(self._home, run_id)  # Raises `NotFound`.
         view = self.run(run_id)
@@ -264,7 +267,21 @@ class LiveRuns(StoredRuns):
         if fresh is not None:
             self._get(self._orchestrator.recode(fresh, by))
             self._revive(run_id, verb, usd_micro)  # `recode` replaced the run's process.
-        self._get(RunClient(self._platform.peers, run_id).act(verb, by, **details))
+        act, deadline = (
+            RunClient(self._platform.peers, run_id, timeout_s=AWAKE_S).act,
+            time.monotonic() + TIMEOUT_S,
+        )
+        while True:
+            try:
+                self._get(act(verb, by, **details))
+                return
+            except PlatformUnavailable as error:
+                # It has begun to rest since `_revive`, or is being restarted.
+                is_away = isinstance(error, NotOpen) or isinstance(error.__cause__, NotSent | CellLost)
+                if not is_away or time.monotonic() > deadline:
+                    raise
+            time.sleep(STARTING_POLL_S)
+            self._revive(run_id, verb, usd_micro)
 
     def _revive(self, run_id: str, verb: str, usd_micro: int | None) -> None:
         """Start the run's process if it has none. It may have to wait in the queue for slots."""

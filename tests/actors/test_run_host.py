@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -11,7 +13,7 @@ from processes_kit import PLAN, TYPES, processes
 
 from aip.actors.clients.run import RunClient
 from aip.actors.clients.run_host import RunHostClient
-from aip.actors.ipc.peers import Peers
+from aip.actors.ipc.peers import NotOpen, Peers
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.runs import history
 from aip.actors.runs.host import RunHost
@@ -129,6 +131,22 @@ async def test_a_watcher_learns_that_its_run_has_left(hosting):
     await hosting.stop("r-1")
     with pytest.raises(CellLost):
         await watching
+
+
+async def test_a_run_that_reports_its_rest_takes_no_decision_that_would_stay_without_effect(hosting):
+    await hosting.start("r-1", GATE)
+    run, reported = hosting.host.runs["r-1"], asyncio.Event()
+
+    async def run_ended(*_):
+        reported.set()
+        await asyncio.Event().wait()
+
+    run._orchestrator = SimpleNamespace(run_ended=run_ended)
+    run._busy_at_s = -math.inf
+    await reported.wait()
+    with pytest.raises(NotOpen):
+        await RunClient(hosting.peers, "r-1").act("decide", "user:ada", task="ask")
+    assert run.machine.run.state == "held"
 
 
 async def test_a_full_host_takes_only_nested_runs(hosting):

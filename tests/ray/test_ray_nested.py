@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from ray_kit import kill9, pids, until
 
+from aip.actors.ipc.peers import host_of
 from aip.errors import PlanInvalid
 
 pytestmark = pytest.mark.ray
@@ -40,7 +41,13 @@ def test_a_parent_that_dies_takes_its_children_up_again(platform, tmp_path):
     kill9(pids(platform)[f"run-{run}"])
     view = last(platform.watch(run))
     assert view["outputs"] == {"texts": [{"text": "ONE"}, {"text": "TWO"}]}
-    assert sorted((tmp_path / "marks").read_text().split()) == ["one", "two"]
+    both = children(platform, run)
+    assert len(both) == 2
+    # A child in the same host has died too, and sends its attempt in flight again.
+    died = [child for child in both if host_of(f"run-{child}", 2) == host_of(f"run-{run}", 2)]
+    marks = (tmp_path / "marks").read_text().split()
+    assert set(marks) == {"one", "two"}
+    assert len(marks) <= 2 + len(died)
 
 
 def test_the_error_of_a_child_is_the_error_of_its_task(platform, tmp_path):
