@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+from aip.at_rest import sealing_of
 from aip.errors import PlatformUnavailable
 from aip.settings import Home
 
@@ -50,22 +51,27 @@ async def _only_starter(home: Home) -> AsyncIterator[None]:
         yield
 
 
-async def _aip_up(home: Home) -> None:
+def platform_environment(home: Home) -> dict[str, str]:
+    sealing = sealing_of(home)
+    needed = ENVIRONMENT if sealing is None else ENVIRONMENT | {sealing.key}
     environment = {
         name: value
         for name, value in os.environ.items()
-        if name in ENVIRONMENT or name.startswith(ENVIRONMENT_PREFIXES)
+        if name in needed or name.startswith(ENVIRONMENT_PREFIXES)
     }
-    environment |= {
+    return environment | {
         "AIP_HOME": str(home.root),
         "AIP_CONTEXT": "local",
         "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
     }
+
+
+async def _aip_up(home: Home) -> None:
     # A pipe would break, and a process of asyncio's would be killed, when this program ends.
     with tempfile.TemporaryFile() as output:
         started = subprocess.Popen(  # noqa: ASYNC220  # our own interpreter and module; it is waited for below
             [sys.executable, "-P", "-m", "aip.cli", "up"],
-            env=environment,
+            env=platform_environment(home),
             cwd="/",
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
