@@ -279,6 +279,7 @@ class ActiveRun:
                 conversation=self.run,
                 tenant=self._spec.project,
                 credential=self.people.credential(time.time() + self.site.limits.call_timeout_s),
+                labels=tuple(one for one in self._plan.labels.items() if one[0] == PLAN_SETTING),
             )
             try:
                 await self.cell.dispatch(start)

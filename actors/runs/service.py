@@ -44,6 +44,7 @@ from aip.runtime.envelope import Envelope, Progress
 from aip.runtime.frame_auth import BROKER
 from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.ports import Activated, EffectGrant
+from aip.runtime.sessions import PLAN_SETTING
 from aip.runtime.turn import CURRENT
 
 from ..records.pool import SERVICE, PoolSpec
@@ -100,6 +101,8 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     """The labels of a call that is passed on. Approvals stay if they are those of a message, directly or through agents."""
     given = dict(envelope.labels)
     labels = {**given, **of_plan, "task": agent}
+    if given.get(PLAN_SETTING) == "deny":  # The stricter of both plans holds.
+        labels[PLAN_SETTING] = "deny"
     labels.pop("attempt", None)
     labels.pop(APPROVED, None)
     is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)

@@ -273,3 +273,9 @@ def test_a_service_passes_on_the_approvals_of_a_message_only(
     call = Envelope("1", Kind.CALL, "a/1", "b/1", "ask", b"", origin=origin, chain=chain, labels=labels)
     passed = passed_labels(call, {"team": "shop"}, "helper")
     assert (passed[-1] == labels[-1]) == (APPROVED in dict(passed)) == is_kept
+
+
+@pytest.mark.parametrize(("caller", "service"), [("deny", "approval"), ("approval", "deny")])
+def test_the_stricter_untrusted_of_a_caller_and_a_service_holds(caller: str, service: str) -> None:
+    call = Envelope("1", Kind.CALL, "a/1", "b/1", "ask", b"", labels=(("aip.untrusted", caller),))
+    assert ("aip.untrusted", "deny") in passed_labels(call, {"aip.untrusted": service}, "helper")

@@ -82,6 +82,20 @@ def test_in_a_service_rules_hold_and_a_label_stays_with_its_conversation(platfor
     platform.cancel(run)
 
 
+def test_text_that_a_replica_reads_at_its_start_is_untrusted(platform, plan):
+    agents = {**PLAN["agents"], "counter": {"use": "agents:EarlyReader"}}
+    tasks = {
+        "wait": {"gate": {"question": "go on?"}},
+        "pay": {"agent": "counter", "capability": "pay", "needs": ["wait"]},
+    }
+    run = platform.submit(plan("early", untrusted="deny", agents=agents, tasks=tasks), {})
+    until(lambda: [one for one in platform.agents(run) if ".counter." in one["address"]])
+    platform.decide(run, "wait", True)
+    *_, view = platform.watch(run)
+    assert view["state"] == "failed"
+    assert "untrusted" in view["error"]["message"]
+
+
 def test_a_label_comes_back_from_another_plan_and_rules_read_large_results(platform, plan):
     plan("reading", tasks={"read": {"agent": "counter", "capability": "read"}})
     pay = {"agent": "teller", "capability": "pay_out"}

@@ -28,3 +28,8 @@ class Counter(aip.Agent):
     @aip.capability
     async def text(self) -> str:
         return "x" * 2_000_000
+
+
+class EarlyReader(Counter):
+    async def on_start(self, ctx: aip.Context) -> None:
+        await self.read(ctx)
