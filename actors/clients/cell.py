@@ -1,7 +1,7 @@
 """Requests to a cell, by its name.
 
-Runs and clients have cells too, which answer `deliver` and `membership`. A guarded server answers `membership`, `agents`, `agent`
-and `breakers`.
+Runs and clients have cells too, which answer `deliver`. Their processes answer `membership`.
+A guarded server answers `membership`, `agents`, `agent` and `breakers`.
 """
 
 from __future__ import annotations
