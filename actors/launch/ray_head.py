@@ -53,6 +53,13 @@ AGENT_PORTS = (
 )
 AGENT_PORT_MIN = 20_000  # Ray gives its workers ports below.
 REPORT_EVERY_MS = 15_000  # Of Ray's agent on its node and processes; Ray's default is 5,000.
+# The raylet's housekeeping, by default five or ten times a second. None of it detects the death of a process or a node.
+HOUSEKEEPING_PERIODS = {
+    "RAY_raylet_check_gc_period_milliseconds": "1000",
+    "RAY_kill_idle_workers_interval_ms": "1000",
+    "RAY_local_fs_monitor_interval_ms": "1000",
+}
+EVENTS_SCAN_S = 3_600  # Without a dashboard, Ray's agent has no receiver for the events in its files.
 ENDED_KEPT_MAX = 100  # Actors and workers that Ray's dashboard shows after their end.
 # Of each of the three files of an agent's log. Without a dashboard, Ray's agent logs the same traceback every second.
 AGENT_LOG_BYTES_MAX = 128 * 2**10
@@ -210,6 +217,7 @@ def _environment(
     environment["RAY_AUTH_SKIP_METRICS"] = "1"
     # Otherwise the control store, the raylet and the orchestrator log 12 KB for each run.
     environment["RAY_BACKEND_LOG_LEVEL"] = "warning"
+    environment |= HOUSEKEEPING_PERIODS
     environment |= options.ray_environment
     environment |= connect_environment(platform)
     environment |= {
@@ -227,6 +235,7 @@ def _environment(
     if platform.dashboard_url is None:
         # Each report reads the memory maps of all processes. Without a dashboard only Prometheus gets it, and asks less often.
         environment.setdefault("REPORTER_UPDATE_INTERVAL_MS", str(REPORT_EVERY_MS))
+        environment.setdefault("SCAN_EVENT_DIR_INTERVAL_SECONDS", str(EVENTS_SCAN_S))
     path = import_path(inherited.get("PYTHONPATH", ""))
     return environment | ({"PYTHONPATH": path} if path else {})
 

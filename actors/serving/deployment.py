@@ -35,7 +35,10 @@ NAMESPACE = "serve"
 HEAD = "node:__internal_head__"
 DEPLOY_S = 240.0  # Two replicas take 100 s on a machine that is overloaded.
 PROXY_READY_S = 60.0  # With its own 5 s, Serve kills a proxy that is still starting on a busy machine.
-HEALTH_EVERY_S = 5.0
+HEALTH_EVERY_S = 2.0
+# Both are ten times a second by default, and each round of the controller asks Ray's control store three times. To replace a
+# replica takes some rounds, for which the short period of the health check makes up.
+SERVE_PERIODS = {"RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5", "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000"}
 DEPLOYMENT = "AIP_GATEWAY"  # This variable gives the deployment to the replicas.
 
 
@@ -171,7 +174,7 @@ def build() -> Any:
 
 
 def _deploy(address: str, wanted: Deployment) -> None:
-    environment = {DEPLOYMENT: json.dumps(asdict(wanted))}
+    environment = {DEPLOYMENT: json.dumps(asdict(wanted)), **SERVE_PERIODS}
     if wanted.serve_port:
         environment |= {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"}
         environment["RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"] = str(PROXY_READY_S)
