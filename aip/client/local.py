@@ -377,23 +377,26 @@ class Platform(PlatformAPI):
         rank_by: str = "measured",
         update: bool = False,
     ) -> str:
+        from aip.actors.launch.forked_inspection import forked_inspections
+
         from ..deployment.build import prepare, read_plan
         from ..deployment.idempotency import first_run
 
         plan_path = Path(plan_path)
         folder = plan_path.resolve().parent
         source = read_plan(plan_path)
-        spec = prepare(
-            self.home,
-            source,
-            str(plan_path),
-            folder,
-            inputs,
-            idempotency_key=idempotency_key,
-            by=by or whoami(),
-            rank_by=rank_by,
-            density=self.record.in_force.density,
-        )
+        with forked_inspections(self.record.temp_dir):
+            spec = prepare(
+                self.home,
+                source,
+                str(plan_path),
+                folder,
+                inputs,
+                idempotency_key=idempotency_key,
+                by=by or whoami(),
+                rank_by=rank_by,
+                density=self.record.in_force.density,
+            )
         if update:
             return self.submit_spec(spec, update=True)
         return first_run(self.home, spec, self.submit_spec(spec))

@@ -58,7 +58,7 @@ def serving() -> Iterator[None]:
                 os.killpg(server.pid, signal.SIGKILL)
 
 
-def _inspect(arguments: list[str]) -> None:
+def inspect_in_child(arguments: list[str]) -> None:
     os.chdir(arguments[0])
     nowhere = os.open(os.devnull, os.O_RDWR)
     for stream in (0, 1):
@@ -75,7 +75,7 @@ def main() -> None:
     for line in sys.stdin:
         if (child := os.fork()) == 0:
             try:
-                _inspect(json.loads(line))
+                inspect_in_child(json.loads(line))
             finally:
                 os._exit(0)
         print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
