@@ -2,7 +2,7 @@
 
 launcher       starts, finds and ends the platform of a home; `boot` starts its actors
 ray_head       the command and the environment of `ray start --head`
-fork_server    Ray's head with a fork server, from which `worker` gets the processes of actors
+fork_server    Ray's head with a fork server, from which `worker` gets the processes of actors, and `forked_inspection` its own
 external_ray   a platform on a Ray that another program started
 local_nodes    further Ray nodes as processes of this machine, started here or by Ray's autoscaler (`node_provider`)
 step           work between the start of Ray and that of the actors, for `replicas` and `keys`

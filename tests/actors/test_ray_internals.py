@@ -103,7 +103,9 @@ VARIABLES = {
     "RAY_REDIS_ADDRESS": "scripts/scripts.py",
     "RAY_ROTATION_BACKUP_COUNT": "_private/node.py",
     "RAY_ROTATION_MAX_BYTES": "_private/node.py",
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "serve/_private/constants.py",
     "RAY_SERVE_ENABLE_HA_PROXY": "serve/_private/constants.py",
+    "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "serve/_private/constants.py",
     "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": "serve/_private/constants.py",
     "RAY_SERVE_THROUGHPUT_OPTIMIZED": "serve/_private/constants.py",
     "RAY_START_HOOK": "scripts/scripts.py",
@@ -119,9 +121,12 @@ VARIABLES = {
     "RAY_health_check_failure_threshold": GCS,
     "RAY_health_check_period_ms": GCS,
     "RAY_health_check_timeout_ms": GCS,
+    "RAY_kill_idle_workers_interval_ms": RAYLET,
+    "RAY_local_fs_monitor_interval_ms": RAYLET,
     "RAY_maximum_gcs_dead_worker_cached_count": GCS,
     "RAY_maximum_gcs_destroyed_actor_cached_count": GCS,
     "RAY_prestart_worker_first_driver": GCS,
+    "RAY_raylet_check_gc_period_milliseconds": RAYLET,
     "RAY_worker_niceness": GCS,
 }
 # Manifests are only checked for these, which KubeRay's operator sets.
