@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -391,7 +392,9 @@ def erase(session: Session, person: str, dry_run: bool) -> None:
         if counts("doubtful"):
             session.say("next  aip memory forget MEMORY ID…   for doubtful ones that mean this person")
         if not dry_run:
-            session.say(text.line(f"next  aip audit erase {person}   for the audit log and transcripts"))
+            session.say(
+                text.line(f"next  aip audit erase {shlex.quote(person)}   for the audit log and transcripts")
+            )
 
     show_value(session, value, render)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import shlex
 import tarfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -53,7 +54,9 @@ class User:
         return answer
 
     def types(self, words: str, input: str | bytes = "", code: int = 0) -> Result:
-        done = CliRunner().invoke(command, ["memory", *words.split()], input=input, obj=Session(client=self))
+        done = CliRunner().invoke(
+            command, ["memory", *shlex.split(words)], input=input, obj=Session(client=self)
+        )
         assert done.exit_code == code, done.output
         return done
 
@@ -280,3 +283,8 @@ def test_any_file_is_read_or_refused(data: Any) -> None:
     for file in files:
         with suppress(InvalidPayload):
             importing.read(file, importing.Options(), NOW_S)
+
+
+def test_the_command_after_an_erasure_quotes_the_name(user: User) -> None:
+    user.types("add friends Hello --person 'Ada Lovelace'")
+    assert "aip audit erase 'Ada Lovelace' " in user.types("erase 'Ada Lovelace'").output
