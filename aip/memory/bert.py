@@ -16,6 +16,8 @@ import numpy.typing as npt
 Floats = npt.NDArray[np.float32]
 Tokens = npt.NDArray[np.int64]  # A row for each text.
 
+GELU_ROWS = 16  # The intermediate results of so many stay in the processor's cache.
+
 _SUPPORTED = {"model_type": "bert", "hidden_act": "gelu", "position_embedding_type": "absolute"}
 
 
@@ -45,13 +47,17 @@ class Bert:
         state += self._weights["embeddings.position_embeddings.weight"][real.nonzero()[1]]
         state += self._weights["embeddings.token_type_embeddings.weight"][types[real]]
         state = self._normalize("embeddings", state)
+        classifies = "classifier.weight" in self._weights
         for number in range(self._layers):
             layer = f"encoder.layer.{number}"
-            state = self._residual(f"{layer}.attention.output", self._attend(layer, state, starts), state)
+            attended = self._attend(layer, state, starts)
+            if classifies and number == self._layers - 1:  # A classifier reads only each text's first token.
+                attended, state = attended[starts], state[starts]
+            state = self._residual(f"{layer}.attention.output", attended, state)
             wide = _gelu(self._linear(f"{layer}.intermediate.dense", state))
             state = self._residual(f"{layer}.output", wide, state)
-        if "classifier.weight" in self._weights:
-            return self._linear("classifier", np.tanh(self._linear("pooler.dense", state[starts])))
+        if classifies:
+            return self._linear("classifier", np.tanh(self._linear("pooler.dense", state)))
         padded = np.zeros((*ids.shape, state.shape[1]), np.float32)
         padded[real] = state
         return padded
@@ -85,5 +91,8 @@ class Bert:
 
 
 def _gelu(x: Floats) -> Floats:
-    """The approximation by tanh, within 0.001: numpy has no erf."""
-    return np.asarray(0.5 * x * (1 + np.tanh(math.sqrt(2 / math.pi) * x * (1 + 0.044715 * x * x))))
+    """The approximation by tanh, within 0.001: numpy has no erf. Overwrites its argument."""
+    for start in range(0, len(x), GELU_ROWS):
+        part = x[start : start + GELU_ROWS]
+        part *= 0.5 * (1 + np.tanh(math.sqrt(2 / math.pi) * part * (1 + 0.044715 * part * part)))
+    return x

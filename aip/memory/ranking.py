@@ -34,7 +34,6 @@ NEIGHBOUR = 0.5  # the best of them,
 ANSWER = 0.7  # a question right before,
 SESSION = 0.9  # and the best turn of the session.
 ALONE = 1 + COVERED + NEIGHBOUR + SESSION  # Multiplies the words and meaning of an item without a session.
-COVERED_TERMS_MAX = 12  # The rarest terms of a question.
 # People tell their news early in a session, and in the first person. Other turns lose these parts of their context.
 LATE, IMPERSONAL, ADDRESSING = 0.2, 0.2, 0.08
 
@@ -72,7 +71,7 @@ def context(
     fading = (FADING ** np.abs(np.arange(-REACH, REACH + 1, dtype=np.float32)))[:, None]
     nearby = own.take(around)
     covered = np.zeros(len(sessions), np.float32)
-    for share, having in match.by_term(COVERED_TERMS_MAX):
+    for share, having in match.terms:
         covered += share * (having.take(around) * fading).max(0)
     _, session = np.unique(sessions, return_inverse=True)
     best = np.zeros(len(sessions), np.float32)
@@ -98,14 +97,21 @@ def speaker_lift(named: Sequence[Named], around: Rows, words: Words, traits: Tra
     lift = np.zeros(around.shape[1], np.float32)
     by_any = np.zeros(len(lift), np.bool_)
     for name, rows in named:
-        spoke = np.isin(around, rows, kind="table")
+        spoke = _among(around, rows)
         said, present = spoke[REACH], spoke.any(0)
-        mentioned = np.isin(around[REACH], words.having(name), kind="table")
+        mentioned = _among(around[REACH], words.having(name))
         mentioned &= said | ~present | (traits & NO_SPEAKER > 0)
         lift += (PRESENT * (present | mentioned) + MENTIONED * mentioned) / len(named)
         by_any |= said
     lift[by_any] += SAID
     return lift
+
+
+def _among(rows: Rows, others: Rows) -> npt.NDArray[np.bool_]:
+    """A faster `np.isin` for small numbers."""
+    flags = np.zeros(max(rows.max(), others.max(initial=0)) + 1, np.bool_)
+    flags.put(others, True)
+    return flags.take(rows)
 
 
 def time_lift(question: str, dated: Scores, traits: Traits) -> Scores:

@@ -82,6 +82,8 @@ class Relations:
 
     def named(self, question: str) -> list[str]:
         """The things that a question names."""
+        if not self._graph:
+            return []
         words = [word.strip(".,;:!?\"'()").removesuffix("'s") for word in folded(question).split()]
         names = (
             " ".join(words[start : start + count])

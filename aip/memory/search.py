@@ -12,7 +12,7 @@ A hit is weak if it and the turns next to it have little of what was asked, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -29,7 +29,7 @@ from .relations import Relations
 from .reranker import Reranker
 from .speakers import Named, Speakers, name_of
 from .synonyms import synonyms
-from .terms import is_foreign
+from .terms import is_foreign, is_matched_by_parts
 from .turns import NONE, Flags, Turns
 from .vectors import Vectors
 from .words import Match, Postings, Rows, Scores, Words, grown
@@ -55,6 +55,9 @@ CONTEXT_CHARS_MAX = 160  # Of the question before a hit, for the reranker.
 WHOLE = 3.0  # Sums are mapped to scores below 1; this one to 0.63.
 # Less is weak. On the tuning data that marks 1 to 13 % of the right hits, and 92 % of the best hits for unrelated questions.
 STRONG = 0.25
+STRONG_BY_PARTS = (
+    0.15  # For words alone, where a compound or an inflected form has only parts of the word asked for.
+)
 
 
 class Asked(NamedTuple):
@@ -182,11 +185,15 @@ class MemorySearch:
             shares["reranker"] = np.zeros(len(rows), np.float32)
             shares["reranker"][best] = RERANKER * np.clip(1 + odds / LOG_ODDS_MAX, 0, 2)
             hits = self._ranked(scored)
-        self._lift_newer(scored, hits[:TIES_AMONG])
-        return [self._found(scored, hit) for hit in self._ranked(scored)[:limit]]
+        if self._lift_newer(scored, hits[:TIES_AMONG]):
+            hits = self._ranked(scored)
+        return list(self._found(scored, hits[:limit]))
 
-    def _lift_newer(self, scored: Scored, hits: npt.NDArray[np.intp]) -> None:
-        """Put the newer of two hits that tie first: the vectors of "I prefer tea" and "I prefer cola" differ by chance."""
+    def _lift_newer(self, scored: Scored, hits: npt.NDArray[np.intp]) -> bool:
+        """Put the newer of two hits that tie first, and return whether any tie.
+
+        The vectors of "I prefer tea" and "I prefer cola" differ by chance.
+        """
         hits = hits[np.argsort(self._turns.at_s[scored.turns[hits]], kind="stable")]
         at_s, words = self._turns.at_s[scored.turns[hits]], scored.shares["words"][hits]
         totals = np.sum([share[hits] for share in scored.shares.values()], 0)
@@ -199,12 +206,15 @@ class MemorySearch:
             lift = max(0, totals[ties[place]].max() * (1 + TIE / TIES_AMONG) - totals[place])
             totals[place] += lift
             scored.shares["time"][hits[place]] += lift
+        return bool(ties.any())
 
     def _read(self, query: Query, allowed: Flags) -> Asked:
         count, at_s = len(self._items), self._turns.at_s
         newest_s = float(at_s[allowed].max())
         dates = dates_in(query.text, newest_s if query.now_s is None else query.now_s, newest_s)
-        dated = (dates.closeness(at_s) * allowed).astype(np.float32)
+        dated = np.zeros(len(at_s), np.float32)
+        if dates.periods:
+            dated[:] = dates.closeness(at_s) * allowed
         text = query.text
         if dates.words and dated.any():  # Otherwise the date is a word like any other.
             told = self._words.match(dates.words, {}, count).exact ** 2  # "The rent is due on 3 June".
@@ -247,8 +257,10 @@ class MemorySearch:
         shares["speaker"] = relevance * ranking.speaker_lift(asked.named, around, self._words, traits)
         by_time = ranking.time_lift(query.text, asked.dated[turns], traits)
         shares["time"] = relevance * by_time + ranking.recency(self._turns.at_s[turns])
-        support = own.take(around[REACH - 1 : REACH + 2]).max(0) + STRONG / 2 * asked.dated[turns]
-        return Scored(turns, around, shares, support, path_to)
+        support = own.take(around[REACH - 1 : REACH + 2]).max(0)
+        if round(trust) == 0 and is_matched_by_parts(query.text):
+            support *= STRONG / STRONG_BY_PARTS
+        return Scored(turns, around, shares, support + STRONG / 2 * asked.dated[turns], path_to)
 
     def _candidates(self, asked: Asked, allowed: Flags, words: Scores, meaning: Scores, limit: int) -> Rows:
         """The best turns without their context, in order. Adds the likeness of the compared vectors to `meaning`."""
@@ -258,11 +270,12 @@ class MemorySearch:
             by_name[rows] += ranking.SAID
             by_name[self._words.having(name)] += ranking.MENTIONED / 2
         lift = ranking.DATED * asked.dated + by_name.take(row_of)
+        factor, base = (1 + lift) * allowed, ranking.BASE / ranking.ALONE * lift * allowed
 
         def best(count: int) -> Rows:
-            scores = (words + meaning).take(row_of) * (1 + lift) + ranking.BASE / ranking.ALONE * lift
-            turns = np.flatnonzero((scores > 0) & allowed).astype(np.int32)
-            return turns[self._best(scores[turns], turns, count)]
+            scores = (words + meaning).take(row_of) * factor + base
+            turns = np.flatnonzero(scores > 0)
+            return turns[self._best(scores[turns], turns, count)].astype(np.int32)
 
         if asked.vector is not None:
             is_filtered = np.count_nonzero(allowed) < np.count_nonzero(row_of)
@@ -283,29 +296,30 @@ class MemorySearch:
         order = self._best(_score(np.sum(list(scored.shares.values()), 0)), scored.turns, len(rows))
         return order[_firsts(rows[order])]
 
-    def _best(self, scores: Scores, turns: Rows, limit: int) -> npt.NDArray[np.intp]:
+    def _best(self, scores: Scores, turns: Rows | npt.NDArray[np.intp], limit: int) -> npt.NDArray[np.intp]:
         """The places of the best scores in order; of equal ones the later turn comes first."""
-        among = np.arange(len(scores))
-        if limit < len(scores):
-            among = np.flatnonzero(scores >= np.partition(scores, -limit)[-limit])
+        least = np.partition(scores, -limit)[-limit] if limit < len(scores) else -np.inf
+        among = np.flatnonzero(scores >= least)
         ids, at_s = self._ids[self._turns.rows[turns[among]]], self._turns.at_s[turns[among]]
         return among[np.lexsort((-ids, -at_s, -scores[among]))][:limit]
 
-    def _found(self, scored: Scored, hit: int) -> Found:
-        row = int(scored.around[REACH, hit])
-        total = sum(share[hit] for share in scored.shares.values())
-        score, path = float(_score(np.asarray(total))), scored.path_to(row)
-        return Found(
-            id=int(self._ids[row]),
-            score=round(score, 4),
-            weak=bool(scored.support[hit] < STRONG and not path),
-            reasons={
-                why: round(score * float(share[hit] / total), 4)
-                for why, share in scored.shares.items()
-                if share[hit] > 0
-            },
-            path=path,
-        )
+    def _found(self, scored: Scored, hits: npt.NDArray[np.intp]) -> Iterator[Found]:
+        shares = np.array([share[hits] for share in scored.shares.values()])
+        totals = shares.sum(0)
+        columns = scored.around[REACH, hits], _score(totals), scored.support[hits], (shares / totals).T
+        for row, score, support, parts in zip(*(column.tolist() for column in columns), strict=True):
+            path = scored.path_to(row)
+            yield Found(
+                id=self._item(row).id,
+                score=round(score, 4),
+                weak=support < STRONG and not path,
+                reasons={
+                    why: round(score * part, 4)
+                    for why, part in zip(scored.shares, parts, strict=True)
+                    if part > 0
+                },
+                path=path,
+            )
 
     def _passage(self, around: Rows) -> str:
         """A turn as the reranker reads it: with its speaker, after the question that it answers."""

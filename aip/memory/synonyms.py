@@ -13,7 +13,7 @@ import numpy as np
 
 from .embedding import Embeddings, StaticModel, load
 from .settings import STATIC
-from .terms import STOP_WEIGHT, name_terms, question_terms
+from .terms import keyword_stem
 
 WORDS_MAX = 4  # Of a question, the longest ones. Each takes half a millisecond at its first use.
 CACHED_MAX = 2_000
@@ -25,15 +25,8 @@ _WORD = re.compile(r"\b[a-z]{3,20}\b")  # Without capitals: Oslo is no synonym o
 
 def synonyms(question: str) -> dict[str, Mapping[str, float]]:
     """For terms of a question, similar terms with their likeness."""
-    words = sorted(filter(_term, dict.fromkeys(_WORD.findall(question))), key=len)
-    return {_term(word): _similar(word) for word in words[-WORDS_MAX:]}
-
-
-@lru_cache(8 * CACHED_MAX)
-def _term(word: str) -> str:
-    """The stem of a word; "" for a common one."""
-    stem = next(iter(name_terms(word)), "")
-    return stem if question_terms(word).get(stem, 0) > STOP_WEIGHT else ""
+    words = sorted(filter(keyword_stem, dict.fromkeys(_WORD.findall(question))), key=len)
+    return {keyword_stem(word): _similar(word) for word in words[-WORDS_MAX:]}
 
 
 @lru_cache(CACHED_MAX)
@@ -42,7 +35,7 @@ def _similar(word: str) -> Mapping[str, float]:
     likeness = _shortened(model.embed([word]))[0] @ vectors
     near = np.flatnonzero(likeness > LIKENESS_MIN)
     best = near[np.argsort(likeness[near])[-SYNONYMS_MAX:]]
-    return {term: float(likeness[one]) for one in best if (term := _term(words[one]))}
+    return {term: float(likeness[one]) for one in best if (term := keyword_stem(words[one]))}
 
 
 @cache

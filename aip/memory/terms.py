@@ -100,6 +100,12 @@ def name_terms(name: str) -> Sequence[str]:
     return tuple(dict.fromkeys(chain.from_iterable(found)))
 
 
+def keyword_stem(word: str) -> str:
+    """The stem of a word in small ASCII letters; "" for a stop word."""
+    is_stop = word in _STOP[_ENGLISH] or word in _NOT_ENGLISH
+    return "" if is_stop else _analyze(word, _ENGLISH).terms[0]
+
+
 def question_terms(text: str, indexed: Callable[[str], object] = bool) -> Mapping[str, float]:
     """The terms of a question with their weights.
 
@@ -127,6 +133,11 @@ def is_foreign(text: str) -> bool:
     other = [word for word in words if not _LATIN.match(word)]
     latin = sum(not word.isdigit() for word in words) - len(other)
     return sum(len(word) / 2 if _RUN.match(word) else 1 for word in other) > latin
+
+
+def is_matched_by_parts(question: str) -> bool:
+    """Whether a question is in a language with spaces other than English."""
+    return is_foreign(question) and not _RUN.search(question)
 
 
 # Words and their language

@@ -83,5 +83,5 @@ class Vectors:
         """How alike the vectors of these rows are: 1 for the same, about 0 for unrelated ones and rows without a vector."""
         likeness = np.zeros(len(rows), np.float32)
         known = rows < len(self._vectors)
-        likeness[known] = self._halves.decode(self._vectors[rows[known]].view(np.uint8)) @ vector
+        likeness[known] = self._halves.decode(self._vectors.take(rows[known], 0).view(np.uint8)) @ vector
         return likeness

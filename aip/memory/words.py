@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import reduce
 from typing import Any, NamedTuple, TypeVar
 
@@ -24,6 +24,7 @@ Rows = npt.NDArray[np.int32]
 Scores = npt.NDArray[np.float32]
 Number = TypeVar("Number", bound=np.generic)
 
+RAREST_TERMS_MAX = 12  # Of a question: these are also looked for in the turns around a hit.
 SHARED_BY_MAX = 30  # Texts with a term. If more have it, it links none of them.
 LENGTH_SATURATION, LENGTH_WEIGHT = 1.2, 0.75  # k1 and b of BM25, with their usual values.
 
@@ -67,14 +68,7 @@ class Match(NamedTuple):
 
     exact: Scores
     similar: Scores  # The further share that it has in synonyms.
-    terms: list[tuple[float, Rows, Scores]]  # The share of each term, its rows, and how well they match it.
-
-    def by_term(self, count: int) -> Iterator[tuple[float, Scores]]:
-        """The shares of the rarest terms, and how well each row matches them."""
-        for share, rows, likeness in sorted(self.terms, key=lambda term: -term[0])[:count]:
-            having = np.zeros_like(self.exact)
-            having[rows] = likeness
-            yield share, having
+    terms: list[tuple[float, Scores]]  # The shares of the rarest terms, and how well each row matches them.
 
 
 class Words:
@@ -109,25 +103,25 @@ class Words:
         information = {term: weight * self._information(term) for term, weight in weights.items()}
         total = sum(information.values())
         found = Match(np.zeros(count, np.float32), np.zeros(count, np.float32), [])
-        for term, part in information.items():
-            rows = self._postings.rows(term).copy()
-            likeness = np.ones(len(rows), np.float32)
-            found.exact[rows] += part
-            if similar := synonyms.get(term):
-                having = np.zeros(count, np.float32)
-                for other in sorted(similar, key=similar.__getitem__):
-                    having[self._postings.rows(other)] = similar[other]
-                having[rows] = 0
+        for term, part in sorted(information.items(), key=lambda one: -one[1]):
+            rows, similar = self._postings.rows(term), synonyms.get(term)
+            np.add.at(found.exact, rows, np.float32(part))
+            is_listed = weights[term] > STOP_WEIGHT and len(found.terms) < RAREST_TERMS_MAX
+            if not (similar or (is_listed and len(rows))):
+                continue
+            having = np.zeros(count, np.float32)
+            if similar:
+                for other in sorted(filter(self._postings.count, similar), key=similar.__getitem__):
+                    having.put(self._postings.rows(other), similar[other])
+                having.put(rows, 0)
                 np.add(found.similar, part * having, out=found.similar)
-                having[rows] = 1
-                rows = np.flatnonzero(having > 0).astype(np.int32)
-                likeness = having[rows]
-            if len(rows) and weights[term] > STOP_WEIGHT:
-                found.terms.append((part / total, rows, likeness))
-        for scores in (found.exact, found.similar):
-            rows = np.flatnonzero(scores > 0).astype(np.int32)
-            scores[rows] = self._weighted(rows, scores[rows], total)
-        return found
+            if is_listed and (len(rows) or having.any()):
+                having.put(rows, 1)
+                found.terms.append((part / total, having))
+        saturation = self._saturation(grown(self._lengths, count)[:count])
+        return Match(
+            _share(found.exact, total, saturation), _share(found.similar, total, saturation), found.terms
+        )
 
     def linked(self, texts: Sequence[str], question: str) -> list[tuple[Rows, Scores]]:
         """For each of these texts the rows that share rare terms with it, and the share of its information in them.
@@ -159,7 +153,7 @@ class Words:
             linked_rows, which = np.unique(every, return_inverse=True)
             shares = np.repeat([share for _, share in shared], [len(rows) for rows, _ in shared])
             sums = np.bincount(which, shares, len(linked_rows))
-            found.append((linked_rows, self._weighted(linked_rows, sums, total)))
+            found.append((linked_rows, _share(sums, total, self._saturation(self._lengths[linked_rows]))))
         return found
 
     def having(self, name: str) -> Rows:
@@ -172,13 +166,17 @@ class Words:
         having = self._postings.count(term)
         return math.log1p((self._count - having + 0.5) / (having + 0.5))
 
-    def _weighted(self, rows: Rows, information: npt.NDArray[Any], total: float) -> Scores:
-        """The share of the total that each row has: more in a text that is shorter than the mean, and 1 at most."""
-        length = self._lengths[rows] * (self._count / max(1, self._characters))
-        saturation = 1 + LENGTH_SATURATION * (1 + self._length_weight * (length - 1))
-        return np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation).astype(
-            np.float32
-        )
+    def _saturation(self, lengths: Scores) -> Scores:
+        """The divisor of BM25: less for a text that is shorter than the mean."""
+        relative = lengths * (self._count / max(1, self._characters))
+        return np.asarray(1 + LENGTH_SATURATION * (1 + self._length_weight * (relative - 1)), np.float32)
+
+
+def _share(information: npt.NDArray[Any], total: float, saturation: Scores) -> Scores:
+    """The share of the total that each text has, 1 at most."""
+    return np.asarray(
+        np.minimum(1, information * ((LENGTH_SATURATION + 1) / (total or 1)) / saturation), np.float32
+    )
 
 
 def grown(column: npt.NDArray[Number], rows: int) -> npt.NDArray[Number]:

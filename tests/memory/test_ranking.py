@@ -86,6 +86,14 @@ def test_of_nearly_equal_hits_the_one_said_last_comes_first(last: str, other: st
     assert ids(items, "What do I prefer?") == [1, 2]
 
 
+def test_a_part_of_a_compound_is_no_weak_match() -> None:
+    search = MemorySearch(load(STATIC))
+    texts = ["Ich trinke jeden Morgen Grüntee", "Meine Lieblingsfarbe ist Blau", "Meine Katze heißt Momo"]
+    search.add([Item(id, text, 0) for id, text in enumerate(texts, 1)])
+    assert [hit.id for hit in search.search(Query("Welche Farbe mag ich?")) if not hit.weak] == [2]
+    assert search.search(Query("Wann fährt mein Zug?"))[0].weak
+
+
 def test_words_have_synonyms_and_names_have_none() -> None:
     (similar,) = synonyms("the movie in Paris").values()
     assert "film" in similar
