@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from aip.errors import Unavailable
 from aip.memory.embedding import EmbeddingModel, load
-from aip.memory.items import Item, Query
+from aip.memory.items import Found, Item, Query
 from aip.memory.search import MemorySearch
 from aip.memory.settings import MULTILINGUAL, STATIC
 
@@ -38,16 +38,18 @@ def rows(*, large: bool) -> Iterator[Row]:
             continue
         for language, facts in read().items():
             search = memory_of(facts.texts, model)
+            right = right_hits(search, facts.held_out)
             yield Row(
                 BENCH,
                 f"{len(facts.texts)} facts in {language}, {Path(name).name}: recall@{FIRST}",
-                recall(search, facts.held_out),
+                len(right) / len(facts.held_out),
                 "",
                 reference="words alone",
                 reference_value=recall(memory_of(facts.texts, None), facts.held_out),
                 goal=GOAL,
                 more_is_better=True,
-                note=f"model-labelled; {recall(search, facts.tuning):.2f} on the harder questions used for tuning",
+                note=f"model-labelled; {recall(search, facts.tuning):.2f} on the harder questions used for tuning;"
+                f" {sum(hit.weak for hit in right)} of {len(right)} right hits marked weak",
             )
 
 
@@ -68,5 +70,9 @@ def memory_of(texts: Sequence[str], model: EmbeddingModel | None) -> MemorySearc
 
 
 def recall(search: MemorySearch, questions: Sequence[str]) -> float:
+    return len(right_hits(search, questions)) / len(questions)
+
+
+def right_hits(search: MemorySearch, questions: Sequence[str]) -> list[Found]:
     hits = (search.search(Query(question, limit=FIRST)) for question in questions)
-    return sum(hit.id == id for id, found in enumerate(hits, 1) for hit in found) / len(questions)
+    return [hit for id, found in enumerate(hits, 1) for hit in found if hit.id == id]

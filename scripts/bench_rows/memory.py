@@ -18,7 +18,7 @@ import re
 import sqlite3
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +60,7 @@ def rows(questions: Path | None, *, large: bool, beside: bool) -> Iterator[Row]:
                 yield importance.retention_row(BENCH, chats)
             if large:
                 yield from quality(memories, MINILM)
-                yield from quality(memories, STATIC, reranker.SUGGESTED)
+                yield from quality(memories, MINILM, reranker.SUGGESTED)
     else:
         how = f"pass --questions, or set {QUESTIONS}, to the folder data of github.com/danny911kr/REALTALK"
         yield Row(BENCH, "recall on real conversations: not run, no data", None, "", note=how)
@@ -90,27 +90,30 @@ def quality(memories: Sequence[Questions], embedding: str, reranking: str = NONE
             right.append(ids)
             weak += [hit.weak for hit in hits if hit.id in ids]
         bm25.close()
-    note = f"{len(right):,} questions, {sum(len(memory.items) for memory in memories):,} texts"
-    for count in (5, WANTED):
-        found, plain = _recall(ours, right, count), _recall(theirs, right, count)
-        yield Row(
-            BENCH,
-            f"{name}: recall@{count}",
-            found,
-            "",
-            "FTS5's BM25",
-            plain,
-            plain,
-            more_is_better=True,
-            note=note,
-        )
+    texts = sum(len(memory.items) for memory in memories)
+    for count, least, kind in (
+        (5, 1, ""),
+        (WANTED, 1, ""),
+        (WANTED, 2, ", questions with several right texts"),
+    ):
+        if chosen := {number: ids for number, ids in enumerate(right) if len(ids) >= least}:
+            plain = _recall(theirs, chosen, count)
+            yield Row(
+                BENCH,
+                f"{name}: recall@{count}{kind}",
+                _recall(ours, chosen, count),
+                "",
+                "FTS5's BM25",
+                plain,
+                plain,
+                more_is_better=True,
+                note=f"{len(chosen):,} questions, {texts:,} texts",
+            )
     yield Row(BENCH, f"{name}: right hits marked weak", sum(weak) / max(1, len(weak)), "")
 
 
-def _recall(found: Sequence[Sequence[int]], right: Sequence[set[int]], count: int) -> float:
-    return float(
-        np.mean([len(ids & set(hits[:count])) / len(ids) for hits, ids in zip(found, right, strict=True)])
-    )
+def _recall(found: Sequence[Sequence[int]], right: Mapping[int, set[int]], count: int) -> float:
+    return float(np.mean([len(ids & set(found[number][:count])) / len(ids) for number, ids in right.items()]))
 
 
 # Costs

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 from bench_rows import memory
-from bench_rows.memory_questions import read, read_all
+from bench_rows.memory_questions import Questions, read, read_all
 
 from aip.errors import UsageError
+from aip.memory.items import Item
 
 
 @pytest.mark.parametrize("as_lines", [True, False])
@@ -52,3 +53,9 @@ def test_a_file_of_another_form_is_named(tmp_path: Path, content: bytes) -> None
     (tmp_path / "other.json").write_bytes(content)
     with pytest.raises(UsageError, match=r"other\.json"):
         read_all(tmp_path)
+
+
+def test_questions_with_several_right_texts_have_their_own_row() -> None:
+    chat = Questions("chat", [Item(1, "tea", 0), Item(2, "cake", 0)], [("tea", {1}), ("cake", {1, 2})])
+    _, every, several, _ = memory.quality([chat], "none")
+    assert (every.value, several.value, several.reference_value) == (0.75, 0.5, 0.5)
