@@ -18,6 +18,7 @@
 #  idle_passivate_s: 300                  # An agent without messages this long leaves memory. [1 to 31622400]
 #  idle_pool_s: 120                       # Processes that have no agents this long end. [1 to 31622400]
 #  idle_run_s: 15                         # A run that only waits for a person or a call this long has no process. [1 to 86400]
+#  run_hosts: 2                           # Processes that runs share, up to 4,000 runs each. [1 to 64]
 #  idle_stop_s: 1800                      # A platform without work this long ends; 0: never. `aip up --idle-stop` overrides it. [0 to 31622400]
 #  ended_processes_max: 10000             # The orchestrator restarts after so many, to free Ray's records. [1 to 1000000000]
 
