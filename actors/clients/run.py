@@ -43,7 +43,7 @@ class RunClient(Client):
 
     @idempotent
     async def view(self, after: int = ..., wait_s: float = ...) -> RunView:
-        """The view, once it is newer than version `after` and due, or after `wait_s` at the latest.
+        """The view, once it differs from version `after` and due, or after `wait_s` at the latest.
 
         A run that has stopped running has its view at once.
         """

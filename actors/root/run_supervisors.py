@@ -121,6 +121,7 @@ class RunSupervisors:
         self.generations_used = max(self.generations_used, used)
         self._used_at[known.host] = time.monotonic()
         self.membership.run_processes.discard(known.name)
+        self.process.peers.socket(known.name).unlink(missing_ok=True)  # Its host may have been killed.
         del self._runs[known.run]
 
     def has_process(self, run: str) -> bool:

@@ -767,7 +767,7 @@ class ActiveRun:
         if wait_s > 0 and after >= 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(wait_s, 30.0)):
-                    if self._version <= after:
+                    if self._version == after:  # A higher one is from before a restart.
                         await self._changed.wait()
                     async with asyncio.timeout(self._next_view_s - time.monotonic()):
                         await self._stopped.wait()

@@ -192,10 +192,11 @@ class LiveRuns(StoredRuns):
                 time.sleep(STARTING_POLL_S)
                 continue
             waiting_since, is_asleep = now, False
-            if view["version"] != version:
+            is_last = view["state"] in ENDED | WAITING
+            if view["version"] != version or is_last:  # A run counts its versions anew after a restart.
                 version = view["version"]
                 yield view
-            if view["state"] in ENDED | WAITING:
+            if is_last:
                 return
 
     def views(self, run_id: str) -> Iterator[RunView | None]:

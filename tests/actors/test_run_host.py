@@ -18,6 +18,7 @@ from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.actors.runs import history
 from aip.actors.runs.host import RunHost
 from aip.actors.runs.run import ActiveRun
+from aip.client.local_runs import LiveRuns
 from aip.errors import Corrupt, PlatformUnavailable
 from aip.runtime import codec
 from aip.runtime.frame_auth import SenderNotAllowed
@@ -147,6 +148,13 @@ async def test_a_run_that_reports_its_rest_takes_no_decision_that_would_stay_wit
     with pytest.raises(NotOpen):
         await RunClient(hosting.peers, "r-1").act("decide", "user:ada", task="ask")
     assert run.machine.run.state == "held"
+
+
+def test_a_watcher_gets_the_end_of_a_restarted_run_under_a_version_that_it_has_seen():
+    views = [{"state": "running", "version": 2}, {"state": "succeeded", "version": 2}]
+    runs, answers = LiveRuns(SimpleNamespace(home=None, get=None, orchestrator=None)), iter(views)
+    runs._live = lambda *_: next(answers)
+    assert list(runs.watch("r-1")) == views
 
 
 async def test_a_full_host_takes_only_nested_runs(hosting):
