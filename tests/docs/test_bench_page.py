@@ -10,7 +10,7 @@ import click
 import pytest
 
 sys.path.append(str(Path(__file__).parents[2] / "scripts"))
-from bench_page_main import HEAD, PAGE, TABLE, TEMPLATE, page
+from bench_page_main import HEAD, MEASURED, PAGE, TABLE, TEMPLATE, page
 
 
 def row(name, value, reference=None, reference_value=None):
@@ -32,7 +32,7 @@ def test_a_figure_stands_once_beside_all_its_references_and_without_its_goal():
         row("call", 99.0, "queue", 1.0),
         row("wake", None),
     ]
-    assert page("{{ rows b }}", rows, "").splitlines()[3:] == [
+    assert page("{{ rows b }}", rows, "").splitlines()[3:-2] == [
         "| call | 12,300 µs | queue: 100 µs | 120 |",
         "| | | peer: 24,700 µs | 0.5 |",
         "| check | 0.5 µs | | |",
@@ -45,7 +45,14 @@ def test_a_run_that_lacks_a_benchmark_is_refused():
         page("{{ rows b c }}", [row("call", 1.0)], "")
 
 
+def test_a_section_that_was_not_measured_again_keeps_its_table_and_commit():
+    template = "\n### One\n{{ rows b }}\n### Two\n{{ rows c }}\n"
+    before = page(template, [row("call", 1.0), row("wake", 2.0) | {"bench": "c"}], "old")
+    after = page(template, [row("call", 3.0)], "new", before)
+    assert after == before.replace("1 µs", "3 µs").replace("old", "new", 1)
+
+
 def test_the_page_has_the_text_of_its_template():
     pattern = re.escape(HEAD + TABLE.sub("TABLE", TEMPLATE.read_text(encoding="utf-8")))
-    pattern = pattern.replace("TABLE", r"(?:\|.*\n)*\|.*").replace(re.escape("{{ run }}"), ".+")
+    pattern = pattern.replace("TABLE", MEASURED)
     assert re.fullmatch(pattern, PAGE.read_text(encoding="utf-8")), "run scripts/bench-page"
