@@ -22,11 +22,8 @@ import msgspec
 
 from ..agent import Agent, Capability, Context, Principal, Turn, unknown_capability
 from ..errors import (
-    AgentFailed,
-    AgentLost,
     AIPError,
     DeadlineExceeded,
-    EffectInDoubt,
     Fenced,
     InputDeclined,
     InvalidPayload,
@@ -34,15 +31,14 @@ from ..errors import (
     UsageError,
 )
 from ..ids import WELL_KNOWN, base_type, check_address, is_channel, is_well_known, project_of, well_known
-from . import approval, codec, question
+from . import approval, codec, own_effect, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
 from .agent_error import sendable
 from .audit_note import PREFIX, audit_note
 from .codec import all_parts
 from .credential import MAY, condition, end_after, person_of
-from .envelope import OWN, Envelope, Kind, Part, Progress
-from .guard import RULED
+from .envelope import Envelope, Kind, Part, Progress
 from .new_message import NewMessage, Timer
 from .ports import Audit
 from .question import Question
@@ -50,7 +46,7 @@ from .sessions import agent_session, plan_setting
 from .succession import MOVES_MAX
 from .terms import Terms
 from .turn_keys import TurnKeys
-from .turn_rules import judge_call, judge_effect, judge_tell
+from .turn_rules import judge_call, judge_tell
 
 if TYPE_CHECKING:
     from .cell import Cell
@@ -256,7 +252,9 @@ class CellTurn:
         if spec is None:
             name = envelope.capability
             if terms.effect:
-                return await self._as_effect(lambda: instance.handle(name, given, self.context), None)
+                return await own_effect.of_capability(
+                    self, lambda: instance.handle(name, given, self.context), None
+                )
             if envelope.kind == Kind.STREAM:
                 return await self._send_parts(_unchecked, instance.handle_stream(name, given, self.context))
             return self._reply(await instance.handle(name, given, self.context))
@@ -282,36 +280,14 @@ class CellTurn:
             return await self._send_parts(spec.promised, method(**arguments))
         if spec.terms.effect:
             act = functools.partial(method, **arguments)
-            return await self._as_effect(act if spec.kind == "async" else lambda: self.in_thread(act), spec)
+            return await own_effect.of_capability(
+                self, act if spec.kind == "async" else lambda: self.in_thread(act), spec
+            )
         if spec.kind == "async":
             result = await method(**arguments)
         else:
             result = await self.in_thread(lambda: method(**arguments))
         return self._reply(spec.promised(result))
-
-    async def _as_effect(self, act: Callable[[], Awaitable[Any]], spec: Capability | None) -> bytes:
-        """Run a whole capability as one effect (E2″)."""
-        name = self.envelope.capability
-
-        async def action() -> Any:
-            try:
-                result = await act()
-            except (AgentLost, DeadlineExceeded) as cut:  # No word of the author's that nothing has happened.
-                raise EffectInDoubt(
-                    f"{name} was cut off, and its outcome is not known: {cut.message}"
-                ) from cut
-            try:
-                return result if spec is None else spec.promised(result)
-            except AgentFailed as broken:
-                raise EffectInDoubt(
-                    f"{name} has run, and its answer cannot be used: {broken.message}"
-                ) from None
-
-        timeout_s = None if spec is None else spec.timeout_s
-        done = await self.keys.effect(
-            name, action, lambda key: self.effect(name, action, key, False, timeout_s)
-        )
-        return self._reply(done)
 
     def in_thread(self, action: Callable[[], Any]) -> Awaitable[Any]:
         """Run blocking code of the agent."""
@@ -636,85 +612,7 @@ class CellTurn:
     async def effect(
         self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
     ) -> Any:
-        cell, incarnation = self.cell, self.activation.incarnation
-        await cell.services.know_budget(self.envelope.budget)
-        message = self._as_message(name, key)
-        key = f"{name}:{key or self.idempotency_key}"
-        ruled = cell.guard.fence.effect(self.envelope, cell.clock()) or cell.guard.check_effect(
-            message, cell.clock()
-        )
-        if not isinstance(ruled, AIPError) and self._has_rules():
-            ruled = judge_effect(self, message) or ruled
-        if isinstance(ruled, AIPError):
-            why = {part: ruled.details[part] for part in RULED if part in ruled.details}
-            detail = {"effect": name, "code": ruled.code, "run": self.run, **_person(self.envelope), **why}
-            cell.audit.note("effect.refused", self.agent, detail)
-            raise ruled
-        try:
-            grant = await cell.checkpoints.begin_effect(self.agent, incarnation, key, name, idempotent)
-        except Fenced as error:
-            cell.fence_out(self.activation, error)
-            raise
-        if grant.status == "done":
-            return codec.decode(grant.result or b"\xc0")
-        if grant.status == "doubt":
-            raise EffectInDoubt(
-                f"{self.agent} began effect {key!r} before and its outcome is not known", key=key
-            )
-        decided = {"policy": ruled, "decision": message.id} if ruled else {}
-        about = {"effect": name, "key": key, "run": self.run}
-        await cell.audit.record("effect.begun", self.agent, about | decided)
-        refusal = cell.guard.fence.effect(self.envelope, cell.clock())
-        if refusal is not None:
-            # The order came while the intent was being written. Nothing was done, and that is what the record says.
-            await cell.checkpoints.end_effect(self.agent, incarnation, key, None)
-            detail = {"effect": name, "key": key, "code": refusal.code, "run": self.run}
-            cell.audit.note("effect.refused", self.agent, detail | _person(self.envelope))
-            raise refusal
-        try:
-            result = await self._act(action, timeout_s, key)
-        except (EffectInDoubt, asyncio.CancelledError, GeneratorExit):
-            raise  # Cut off, not ended (E4).
-        except BaseException as error:
-            await cell.checkpoints.end_effect(self.agent, incarnation, key, None)
-            cell.audit.note("effect.failed", self.agent, about | {"error": agent_error(error, "").message})
-            raise
-        data = codec.encode(result, cell.limits)
-        await cell.checkpoints.end_effect(self.agent, incarnation, key, data)
-        cell.audit.note("effect.done", self.agent, about)
-        return codec.decode(data)
-
-    def _as_message(self, name: str, key: str | None) -> Envelope:
-        """An effect that this agent is about to do itself, as a message for the guard: on whose behalf, with which budget."""
-        return msgspec.structs.replace(
-            self._as_call(OWN, name),
-            id=self.cell.new_id(),
-            kind=Kind.CALL,
-            idempotency_key=key or "",
-            causation=self.envelope.id,
-            incarnation=self.activation.incarnation,
-        )
-
-    async def _act(self, action: Callable[[], Any], timeout_s: float | None, key: str) -> Any:
-        def check() -> None:
-            # There may have been a wait for the thread: an order that came meanwhile still comes in time (K1).
-            if (refusal := self.cell.guard.fence.effect(self.envelope, self.cell.clock())) is not None:
-                raise refusal
-
-        try:
-            async with asyncio.timeout(
-                min(self.remaining_s(), 1e9) if timeout_s is None else timeout_s
-            ) as time:
-                if inspect.iscoroutinefunction(action):
-                    return await action()
-                result = await self.cell.threads.run(CURRENT.get(), action, check)
-                return await result if inspect.isawaitable(result) else result
-        except (TimeoutError, asyncio.CancelledError):
-            if not time.expired():
-                raise  # The action's own, so it has ended (E4).
-            raise EffectInDoubt(
-                f"effect {key!r} was cut off after its time; its outcome is not known", key=key
-            ) from None
+        return await own_effect.perform(self, name, action, key, idempotent, timeout_s)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
         await self.cell.services.spend(self.envelope.budget, amounts)
@@ -890,15 +788,9 @@ def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:
         "id": envelope.id,
         "run": envelope.run,
         **({"tenant": envelope.tenant} if envelope.tenant else {}),
-        **_person(envelope),
+        **own_effect.person_detail(envelope),
     }
     audit.note("message.refused", envelope.recipient, detail)
-
-
-def _person(envelope: Envelope) -> dict[str, str]:
-    """The person behind a message that the guard has admitted, as a detail of an audit entry."""
-    person = person_of(envelope.credential)
-    return {"person": person} if person else {}
 
 
 def _unchecked(part: Any) -> Any:

@@ -1,0 +1,79 @@
+"""Everything that a piece of work waits for, as the one error that ends its turn.
+
+Branches of one turn may wait for different things: approvals, answers, the outcome of an effect, budget, a time. `combined` makes
+one error of them. It has the class and the details of the first one in `WAITS`, and all of them as `details["waits"]`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from ..errors import (
+    AIPError,
+    ApprovalNeeded,
+    BudgetExceeded,
+    EffectInDoubt,
+    ErrorRecord,
+    InputNeeded,
+    Sleeping,
+    from_record,
+    to_record,
+)
+
+WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
+
+
+def combined(errors: Sequence[AIPError]) -> AIPError:
+    """One error for all of these, which may be combined ones. Questions become one error, and sleeps the earliest one."""
+    if len(errors) == 1:
+        return errors[0]
+    found: dict[Any, AIPError] = {}
+    for error in sorted((one for given in errors for one in each(given)), key=_rank):
+        first = found.setdefault(_identity(error), error)
+        if first is not error and isinstance(error, InputNeeded):
+            found[_identity(error)] = _with_questions(first, error)
+    first, *others = found.values()
+    if not others:
+        return first
+    whole = from_record(to_record(first))
+    whole.details["waits"] = [msgspec.structs.asdict(to_record(one)) for one in found.values()]
+    return whole
+
+
+def each(error: AIPError) -> list[AIPError]:
+    """The errors that were `combined` into this one; of any other error, itself."""
+    told = error.details.get("waits")
+    if not told or not isinstance(error, WAITS):
+        return [error]
+    try:
+        rows = [[one[name] for name in ErrorRecord.__struct_fields__] for one in told]
+        return [from_record(one) for one in msgspec.convert(rows, list[ErrorRecord])]
+    except (KeyError, TypeError, msgspec.ValidationError):
+        return [error]  # The detail is an agent's own.
+
+
+def _rank(error: AIPError) -> tuple[int, float]:
+    place = next((place for place, kind in enumerate(WAITS) if isinstance(error, kind)), len(WAITS))
+    until_s = error.details.get("until_s")
+    return place, until_s if isinstance(until_s, int | float) else math.inf
+
+
+def _identity(error: AIPError) -> Any:
+    """Errors with the same identity are one wait."""
+    if isinstance(error, InputNeeded | Sleeping):
+        return error.code
+    if isinstance(asked := error.details.get("approval"), dict):
+        return error.code, str(asked.get("digest"))
+    return msgspec.json.encode(to_record(error))
+
+
+def _with_questions(first: AIPError, other: AIPError) -> AIPError:
+    both = from_record(to_record(first))
+    known = both.details.get("questions") or []
+    more = to_record(other).details.get("questions") or []
+    both.details["questions"] = [*known, *(one for one in more if one not in known)]
+    return both

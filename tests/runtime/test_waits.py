@@ -1,0 +1,25 @@
+"""Several waits as one error."""
+
+from aip.errors import ApprovalNeeded, EffectInDoubt, InputNeeded, Sleeping, from_record, to_record
+from aip.runtime.waits import combined, each
+
+
+def approval(digest: str) -> ApprovalNeeded:
+    return ApprovalNeeded(digest, approval={"digest": digest})
+
+
+def test_a_single_wait_stays_as_it_is() -> None:
+    one = approval("a")
+    assert combined([one]) is one
+    assert each(one) == [one]
+
+
+def test_nested_waits_cross_the_wire_each_once() -> None:
+    inner = combined([Sleeping("late", until_s=9), approval("a"), InputNeeded("q", questions=[{"id": "1"}])])
+    more = [approval("b"), approval("a"), Sleeping("soon", until_s=2), EffectInDoubt("d", key="k")]
+    whole = combined([inner, *more, InputNeeded("r", questions=[{"id": "1"}, {"id": "2"}])])
+    whole = from_record(to_record(whole))
+    assert isinstance(whole, ApprovalNeeded)
+    assert whole.details["approval"] == {"digest": "a"}
+    assert [one.message for one in each(whole)] == ["a", "b", "q", "d", "soon"]
+    assert each(whole)[2].details["questions"] == [{"id": "1"}, {"id": "2"}]
