@@ -32,6 +32,7 @@ class Say:
     usage: dict[str, Any] | None = field(default_factory=lambda: dict(USAGE))
     finish: str = ""
     after_s: float = 0.0
+    first_call: int = 0  # The number in the id of the first call.
 
 
 @dataclass(frozen=True)
@@ -84,7 +85,7 @@ Script = Entry | Callable[[dict[str, Any]], Entry]
 
 
 class Server:
-    def __init__(self, script: list[Script]) -> None:
+    def __init__(self, script: list[Script], port: int = 0) -> None:
         self.script = script
         self._lock = threading.Lock()
         self.requests: list[dict[str, Any]] = []
@@ -95,7 +96,7 @@ class Server:
         self._at_once = 0
         self.closed_early = threading.Event()  # A client went away while it was being answered.
         self.ending = threading.Event()
-        self.http = ThreadingHTTPServer(("127.0.0.1", 0), _handler(self))
+        self.http = ThreadingHTTPServer(("127.0.0.1", port), _handler(self))
         self.http.socket.listen(512)
         self.http.daemon_threads = True
         self.url = f"http://127.0.0.1:{self.http.server_address[1]}/v1"
@@ -214,7 +215,7 @@ def _tool_calls(entry: Say) -> list[dict[str, Any]]:
             "type": "function",
             "function": {"name": name, "arguments": given if isinstance(given, str) else json.dumps(given)},
         }
-        for index, (name, given) in enumerate(entry.calls)
+        for index, (name, given) in enumerate(entry.calls, entry.first_call)
     ]
 
 
@@ -258,8 +259,8 @@ def _chunks(entry: Say) -> Iterator[dict[str, Any]]:
 
 
 @contextmanager
-def scripted(*script: Script) -> Iterator[Server]:
-    server = Server(list(script))
+def scripted(*script: Script, port: int = 0) -> Iterator[Server]:
+    server = Server(list(script), port)
     thread = threading.Thread(target=lambda: server.http.serve_forever(poll_interval=0.01), daemon=True)
     thread.start()
     try:

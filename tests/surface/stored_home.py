@@ -12,6 +12,14 @@ log. `home.json` holds what that commit printed about it with `-o json`.
     others      a memory, reputations, accounts with a sale, a council, an outside agent, credentials, a kill order
 
 `home-3b230011.json` has its ids, and what that commit printed while its platform ran and afterwards.
+
+`home-b1c29a8d.tar.xz` was written by `write_waiting_home.py`. Its work has paid the bank of `outside_world.py`, and waits:
+
+    chat turns  of an `LLMAgent` and the three adapters, for the approval of a second refund
+    purchases   as messages and as tasks: in a sleep, a question and an approval, behind effects, `gather` and a handled failure
+    timers      a single and a repeating one
+
+`home-b1c29a8d.json` has its ids, its approvals and the bank's ledger.
 """
 
 from __future__ import annotations
@@ -47,9 +55,9 @@ def record_of(commit: str) -> Any:
     return json.loads((HERE / f"home-{commit}.json").read_text(encoding="utf-8"))
 
 
-def unpack_at_its_time(commit: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def unpack_at_its_time(commit: str, folder: Path, monkeypatch: pytest.MonkeyPatch, later_s: int = 60) -> Path:
     """The home of a commit. Messages and keys expire within days, so this process and its children go back to its day."""
-    ahead_s = round(record_of(commit)["written_at_s"] + 60 - time.time())
+    ahead_s = round(record_of(commit)["written_at_s"] + later_s - time.time())
     (folder / "clock").write_text(str(ahead_s))
     monkeypatch.setenv("LOGNAME", "ada")  # Its owner.
     monkeypatch.setenv("LAB_CLOCK", str(folder / "clock"))

@@ -1,6 +1,6 @@
 """Reads the public surface of AIP: names with their signatures, commands, routes, keys, codes, metrics and audit kinds.
 
-`surface.json` beside this file is what it read at commit e701232, `surface-3b230011.json` at that commit. They are never written
+`surface.json` beside this file is what it read at commit e701232, `surface-COMMIT.json` at later commits. They are never written
 again; `test_surface.py` compares them with today's. For a further commit, copy this file into a checkout of it:
 
     PYTHONPATH=. python tests/surface/surface.py > surface-COMMIT.json

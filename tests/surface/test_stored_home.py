@@ -1,4 +1,4 @@
-"""What the homes of commits e701232 and 3b230011 hold is read, and printed with the same fields."""
+"""What the homes of earlier commits hold is read, and printed with the same fields."""
 
 from __future__ import annotations
 
@@ -90,3 +90,11 @@ async def test_an_llm_agent_goes_on_with_a_conversation_of_3b230011(later_home: 
             await p.call("assistant/ada", "ask", prompt="What do I like?")
     said = [message["content"] for message in server.requests[0]["messages"]]
     assert said[-3:] == ["I like gooseberries.", "Noted: gooseberries.", "What do I like?"]
+
+
+def test_a_home_of_b1c29a8d_prints_the_same_fields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = unpack_at_its_time("b1c29a8d", tmp_path, monkeypatch)
+    for command, then in record_of("b1c29a8d")["stopped"].items():
+        done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(home)})
+        assert done.exit_code == 0, done.output
+        assert lost(then, parsed(done.stdout.replace(str(home), "/tmp/aip-home"))) == [], command

@@ -1,4 +1,4 @@
-"""What programs, plans and people used at commits e701232 and 3b230011 is there today. New names, options and codes are allowed.
+"""What programs, plans and people used at the released commits is there today. New names, options and codes are allowed.
 
 `SURFACES` holds the surfaces of these commits, `surface.py` says how they were read.
 """
@@ -21,7 +21,11 @@ ROOT = HERE.parents[1]
 CALLED_BY_MESSAGES = ("aip.memory", "aip.offers")
 SURFACES: dict[str, dict[str, Any]] = {
     commit: json.loads((HERE / name).read_text(encoding="utf-8"))
-    for commit, name in {"e701232": "surface.json", "3b230011": "surface-3b230011.json"}.items()
+    for commit, name in {
+        "e701232": "surface.json",
+        "3b230011": "surface-3b230011.json",
+        "b1c29a8d": "surface-b1c29a8d.json",
+    }.items()
 }
 
 
@@ -120,7 +124,8 @@ def test_every_error_has_its_code_its_retry_and_its_exit_code(stored: dict[str, 
 def test_every_setting_is_taken(tmp_path: Path) -> None:
     shutil.copy(HERE / "settings.yaml", tmp_path / "aip.yaml")
     typed(tmp_path, "settings", "check")
-    assert sorted(set(SURFACES["3b230011"]["settings"]) - set(surface.settings())) == []
+    then = {key for one in SURFACES.values() for key in one.get("settings", ())}
+    assert sorted(then - set(surface.settings())) == []
 
 
 def test_metrics_and_audit_entries_keep_their_names(stored: dict[str, Any]) -> None:
