@@ -50,8 +50,8 @@ class BrokerApprovals:
             delivery.write(*messages.accept(message))
             delivery.write(messages.move(id, State.WORKING, now, answers=answers))
             delivery.fail(id, from_record(error))
-        elif (progress := messages.get(id)[1]).state is State.ASKING:
-            known = decode_answers(progress.answers)
+        elif any(one.kind == "question" for one in approvals.waits_of(*messages.get(id))):
+            known = decode_answers(messages.get(id)[1].answers)
             if (given := known | decode_answers(answers)) != known:
                 delivery.write(messages.answer(id, encode_answers(given), now))
         await project.journal.durable()
@@ -62,17 +62,19 @@ class BrokerApprovals:
     async def _waiting(self, by: str, role: str = "", tenant: str | None = None) -> list[WaitingMessage]:
         found: list[WaitingMessage] = []
         for project in self._broker.projects_of(tenant):
-            for id in (*project.messages.held, *project.messages.asking):
-                message, progress = project.messages.get(id)
-                is_mine = self.is_asked(message, progress, by, role)
-                found.append({**views.waiting(message, progress), "mine": is_mine})
+            for id in project.messages.pending:
+                found += self.waits(*project.messages.get(id), by, role)
         return sorted(found, key=lambda one: one["asked_at"])
 
-    def is_asked(self, message: Message, progress: Progress, by: str, role: str) -> bool:
-        """Whether a person may decide the approval, or answer the question, for which a message waits."""
-        if asked := approvals.awaited(progress):
-            return bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
-        return message.sender == sender_of(by)
+    def waits(self, message: Message, progress: Progress, by: str, role: str) -> list[WaitingMessage]:
+        """The waits of a message. `mine`: this person may decide the approval, or answer the questions."""
+        found, awaited = views.waiting(message, progress), approvals.awaited(message, progress)
+        for one in found:
+            if asked := awaited.get(one["approval"]):
+                one["mine"] = bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
+            else:
+                one["mine"] = one["kind"] == "question" and message.sender == sender_of(by)
+        return found
 
     @handles(BrokerClient.decide)
     async def decide(
@@ -90,7 +92,7 @@ class BrokerApprovals:
         async with self._deciding:
             project = self._find(id, tenant)
             message, progress = project.messages.get(id)
-            asked = approvals.awaited(progress)
+            asked = approvals.awaited(message, progress).get(approval)
             roles = self._roles(message, asked, by, role) if asked else ()
             approvals.decide(project.messages, id, approval, approve, by, roles, comment, broker.clock())
             assert asked is not None

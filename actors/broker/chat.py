@@ -19,7 +19,7 @@ import msgspec
 
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.ids import new_id, unversioned
-from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats, views
+from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import OPEN, WAITS, Chat, Output, Turn
 from aip.messaging.messages import RETRY_AFTER_S, Progress
@@ -29,6 +29,7 @@ from aip.runtime import codec
 from aip.runtime.chat_history import exchanges
 from aip.runtime.conversations import conversation_key
 from aip.runtime.question import decode_answers, encode_answers
+from aip.runtime.waits import not_a_decision
 
 from ..base.process import only_clients
 from ..clients.broker import Answer, BrokerClient, ChatNews, Who
@@ -259,7 +260,7 @@ class BrokerChat:
         interrupts: list[Interrupt] = []
         if first.state in OPEN and first.state != State.WORKING:
             progress = project.messages.get(first.id)[1]
-            interrupts = self._interrupts(who, project, first)
+            interrupts = self._interrupts(who, project, first) if first.state in WAITS else []
             if (status := f"{first.id} {progress.state} {progress.at}") != told:
                 told = status
                 if interrupts:
@@ -276,11 +277,10 @@ class BrokerChat:
         return found, told
 
     def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
-        if turn.state not in (State.HELD, State.ASKING):
+        if turn.id not in project.messages.pending:
             return []
-        message, progress = project.messages.get(turn.id)
-        is_mine = self._approvals.is_asked(message, progress, who.person, who.role)
-        return chat_views.interrupts(views.waiting(message, progress), is_mine, turn.output.events)
+        waits = self._approvals.waits(*project.messages.get(turn.id), who.person, who.role)
+        return [one for wait in waits for one in chat_views.interrupts(wait, turn.output.events)]
 
     def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
         return chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
@@ -299,22 +299,27 @@ class BrokerChat:
         for one in answers:
             if one.id not in waiting:
                 _check_repeated(project, turn, one)
-            elif (one.answer is not None) != (one.approve and turn.state == State.ASKING):
+            elif waiting[one.id]["kind"] == "doubt":
+                raise not_a_decision(_name(one))
+            elif not waiting[one.id]["mine"]:  # Refused before any other answer counts.
+                await self._decide(who, project, turn, one)
+            elif (one.answer is not None) != (one.approve and waiting[one.id]["kind"] == "question"):
                 wanted = "asks for an answer" if one.answer is None else "takes no answer with this decision"
                 raise UsageError(
                     f"{one.id} {wanted}",
                     hint="an answer is only valid for a question that is not declined",
                 )
-        if new and turn.state == State.HELD:
-            await self._decide(who, project, turn, new[0])
-        elif new:
+        if answered := {_name(one): one.answer for one in new if waiting[one.id]["kind"] == "question"}:
             message, progress = project.messages.get(turn.id)
-            given = decode_answers(progress.answers) | {_name(one): one.answer for one in new}
+            given = decode_answers(progress.answers) | answered
             project.delivery.write(
                 project.messages.answer(turn.id, encode_answers(given), self._broker.clock())
             )
             await project.journal.durable()
             project.delivery.serve(message.line)
+        for one in new:
+            if _name(one) not in answered:
+                await self._decide(who, project, turn, one)
         await project.journal.durable()
         return self._whole(who, project, chat, turn)
 

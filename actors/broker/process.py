@@ -212,7 +212,7 @@ class Broker(Process):
                 if one.notifying.done():
                     one.notifying = self.task(one.notifications.run())
                 one.updates.forget_unwatched()
-            if any(one.messages.scheduled for one in self.projects.values()):
+            if any(one.messages.has_sleepers() for one in self.projects.values()):
                 self.task(self._stay())
             elif all(one.delivery.is_idle for one in self.projects.values()):
                 await self._cell.leave(LEAVE_AFTER_S)

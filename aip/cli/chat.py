@@ -14,7 +14,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..errors import AIPError, ApprovalNeeded, InputNeeded, InvalidPayload, NotFound, Sleeping, UsageError
+from ..errors import (
+    AIPError,
+    ApprovalNeeded,
+    EffectInDoubt,
+    InputNeeded,
+    InvalidPayload,
+    NotFound,
+    Sleeping,
+    UsageError,
+)
+from ..runtime.waits import how_to_resolve
 from .chat_view import TurnView, show_prompt, show_turn
 from .framework import text
 from .framework.command import Command
@@ -196,6 +206,12 @@ class Talk:
         try:
             event = self._show(turn, view, "", ())
             while event["type"] == "interrupt":
+                if (
+                    len(several := event["interrupts"]) > 1
+                ):  # Nobody approves one without knowing of the others.
+                    view.note(f"  {len(several)} things wait:", "bold yellow")
+                    for one in several:
+                        view.note(f"    {_call_of(one) or text.line(one['question'])}", "yellow")
                 others = [one["id"] for one in event["interrupts"] if not self._attend(one, view)]
                 event = self._show(turn, view, event["cursor"], others)
         except (KeyboardInterrupt, click.Abort):
@@ -244,6 +260,10 @@ class Talk:
                 "the turn is sleeping, or is queued behind a sleeping turn", hint=f"later: {again}", **details
             )
         first = end["interrupts"][0]
+        if first["kind"] == "doubt":
+            return EffectInDoubt(
+                first["question"], hint=how_to_resolve(first["id"].partition("/")[2]), **details
+            )
         hint = f"on a terminal: {again}; or aip approve {first['id']}"
         if first["kind"] == "question":
             return InputNeeded(
@@ -255,9 +275,11 @@ class Talk:
     def _attend(self, interrupt: Json, view: TurnView) -> bool:
         """Show an approval or a question, and take the person's answer. False if it is not theirs to give."""
         view.note(f"  ? {text.line(interrupt['question'], text.BLOCK_CHARS_MAX)}", "bold yellow")
-        if interrupt["capability"]:
-            call = f"{text.line(interrupt['capability'])} {text.exact_json(interrupt['arguments'])}"
+        if call := _call_of(interrupt):
             view.note(f"    {call}", "yellow")
+        if interrupt["kind"] == "doubt":
+            view.note(f"  waiting for an operator: {how_to_resolve(interrupt['id'].partition('/')[2])}")
+            return False
         if not interrupt["mine"]:
             view.note(
                 f"  waiting for {text.line(', '.join(interrupt['approvers']))}: aip approve {interrupt['id']}"
@@ -277,6 +299,11 @@ class Talk:
         except (UsageError, NotFound, InvalidPayload) as error:  # If it still waits, it is asked again.
             report_error(self._session, error)
         return True
+
+
+def _call_of(interrupt: Json) -> str:
+    name = text.line(interrupt["capability"])
+    return name and f"{name} {text.exact_json(interrupt['arguments'])}"
 
 
 def _typed() -> str | None:

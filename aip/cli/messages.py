@@ -9,6 +9,7 @@ import click
 
 from ..errors import UsageError
 from ..ids import is_channel
+from ..runtime.waits import how_to_resolve
 from .framework import text
 from .framework.arguments import DURATION, collect_inputs, input_option, parse_arguments
 from .framework.command import CommandGroup
@@ -257,11 +258,12 @@ def subscriptions(session: Session, topic: str | None) -> None:
 @click.argument("answer", required=False)
 def answer(session: Session, message: str, answer: str | None) -> None:
     """Answer the question of a message's agent, with text or JSON. Without ANSWER the terminal asks."""
+    from ..protocols.questions import questions_in
     from .framework.question import can_ask, fill_in, typed_answer
 
     with session.platform() as platform:
         known: Json = platform.message(message)
-        asked = known["error"]["details"]["questions"] if known["state"] == "asking" else []
+        asked = questions_in(known)
         if not asked:
             raise UsageError(
                 f"message {message} has no open question", hint=f"see aip messages show {message}"
@@ -292,8 +294,12 @@ def _lines(shown: Json) -> Iterator[str]:
         ("arguments", shown["arguments"]),
         ("answer", shown["answer"]),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
-        ("decide", held and f"aip approve {shown['message']}/{held['approval']}"),
     ]
+    for one in shown.get("waits") or filter(None, [held]):
+        if one.get("kind") == "doubt":
+            fields.append(("resolve", how_to_resolve(one["approval"])))
+        elif one["approval"]:
+            fields.append(("decide", f"aip approve {shown['message']}/{one['approval']}"))
     width = max(len(title) for title, _ in fields)
     yield from (
         f"{title:<{width}}  {text.line(str(value))}" for title, value in fields if value not in (None, "", 0)

@@ -41,7 +41,7 @@ def waiting(
     """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
     is_approver = _approver_check(home, by, role)
     found = [row for run in runs for row in _of_run(run, is_approver)]
-    found += map(_of_message, messages)
+    found += (row for one in messages for row in _of_message(one))
     return sorted(found, key=lambda row: (not row["mine"], row["since_s"] or 0.0))
 
 
@@ -74,19 +74,19 @@ def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:
     )
 
 
-def _of_message(held: WaitingMessage) -> ApprovalRow:
-    first = (held.get("questions") or [{}])[0]
+def _of_message(held: WaitingMessage) -> Iterator[ApprovalRow]:
     is_question, sender = held["kind"] == "question", held["sender"]
-    name = first.get("id", "") if is_question else held["approval"]
-    return {
-        **_asked(f"{held['message']}/{name}", held["kind"], held),
-        "schema": (first.get("schema") or {}) if is_question else None,
-        "expires_at_s": held["expires_at"],
-        "project": held["project"],
-        "requested_by": sender.removeprefix(CLIENT) if sender.startswith(CLIENT) else "",
-        "since_s": held["asked_at"],
-        "mine": held["mine"],
-    }
+    for one in held.get("questions") or [{}]:
+        known = {**held, "question": one.get("text", held["question"])}
+        yield {
+            **_asked(f"{held['message']}/{one.get('id', held['approval'])}", held["kind"], known),
+            "schema": (one.get("schema") or {}) if is_question else None,
+            "expires_at_s": held["expires_at"],
+            "project": held["project"],
+            "requested_by": sender.removeprefix(CLIENT) if sender.startswith(CLIENT) else "",
+            "since_s": held["asked_at"],
+            "mine": held["mine"],
+        }
 
 
 def _asked(id: str, kind: str, known: Mapping[str, Any]) -> Asked:
@@ -171,7 +171,7 @@ def decide(
         platform.decide(of, name, approve, by, comment, role, answer=answer)
         return _decided(id, approve, answer)
     held = (one for one in platform.waiting_messages(by, role, project) if one["message"] == of)
-    row = next((one for one in map(_of_message, held) if one["id"] == id), None)
+    row = next((one for wait in held for one in _of_message(wait) if one["id"] == id), None)
     if row is None:
         raise not_waiting(id)
     takes_answer = approve and row["kind"] == "question"

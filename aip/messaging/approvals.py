@@ -1,25 +1,55 @@
-"""Messages that are held until a person approves something that their work wants to do (`aip.runtime.approval`).
+"""Messages whose work waits for people: for approvals (`aip.runtime.approval`), answers, and outcomes of effects in doubt.
 
     approved            the message is delivered again, with all approvals that its work has got so far
     denied, or late     durable work gets the denial among its answers, and goes on; other work ends as refused, or expired
+    resolved            the message is delivered again, and its work finds the effect's outcome
+
+Work may wait for several things (`aip.runtime.waits`). The first that ends has the message delivered again. The others stay open
+meanwhile, with their ids and times, and are withdrawn if that attempt no longer asks for them.
 
 A decision names the approval that it is about, so one that is repeated cannot decide the next approval of the same message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
-from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Denied, ErrorRecord, UsageError, to_record
-from ..runtime.approval import COMMENT_CHARS_MAX, Asked, Grant, denial
+from ..errors import (
+    AIPError,
+    ApprovalDenied,
+    ApprovalNeeded,
+    Denied,
+    ErrorRecord,
+    InputNeeded,
+    UsageError,
+    from_record,
+    to_record,
+)
+from ..runtime.approval import COMMENT_CHARS_MAX, Asked, Grant, denial, in_durable_work
 from ..runtime.question import decode_answers, encode_answers
-from .messages import KEPT_S, RETRY_AFTER_S, Messages, Progress, QueueFull, State, Written
+from ..runtime.waits import doubt_in, records
+from .messages import (
+    KEPT_S,
+    RETRY_AFTER_S,
+    Message,
+    Messages,
+    Progress,
+    QueueFull,
+    State,
+    Wait,
+    Written,
+    age_from,
+    unanswered,
+)
+from .timers import AHEAD_S_MAX, wakes_at
 
 HELD_MAX = 1_000  # Of one project. Each may show 128 KiB of arguments, which are in memory.
 APPROVALS_MAX = 100  # Of one message: all of them travel with each call that its work makes.
+WAITS_BYTES_MAX = 2 * 2**20  # Of one message at a time. Further approvals are asked for as these are decided.
 
 
 class TooManyApprovals(QueueFull):
@@ -38,9 +68,29 @@ def asked_in(error: ErrorRecord | None) -> Asked | None:
     return None
 
 
-def awaited(progress: Progress) -> Asked | None:
-    """The approval for which a message is held."""
-    return asked_in(progress.error) if progress.state is State.HELD else None
+def waits_of(message: Message, progress: Progress) -> tuple[Wait, ...]:
+    """The open waits of a message. Up to version 4 the journal has only one, as the error."""
+    if progress.waits or progress.error is None or progress.state not in (State.HELD, State.ASKING):
+        return progress.waits
+    return tuple(_waits_in(progress.error, progress.at, age_from(message, progress)))
+
+
+def _waits_in(error: ErrorRecord, now: float, since: float) -> Iterator[Wait]:
+    """A spent budget is left out: the attempt after these waits meets it again."""
+    for one in records(error):
+        if asked := asked_in(one):
+            yield Wait("approval", asked.digest, one, now, now + (asked.expires_s or KEPT_S))
+        elif one.code == InputNeeded.code:
+            yield Wait("question", "", one, now, since + KEPT_S)
+        elif doubt := doubt_in(one):
+            yield Wait("doubt", doubt, one, now, now + AHEAD_S_MAX)
+        elif (due_at := wakes_at(one, now)) is not None:
+            yield Wait("sleep", "", one, now, due_at)
+
+
+def awaited(message: Message, progress: Progress) -> dict[str, Asked]:
+    """The open approvals of a message, by their digests."""
+    return {one.name: asked for one in waits_of(message, progress) if (asked := asked_in(one.error))}
 
 
 def check_room(messages: Messages) -> None:
@@ -51,25 +101,72 @@ def check_room(messages: Messages) -> None:
         )
 
 
-def hold(messages: Messages, id: str, error: ErrorRecord, asked: Asked, now: float) -> Written:
-    """Let a message wait for an approval. Raises the error with which its attempt fails instead."""
-    progress = messages.get(id)[1]
-    approved = {grant.digest for grant in progress.approved}
-    # Two rules may ask different persons about one effect.
-    is_given = any(one.digest == asked.digest and one.by in asked.approvers for one in progress.approved)
-    if is_given or asked.digest in decode_answers(progress.answers):
-        raise Denied(
-            f"the work asks again for an approval that was decided: {asked.question[:200]}",
-            hint="an agent between the message and this call may have dropped the decision",
-        )
-    if len(approved) >= APPROVALS_MAX:
-        raise Denied(
-            f"the work of this message has had {APPROVALS_MAX} approvals, the limit",
-            hint="divide it among several messages",
-        )
-    check_room(messages)
-    due_at = now + (asked.expires_s or KEPT_S)
-    return messages.move(id, State.HELD, now, error=error, due_at=due_at, failures=0, lease="")
+def hold(messages: Messages, id: str, error: ErrorRecord, began: Progress, now: float) -> Written | None:
+    """Let a message wait for all that its attempt has ended with; None if that is nothing for people.
+
+    `began` is its progress at the start of the attempt. Raises the error with which the attempt fails instead.
+    """
+    message, progress = messages.get(id)
+    found = list(_waits_in(error, now, age_from(message, progress)))
+    if all(one.kind == "sleep" for one in found):
+        return None
+    answers, before = decode_answers(progress.answers), {one.name: one for one in progress.waits if one.name}
+    room = APPROVALS_MAX - len({grant.digest for grant in progress.approved})
+    waits, size_bytes, has_news = dict[tuple[str, str], Wait](), 0, False
+    for wait in found:
+        if wait.name and _is_decided(wait, progress):
+            _check_decided(wait, progress, began)
+            has_news = True
+            continue
+        if progress.answers != began.answers and (left := unanswered(wait, answers)) != wait:
+            has_news = True
+            if left is None:
+                continue
+            wait = left
+        if wait.kind == "approval":
+            if room <= 0 and not waits:
+                raise Denied(
+                    f"the work of this message has had {APPROVALS_MAX} approvals, the limit",
+                    hint="divide it among several messages",
+                )
+            if room <= 0 or size_bytes > WAITS_BYTES_MAX:
+                continue
+            room, size_bytes = room - 1, size_bytes + len(msgspec.msgpack.encode(wait))
+        waits.setdefault((wait.kind, wait.name), before.get(wait.name, wait))
+    kept = tuple(waits.values())
+    if has_news:
+        return messages.move(id, State.ACCEPTED, now, error=None, due_at=0.0, waits=kept)
+    is_held = any(one.name for one in kept)
+    if is_held and not before and len(messages.held) >= HELD_MAX:
+        if doubt_in(error):
+            return None  # It fails with its own error, which no retry follows.
+        check_room(messages)
+    state, due_at = State.HELD if is_held else State.ASKING, min(one.due_at for one in kept)
+    return messages.move(id, state, now, error=kept[0].error, due_at=due_at, failures=0, lease="", waits=kept)
+
+
+def _is_decided(wait: Wait, progress: Progress) -> bool:
+    asked = asked_in(wait.error)
+    approvers = asked.approvers if asked else ()  # Two rules may ask different persons about one effect.
+    is_given = any(one.digest == wait.name and one.by in approvers for one in progress.approved)
+    return is_given or wait.name in decode_answers(progress.answers)
+
+
+def _check_decided(wait: Wait, progress: Progress, began: Progress) -> None:
+    """Raises the error that ends work which asks for what is decided, unless the decision came during its attempt."""
+    asked, error = asked_in(wait.error), from_record(wait.error)
+    if asked and not asked.goes_on and isinstance(error, ApprovalNeeded):
+        denied = in_durable_work(error, decode_answers(progress.answers))
+        if isinstance(denied, ApprovalDenied):
+            raise denied
+    if not _is_decided(wait, began):
+        return
+    if asked is None:
+        raise error
+    raise Denied(
+        f"the work asks again for an approval that was decided: {asked.question[:200]}",
+        hint="an agent between the message and this call may have dropped the decision",
+    )
 
 
 def approver(asked: Asked, by: str, roles: Collection[str]) -> str:
@@ -90,15 +187,16 @@ def decide(
     now: float,
 ) -> Written:
     """A person's decision. Raises `UsageError` for one that is late or repeated, and `Denied` for the wrong person's."""
-    progress = messages.get(id)[1]
-    asked = awaited(progress)
-    if asked is None or asked.digest != digest or now >= progress.due_at:
+    message, progress = messages.get(id)
+    waits = {one.name: one for one in waits_of(message, progress) if one.kind == "approval"}
+    asked = asked_in(waits[digest].error) if digest in waits else None
+    if asked is None or now >= waits[digest].due_at:
         why = (
-            f"it is {progress.state}"
-            if asked is None
+            "its time is over"
+            if asked
             else "it waits for another one"
-            if asked.digest != digest
-            else "its time is over"
+            if waits
+            else f"it is {progress.state}"
         )
         raise UsageError(
             f"message {id} does not wait for this approval: {why}",
@@ -113,21 +211,39 @@ def decide(
     if not approve:
         return _deny(messages, id, asked, by, comment[:COMMENT_CHARS_MAX], now)
     grants = (Grant(digest, one) for one in dict.fromkeys((by, named)))
-    return messages.resume(id, now, approved=(*progress.approved, *grants))
+    return _end(messages, id, digest, now, approved=(*progress.approved, *grants))
 
 
-def expire(messages: Messages, id: str, now: float) -> Written:
-    """End the wait of a held message whose time is over."""
-    asked = awaited(messages.get(id)[1])
-    assert asked is not None
-    return _deny(messages, id, asked, "", "", now)
+def resolved(messages: Messages, id: str, doubt: str, now: float) -> Written:
+    """Go on with a message whose effect is no longer in doubt."""
+    answers = messages.get(id)[1].answers
+    with suppress(AIPError):  # The mark only stops work that names the same doubt for ever.
+        answers = encode_answers(decode_answers(answers) | {doubt: True})
+    return _end(messages, id, doubt, now, answers=answers)
+
+
+def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
+    """End a wait whose time is over."""
+    if asked := asked_in(wait.error):
+        return _deny(messages, id, asked, "", "", now)
+    if wait.kind == "sleep":
+        return messages.resume(id, now)
+    return messages.move(id, State.EXPIRED, now, error=wait.error)
+
+
+def _end(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:
+    left = tuple(one for one in messages.get(id)[1].waits if one.name != name)
+    return messages.resume(id, now, waits=left, **changes)
 
 
 def _deny(messages: Messages, id: str, asked: Asked, by: str, comment: str, now: float) -> Written:
+    progress = messages.get(id)[1]
+    answers = decode_answers(progress.answers) | {asked.digest: denial(by, comment)}
+    if progress.state is not State.HELD:  # Its attempt is not cut off: it ends when it asks again.
+        return _end(messages, id, asked.digest, now, answers=encode_answers(answers))
     if asked.goes_on:
-        answers = decode_answers(messages.get(id)[1].answers) | {asked.digest: denial(by, comment)}
         with suppress(AIPError):  # Without room among the answers the work ends.
-            return messages.resume(id, now, answers=encode_answers(answers))
+            return _end(messages, id, asked.digest, now, answers=encode_answers(answers))
     what = f"{by} denied this" if by else "nobody approved this in time"
     error = ApprovalDenied(f"{what}: {comment}" if comment else what, by=by, comment=comment)
     return messages.move(id, State.REFUSED if by else State.EXPIRED, now, error=to_record(error))

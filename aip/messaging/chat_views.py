@@ -71,8 +71,8 @@ def error(record: ErrorRecord | None) -> dict[str, Any] | None:
     return None if record is None else msgspec.structs.asdict(record)
 
 
-def interrupts(waiting: WaitingMessage, is_mine: bool, events: Sequence[Event]) -> list[Interrupt]:
-    """The approval or the questions of a message that waits."""
+def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interrupt]:
+    """An approval, an effect in doubt or the questions of a message that waits."""
 
     def interrupt(name: str, question: str, schema: dict[str, Any] | None) -> Interrupt:
         return {
@@ -84,7 +84,7 @@ def interrupts(waiting: WaitingMessage, is_mine: bool, events: Sequence[Event]) 
             "capability": waiting["capability"],
             "arguments": waiting["arguments"],
             "approvers": waiting["approvers"],
-            "mine": is_mine,
+            "mine": waiting["mine"],
             "tool_call": _call_of(waiting, events),
             "expires_at_s": waiting["expires_at"],
         }

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
 from ..errors import AIPError, PlatformUnavailable, to_record
 from ..runtime.journal_format import Record
 from . import approvals, timers, views
-from .messages import ENDED, Line, Message, Messages, State, Written
+from .messages import ENDED, Line, Message, Messages, Progress, State, Written
 
 ALARM = "alarm"  # Among the pending work: the wait for the next message that is held or scheduled.
 ALARM_S_MAX = 60.0  # A clock may be set, and a machine may sleep.
@@ -65,20 +65,39 @@ class Delivery:
             self._messages.apply(Record(0, 0, kind, payload))
         self.set_alarm()
 
-    def fail(self, id: str, error: AIPError) -> None:
-        """End an attempt in an error. Work that needs an approval, or sleeps, waits instead."""
-        message, record, now = self._messages.get(id)[0], to_record(error), self._clock()
-        if (asked := approvals.asked_in(record)) and not message.keep_s:
-            try:
-                held = approvals.hold(self._messages, id, record, asked, now)
-            except AIPError as refusal:
-                error = refusal
-            else:
-                self.write(held)
-                self._note("approval.asked", id, views.audited(message, asked))
-                return
-        sleeps = timers.sleep(self._messages, id, record, now)
-        self.write(sleeps or self._messages.failed(id, error, now, self._rng))
+    def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
+        """End an attempt, which `began` with this progress, in an error. Work that waits has not failed."""
+        (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
+        try:
+            waits = (
+                None if message.keep_s else approvals.hold(self._messages, id, record, began or progress, now)
+            )
+        except AIPError as refusal:
+            waits, error = None, refusal
+        waits = waits or timers.sleep(self._messages, id, record, now)
+        self._end_attempt(id, waits or self._messages.failed(id, error, now, self._rng))
+
+    def _end_attempt(self, id: str, outcome: Written) -> None:
+        message, progress = self._messages.get(id)
+        self.write(outcome)
+        if progress.waits or id in self._messages.pending:
+            before, after = approvals.awaited(message, progress), approvals.awaited(*self._messages.get(id))
+            for digest, asked in (before | after).items():
+                if (digest in before) != (digest in after):
+                    kind = "approval.asked" if digest in after else "approval.withdrawn"
+                    self._note(kind, id, views.audited(message, asked))
+
+    def doubts(self) -> list[tuple[str, str]]:
+        """The messages that wait for the outcome of an effect, each with the id of that doubt."""
+        waits = ((id, one) for id in self._messages.pending for one in self._messages.get(id)[1].waits)
+        return [(id, one.name) for id, one in waits if one.kind == "doubt"]
+
+    def resolved(self, doubts: Container[str]) -> None:
+        """Go on with the messages that have waited for these."""
+        for id, doubt in self.doubts():
+            if doubt in doubts:
+                self.write(approvals.resolved(self._messages, id, doubt, self._clock()))
+                self.serve(self._messages.get(id)[0].line)
 
     def set_alarm(self) -> None:
         """Go on with held and scheduled messages when they are due, unless that is under way."""
@@ -106,9 +125,11 @@ class Delivery:
 
     def _end_wait(self, id: str) -> None:
         (message, progress), now = self._messages.get(id), self._clock()
-        if asked := approvals.awaited(progress):
-            self.write(approvals.expire(self._messages, id, now))
-            self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
+        if waits := approvals.waits_of(message, progress):
+            first = min(waits, key=lambda one: one.due_at)
+            self.write(approvals.expire(self._messages, id, first, now))
+            if asked := approvals.asked_in(first.error):
+                self._note("approval.decided", id, {**views.audited(message, asked), "decision": "expired"})
         elif message.timer and message.timer.every_s and message.run and self._has_ended(message.run):
             self.cancel(id)
         else:
@@ -155,7 +176,7 @@ class Delivery:
                 if (pause_s := progress.due_at - self._clock()) > 0:
                     await self._unless_cancelled(message.id, self._sleep(pause_s))
                 else:
-                    await self._attempt(message, progress.answers)
+                    await self._attempt(message, progress)
         finally:
             self._served.discard(line)
 
@@ -169,18 +190,18 @@ class Delivery:
             del self._pending[id]
         return pending
 
-    async def _attempt(self, message: Message, answers: bytes) -> None:
+    async def _attempt(self, message: Message, began: Progress) -> None:
         id = message.id
         if self._messages.get(id)[1].state is not State.WORKING:  # Else a crash has interrupted it.
             self.write(self._messages.begin(id, self._clock()))
-        attempt = await self._unless_cancelled(id, self._send(message, answers))
+        attempt = await self._unless_cancelled(id, self._send(message, began.answers))
         if self._messages.get(id)[1].state is not State.WORKING:
             return  # A person has cancelled it.
         if self._is_cut and attempt.cancelled():
             return
         error = PlatformUnavailable("the attempt was cut off") if attempt.cancelled() else attempt.exception()
         if error is None:
-            self.write(self._messages.done(id, attempt.result(), self._clock()))
+            self._end_attempt(id, self._messages.done(id, attempt.result(), self._clock()))
             return
         known = error if isinstance(error, AIPError) else AIPError(f"{type(error).__name__}: {error}")
-        self.fail(id, known)
+        self.fail(id, known, began)

@@ -7,7 +7,7 @@
                  accepted                                       an error that a retry may cure, up to five times
                  failed, refused                                any other error; the guard
                  asking                                         a question of the agent
-                 held                                           work that needs an approval (`approvals.py`)
+                 held                                           an approval, or an effect in doubt (`approvals.py`)
                  scheduled                                      work that sleeps (`timers.py`)
                  cancelled, expired                             a person; an error after seven days
     asking       accepted                                       an answer
@@ -40,17 +40,18 @@ from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
-from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, to_record
+from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, from_record, to_record
 from ..ids import QUEUE, new_id
 from ..runtime import notifications
 from ..runtime.approval import Grant
 from ..runtime.backoff import Backoff, asked_in
 from ..runtime.journal_format import Form, Lift, Record
 from ..runtime.new_message import Timer as Timer
+from ..runtime.question import decode_answers, questions_in
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import is_url, unversioned
@@ -67,8 +68,9 @@ BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart o
 KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
-# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats.
-FORM = Form((Lift(), Lift(), Lift()))
+# The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
+# 5 several waits of one message.
+FORM = Form((Lift(), Lift(), Lift(), Lift()))
 
 Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
@@ -152,6 +154,16 @@ def _line(sender: str, recipient: str) -> Line:
     return "" if recipient.startswith(_QUEUE) else unversioned(sender), unversioned(recipient)
 
 
+class Wait(msgspec.Struct, frozen=True, array_like=True):
+    """One thing that the work of a message waits for, as its error says it."""
+
+    kind: Literal["approval", "question", "doubt", "sleep"]
+    name: str  # The digest of an approval, or the id of an effect in doubt. All questions are one wait.
+    error: ErrorRecord
+    asked_at: float
+    due_at: float
+
+
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
     at: float  # When the message came into this state.
@@ -165,6 +177,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The end of its last wait for a time or an approval: its age counts from then.
     since: float | None = None
     last: str = ""  # The last message of a timer that repeats.
+    waits: tuple[Wait, ...] = ()  # They stay open while the work runs again.
 
 
 def age_from(message: Message, progress: Progress) -> float:
@@ -230,8 +243,9 @@ class Messages:
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
+        self.pending: dict[str, None] = {}  # Those that wait for people, also while they are at work.
         self.scheduled: dict[str, None] = {}
-        # A heap of the held and scheduled ones, with outdated entries.
+        # A heap of those that wait until a time, with outdated entries.
         self._due: list[tuple[float, str]] = []
         self._set: dict[str, set[str]] = {}  # Timers that are not yet due, by sender without its version.
         self._timers: dict[tuple[str, str], str] = {}  # The last one by such a sender and its key.
@@ -282,13 +296,18 @@ class Messages:
         self._by_key.pop(key, None)
 
     def next_due(self) -> tuple[float, str] | None:
-        """Time and id of the held or scheduled message that is due first."""
+        """Time and id of the waiting message that is due first."""
         while self._due:
             due_at, id = first = self._due[0]
-            if (id in self.held or id in self.scheduled) and self._progress[id].due_at == due_at:
+            if (progress := self._progress.get(id)) and _is_timed(progress) and progress.due_at == due_at:
                 return first
             heapq.heappop(self._due)
         return None
+
+    def has_sleepers(self) -> bool:
+        """Whether a message goes on by itself at some time."""
+        waits = (one for id in self.pending for one in self._progress[id].waits)
+        return bool(self.scheduled) or any(one.kind == "sleep" for one in waits)
 
     def is_set(self, id: str) -> bool:
         """Whether a message is a timer that is not yet due, or repeats."""
@@ -420,16 +439,23 @@ class Messages:
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
         """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask."""
-        if self.get(id)[1].state is not State.ASKING:
+        progress = self._progress[id]
+        if progress.state is not State.ASKING and all(one.kind != "question" for one in progress.waits):
             raise UsageError(f"message {id} has no open question", hint=f"see aip messages show {id}")
-        return self.move(id, State.ACCEPTED, now, answers=answers, error=None, due_at=now)
+        given = decode_answers(answers)
+        waits = tuple(filter(None, (unanswered(one, given) for one in progress.waits)))
+        if progress.state is State.ASKING:
+            return self.move(id, State.ACCEPTED, now, answers=answers, error=None, due_at=now, waits=waits)
+        return self.resume(id, now, answers=answers, waits=waits)
 
     def resume(self, id: str, now: float, **changes: Any) -> Written:
-        """Let a message that was held or scheduled join its line."""
+        """Let a message that has waited join its line. One that is there already only takes the changes."""
+        if (known := self._progress[id]).state not in _WAITS:
+            return self.continued(id, msgspec.structs.replace(known, **changes))
         return self.move(id, State.ACCEPTED, now, error=None, due_at=0.0, since=now, **changes)
 
     def continued(self, id: str, progress: Progress) -> Written:
-        """Give a new timer the progress of the one that it replaces."""
+        """Give a message this progress: a new timer, for example, that of the one that it replaces."""
         return _PROGRESS, _encode((id, progress))
 
     def say(self, id: str, *said: bytes) -> Written:
@@ -489,6 +515,8 @@ class Messages:
         """Bring a message into another state."""
         known = self._progress[id]
         assert state in NEXT[known.state], f"{id}: {known.state} -> {state}"
+        if known.waits and (state in ENDED or state is State.SCHEDULED):
+            changes["waits"] = ()
         return _PROGRESS, _encode((id, msgspec.structs.replace(known, state=state, at=now, **changes)))
 
     # The journal ----------------------------------------------------------------------------------------------------
@@ -529,7 +557,7 @@ class Messages:
             self._place(self._messages[id], self._progress[id])
         for message, progress in found.kept:
             if progress.state is State.ASKING:  # Up to version 2, `order` does not have them.
-                self.asking[message.id] = None
+                self.asking[message.id] = self.pending[message.id] = None
         self.webhooks.restore(found.webhooks)
         for subscription in found.subscriptions:
             self.topics.add(subscription)
@@ -562,10 +590,12 @@ class Messages:
                 self._timers[_timer_key(message)] = id
 
     def _change(self, id: str, progress: Progress) -> None:
-        message = self._messages[id]
-        self.size_bytes += _size(message, progress) - _size(message, self._progress[id])
+        message, before = self.get(id)
+        self.size_bytes += _size(message, progress) - _size(message, before)
         self._progress[id] = progress
         self._place(message, progress)
+        if before.waits and before.state is progress.state:
+            return  # A decision while it is at work.
         self.webhooks.changed(id, progress.at)
         self.chats.changed(id, progress.state.value, progress.error)
         self.on_change(id, progress)
@@ -577,6 +607,10 @@ class Messages:
             self.taken[id] = None
         else:
             self.taken.pop(id, None)
+        if progress.waits or progress.state in (State.HELD, State.ASKING):
+            self.pending[id] = None
+        else:
+            self.pending.pop(id, None)
         if progress.state in _WAITS or id in self.held or id in self.asking or id in self.scheduled:
             self._place_waiting(message, progress)
         if progress.state in (State.ACCEPTED, State.WORKING):
@@ -606,9 +640,11 @@ class Messages:
             (timers.add if self.is_set(id) else timers.discard)(id)
             if not timers:
                 del self._set[sender]
-        if len(self._due) > 2 * (len(self.held) + len(self.scheduled)):  # Most entries are outdated.
-            self._due = sorted((self._progress[one].due_at, one) for one in chain(self.held, self.scheduled))
-        elif progress.state in (State.HELD, State.SCHEDULED):
+        if len(self._due) > 2 * (len(self.pending) + len(self.scheduled)):  # Most entries are outdated.
+            self._due = sorted(
+                (self._progress[one].due_at, one) for one in chain(self.pending, self.scheduled)
+            )
+        elif _is_timed(progress):
             heapq.heappush(self._due, (progress.due_at, id))
 
     def _join(self, alike: list[Message]) -> None:
@@ -631,6 +667,22 @@ class Messages:
             del self._timers[_timer_key(message)]
 
 
+def _is_timed(progress: Progress) -> bool:
+    """Whether a message waits outside its line until `due_at`."""
+    return progress.state in _WAITS and (progress.state is not State.ASKING or bool(progress.waits))
+
+
+def unanswered(wait: Wait, answers: Mapping[str, Any]) -> Wait | None:
+    """A wait without the questions that have an answer; None if no question is left."""
+    if wait.kind != "question":
+        return wait
+    asked = questions_in(from_record(wait.error))
+    left = [one for one in asked if one.id not in answers and one.name not in answers]
+    details = {**wait.error.details, "questions": msgspec.to_builtins(left)}
+    error = msgspec.structs.replace(wait.error, details=details)
+    return msgspec.structs.replace(wait, error=error) if left else None
+
+
 def _timer_key(message: Message) -> tuple[str, str]:
     return unversioned(message.sender), message.timer.key if message.timer else ""
 
@@ -650,6 +702,6 @@ def _size(message: Message, progress: Progress | None = None) -> int:
     size_bytes = OVERHEAD_BYTES + len(message.payload) + len(message.credential)
     if message.said:
         size_bytes += sum(map(len, message.said))
-    if progress and progress.state is State.HELD:
-        size_bytes += len(_encode(progress.error))
+    if progress and (progress.waits or progress.state is State.HELD):
+        size_bytes += len(_encode((progress.error, progress.waits)))
     return size_bytes + len(progress.answer) + len(progress.answers) if progress else size_bytes

@@ -32,12 +32,18 @@ class TooManyTimers(QueueFull):
     default_hint = "give timers a key, so that they replace each other, and cancel those that are not needed"
 
 
-def sleep(messages: Messages, id: str, error: ErrorRecord, now: float) -> Written | None:
-    """Let a message wait until its work wakes; None for any error but a sleep."""
+def wakes_at(error: ErrorRecord, now: float) -> float | None:
+    """When work that sleeps is due; None for any other error."""
     until_s = error.details.get("until_s")
     if error.code != Sleeping.code or not isinstance(until_s, int | float) or not math.isfinite(until_s):
         return None
-    due_at = min(max(until_s, now + SLEEP_S_MIN), now + AHEAD_S_MAX)
+    return min(max(until_s, now + SLEEP_S_MIN), now + AHEAD_S_MAX)
+
+
+def sleep(messages: Messages, id: str, error: ErrorRecord, now: float) -> Written | None:
+    """Let a message wait until its work wakes; None for any error but a sleep."""
+    if (due_at := wakes_at(error, now)) is None:
+        return None
     return messages.move(id, State.SCHEDULED, now, error=error, due_at=due_at, failures=0, since=now)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from ..errors import from_record
+from ..errors import from_record, to_record
 from ..results.messages import (
     MessageRow,
     MessageView,
@@ -18,8 +18,9 @@ from ..results.messages import (
 from ..runtime import codec
 from ..runtime.approval import Asked
 from ..runtime.question import questions_in
-from .approvals import awaited
-from .messages import ENDED, KEPT_S, Message, Progress, State, age_from
+from ..runtime.waits import combined
+from .approvals import asked_in, waits_of
+from .messages import ENDED, Message, Progress, State, Wait
 from .topics import Subscription
 from .webhooks import Webhook
 
@@ -45,31 +46,39 @@ def listed(message: Message, progress: Progress) -> MessageRow:
 
 
 def whole(message: Message, progress: Progress) -> MessageView:
+    error, waits = progress.error, waiting(message, progress)
+    if len(progress.waits) > 1 and progress.state in (State.HELD, State.ASKING):
+        error = to_record(combined([from_record(one.error) for one in progress.waits]))
+    held = (one for one in waits if one["kind"] != "question" and progress.state is State.HELD)
     return {
         **listed(message, progress),
         "arguments": codec.decode(message.payload),
         "said": [codec.decode(one) for one in message.said],
         "answer": codec.decode(progress.answer) if progress.answer else None,
-        "error": None if progress.error is None else msgspec.structs.asdict(progress.error),
-        "approval": waiting(message, progress) if progress.state is State.HELD else None,
+        "error": None if error is None else msgspec.structs.asdict(error),
+        "approval": next(held, None),
+        "waits": waits,
     }
 
 
-def waiting(message: Message, progress: Progress) -> WaitingMessage:
-    """The approval or the question for which a message waits."""
-    approval = awaited(progress)
-    questions = questions_in(from_record(progress.error)) if progress.error and not approval else ()
-    asked = approval or Asked(
-        run="", digest="", question=questions[0].text if questions else "", approvers=()
-    )
+def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
+    """The approvals, the questions and the effects in doubt for which a message waits."""
+    return [_waiting(message, one) for one in waits_of(message, progress) if one.kind != "sleep"]
+
+
+def _waiting(message: Message, wait: Wait) -> WaitingMessage:
+    assert wait.kind != "sleep"
+    questions = questions_in(from_record(wait.error))
+    text = questions[0].text if questions else wait.error.message
+    asked = asked_in(wait.error) or Asked(run="", digest=wait.name, question=text, approvers=())
     shown: WaitingMessage = {
         "message": message.id,
         "project": message.tenant,
         "sender": message.sender,
         "recipient": message.recipient,
-        "asked_at": progress.at,
-        "kind": "approval" if approval else "question",
-        "expires_at": progress.due_at if approval else age_from(message, progress) + KEPT_S,
+        "asked_at": wait.asked_at,
+        "kind": wait.kind,
+        "expires_at": wait.due_at,
         "approval": asked.digest,
         "question": asked.question,
         "approvers": list(asked.approvers),
@@ -78,7 +87,7 @@ def waiting(message: Message, progress: Progress) -> WaitingMessage:
         "arguments": _arguments(asked),
         "run": asked.run or message.run,
     }
-    return shown if approval else {**shown, "questions": msgspec.to_builtins(list(questions))}
+    return shown if wait.kind != "question" else {**shown, "questions": msgspec.to_builtins(list(questions))}
 
 
 def _arguments(asked: Asked) -> Any:

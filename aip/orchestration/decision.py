@@ -4,8 +4,10 @@
     an approval, by policy or `approval=`  the unit that asked continues, or fails with `GateDenied`; durable work continues
                                            with the denial (`Asked.goes_on`)
     the question of an agent               the unit that asked continues, with the answer or with its refusal
+    an effect in doubt                     the unit continues once the effect is resolved, which no decision here does
 
-The last two are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies.
+The last three are gates that join the run (`run_state.Run.approvals`). One that ends without a decision denies. A unit may wait
+for several, and continues after the first. The others stay open, and are withdrawn if its next attempt no longer asks for them.
 """
 
 from __future__ import annotations
@@ -19,11 +21,12 @@ from ..ids import council_of
 from ..runtime import codec
 from ..runtime.approval import COMMENT_CHARS_MAX, Asked, asked
 from ..runtime.question import asked_by_agent
+from ..runtime.waits import doubt_in, records
 from . import run_messages as msg
 from .plan import Role
 from .run_lifecycle import TaskState
 from .run_state import BY_EXPIRY, Run
-from .run_tasks import Attempt, TaskRun
+from .run_tasks import APPROVAL_SUFFIX, DONE, DOUBT_SUFFIX, FAILED, QUESTION_SUFFIX, Attempt, TaskRun
 
 APPROVALS_MAX = 256  # In one run: no person answers more, and every attempt may have to carry them.
 # Of the arguments of all calls that wait at one time: each view of the run has them.
@@ -44,24 +47,54 @@ class TooManyGates(Refused):
     default_hint = "ask less often (`when` of the approval), or divide the work among several runs"
 
 
-def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> Asked | None:
-    """The approval, or the answer, that this attempt needs to continue; None if it has failed.
+def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
+    """All that this attempt needs of people to continue, by the names of the gates that ask; nothing if it has failed.
 
-    Compensation and `finally` never wait for a person. Raises `TooManyGates`.
+    Compensation and `finally` never wait for a person. Requests beyond the limits are left to a later attempt; if that is all
+    of them, raises `TooManyGates`.
     """
     if run.ending is not None or run.phase is not Role.WORK or attempt.task.is_lost:
-        return None
-    found = asked(error, run.id) or asked_by_agent(error, run.id)
-    if found is None or not _can_be_shown(found):
-        return None
-    if len(run.approvals) >= APPROVALS_MAX:
-        raise TooManyGates(f"{error.message}, but the run has asked people {APPROVALS_MAX} times, the limit")
+        return {}
+    needed, count, limit = dict[str, Asked](), len(run.approvals), ""
     waiting = [one.asked for number, one in run.approvals.items() if not run.order[number].state.terminal]
-    if sum(len(piece) for one in (found, *waiting) for piece in one.pieces) > CALLS_CHARS_MAX:
-        raise TooManyGates(
-            f"{error.message}, but the arguments of the calls that wait would exceed {CALLS_CHARS_MAX} characters"
-        )
-    return found
+    for found in _asked_in(error, run.id):
+        gate = _last_gate(run, attempt, found)
+        if gate and (not gate.state.terminal or (gate.gate and gate.gate.lease_last >= attempt.lease)):
+            needed[gate.name] = found
+        elif found.is_doubt and (attempt.task.spec.plan or (gate and gate.state is TaskState.SUCCEEDED)):
+            continue  # Another attempt would end in the same way.
+        elif count >= APPROVALS_MAX:
+            limit = f"the run has asked people {APPROVALS_MAX} times, the limit"
+        elif sum(len(piece) for one in (found, *waiting) for piece in one.pieces) > CALLS_CHARS_MAX:
+            limit = f"the arguments of the calls that wait would exceed {CALLS_CHARS_MAX} characters"
+        else:
+            count += 1
+            suffix = DOUBT_SUFFIX if found.is_doubt else QUESTION_SUFFIX if found.schema else APPROVAL_SUFFIX
+            needed[f"{attempt.task.name}{suffix}-{count}"] = found
+            waiting.append(found)
+    if limit and not needed:
+        raise TooManyGates(f"{error.message}, but {limit}")
+    return needed
+
+
+def _asked_in(error: ErrorRecord, run: str) -> Iterator[Asked]:
+    for one in records(error):
+        if doubt := doubt_in(one):
+            yield Asked(run=run, digest=doubt, question=one.message, approvers=(), goes_on=True)
+        elif (found := asked(one, run)) and _can_be_shown(found):
+            yield found
+        else:
+            yield from asked_by_agent(one, run)
+
+
+def _last_gate(run: Run, attempt: Attempt, found: Asked) -> TaskRun | None:
+    """The last gate by which the attempt's unit has asked the same."""
+    wanted = attempt.unit, found.digest, found.approvers
+    for gate in reversed(attempt.task.added):
+        one = run.approvals.get(gate.number)
+        if one is not None and (one.unit, one.asked.digest, one.asked.approvers) == wanted:
+            return gate
+    return None
 
 
 def _can_be_shown(found: Asked) -> bool:
@@ -95,16 +128,31 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
 def decided_units(run: Run, task: TaskRun) -> Iterator[tuple[int, GateDenied | None]]:
     """The units of the task that waited for a person and need not wait any more: those that continue, and why others fail."""
     for (number, unit), repeat in sorted(run.repeats.items()):
-        if number != task.number or not repeat.gate or not run.tasks[repeat.gate].state.terminal:
+        if number == task.number and (
+            ended := [one for one in repeat.gates if run.tasks[one].state.terminal]
+        ):
+            yield unit, next(filter(None, (_denial(run, task, name) for name in ended)), None)
+
+
+def _denial(run: Run, task: TaskRun, name: str) -> GateDenied | None:
+    asks, gate = run.asked_by(name), run.tasks[name].gate
+    goes_on = asks is not None and (asks.schema is not None or asks.goes_on)
+    if gate is not None and (gate.decision == "approve" or (gate.decision and goes_on)):
+        return None
+    by, note = ("nobody", "") if gate is None else (gate.by, gate.note)
+    return GateDenied(f"{by} did not approve what {task.name} wanted to do", gate=name, by=by, note=note)
+
+
+def withdrawn_gates(run: Run, task: TaskRun) -> Iterator[TaskRun]:
+    """The open gates of the task's units that have ended, or wait for other things."""
+    for gate in task.added:
+        one = run.approvals.get(gate.number)
+        if one is None or task.units is None or gate.state.terminal or (gate.gate and gate.gate.decision):
             continue
-        asks, gate = run.asked_by(repeat.gate), run.tasks[repeat.gate].gate
-        goes_on = asks is not None and (asks.schema is not None or asks.goes_on)
-        if gate is not None and (gate.decision == "approve" or (gate.decision and goes_on)):
-            yield unit, None
-        else:
-            by, note = ("nobody", "") if gate is None else (gate.by, gate.note)
-            why = f"{by} did not approve what {task.name} wanted to do"
-            yield unit, GateDenied(why, gate=repeat.gate, by=by, note=note)
+        repeat = run.repeats.get((task.number, one.unit))
+        is_left_out = repeat and (repeat.gates or repeat.is_asleep) and gate.name not in repeat.gates
+        if is_left_out or task.units.phases[one.unit] in (DONE, FAILED):
+            yield gate
 
 
 def check_decision(task: TaskRun, act: msg.Decide) -> tuple[str, bytes | None]:

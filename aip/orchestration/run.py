@@ -34,6 +34,7 @@ Not guaranteed
     Waiting               stops the timeout of an attempt while the run that it has started waits
     Tick                  whatever is due, see below
     Decide                the gate's task succeeds, or fails with gate.denied; only its approvers may decide
+    Resolved              the units that have waited for this effect's outcome continue
     Pause / Resume        nothing new starts / it does again; attempts in flight continue
     Cancel                attempts in flight are cancelled and after `CANCEL_GRACE_S` fenced; the run ends as CANCELLED
     Kill                  the same without the grace period; the run ends as KILLED
@@ -92,6 +93,7 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.approval import Asked, label
+from ..runtime.waits import not_a_decision, records
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
 from . import run_messages as msg
@@ -99,14 +101,21 @@ from . import vote
 from .alarms import NO_UNIT, Alarms, wakes_at_s
 from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, account_of, task_of
-from .decision import GateDenied, TooManyGates, check_decision, decided_units, needed_of_people
+from .decision import (
+    GateDenied,
+    TooManyGates,
+    check_decision,
+    decided_units,
+    needed_of_people,
+    withdrawn_gates,
+)
 from .plan import CREDITS, OnExceeded, Plan, Role
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
 from .retry import again_at_s
 from .run_lifecycle import RunState, TaskState
 from .run_state import BY_EXPIRY, Run
-from .run_tasks import APPROVAL_SUFFIX, QUESTION_SUFFIX, Attempt, TaskRun
+from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 from .unit_queue import UnitQueue
 
@@ -443,11 +452,11 @@ class RunMachine:
     ) -> None:
         """End an attempt without a result: for good, or until its retry, until there is budget, an approval or its time."""
         try:
-            question = None if final else needed_of_people(self.run, attempt, error)
+            needed = {} if final else needed_of_people(self.run, attempt, error)
         except TooManyGates as refused:
-            question, error = None, to_record(refused)
-        if question is not None:
-            self._ask_approval(attempt, error, question, spent)
+            needed, error = {}, to_record(refused)
+        if needed:
+            self._ask_people(attempt, error, needed, spent)
             return
         task, again, counted = attempt.task, None, True
         # The plan's budget ran out while the agent worked. A task with a budget of its own has used up that one instead.
@@ -483,8 +492,16 @@ class RunMachine:
 
     def _on_decide(self, act: msg.Decide) -> None:
         task = self._task(act.task)
+        if doubt := self.run.doubts().get(task.name):
+            raise not_a_decision(doubt)
         role, answer = check_decision(task, act)
         self._decide(task, act.decision, act.by, act.note, role, answer)
+
+    def _on_resolved(self, news: msg.Resolved) -> None:
+        for name, doubt in self.run.doubts().items():
+            task = self.run.tasks[name]
+            if doubt == news.doubt and task.gate is not None and task.gate.decision is None:
+                self._decide(task, "approve", BY_EXPIRY, "the effect's outcome is known")
 
     def _on_pause(self, act: msg.Pause) -> None:
         self._refuse_if_over("paused")
@@ -610,7 +627,8 @@ class RunMachine:
         """Handle an alarm of an open task: a retry, a gate's expiry, or a deadline of the task or of its vote."""
         now_s, gate = self._now_s, task.gate
         if unit != NO_UNIT:
-            if task.units is not None and task.units.delays.get(unit, inf) <= now_s:
+            is_due = task.units is not None and task.units.delays.get(unit, inf) <= now_s
+            if is_due and not self.run.awaits_approval(task, unit):
                 self._delay(task, unit, now_s)
         elif gate is not None:
             assert task.spec.gate is not None
@@ -828,36 +846,32 @@ class RunMachine:
     ) -> None:
         note = note[: self._limits.inline_bytes_max // 4]
         self._emit(ev.GateDecided(self._now_s, task.name, decision, by, note, role, answer))
-        if (asked := self.run.asked_by(task.name)) is not None and asked.schema is None:
+        if (
+            (asked := self.run.asked_by(task.name)) is not None
+            and asked.schema is None
+            and not asked.is_doubt
+        ):
             self._command(msg.ReportApproval(task.name))
         self._changed.append(task)
         if self.run.state is RunState.HELD:
             self._emit(ev.RunMoved(self._now_s, RunState.RUNNING, by))
 
-    def _ask_approval(
-        self, attempt: Attempt, error: ErrorRecord, question: Asked, spent: Mapping[str, int]
+    def _ask_people(
+        self, attempt: Attempt, error: ErrorRecord, needed: Mapping[str, Asked], spent: Mapping[str, int]
     ) -> None:
-        """End the attempt, uncounted, and let its unit wait for a gate of its own."""
+        """End the attempt, uncounted, and let its unit wait for these gates, or for the end of its sleep."""
         task, now_s = attempt.task, self._now_s
-        suffix = APPROVAL_SUFFIX if question.schema is None else QUESTION_SUFFIX
-        if question.schema is not None or question.pieces:
+        wakes = min(filter(None, (wakes_at_s(one, now_s) for one in records(error))), default=None)
+        if "waits" in error.details or any(one.schema is not None or one.pieces for one in needed.values()):
             error = msgspec.structs.replace(error, details={})  # `asked` has the question, and the arguments.
-        found = attempt.found if question.goes_on else ""
-        gate = f"{task.name}{suffix}-{len(self.run.approvals) + 1}"
-        reported = self.run.countable(spent)
-        self._emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, reported))
-        self._emit(
-            ev.ApprovalAsked(
-                now_s,
-                task.name,
-                attempt.unit,
-                gate,
-                question,
-                attempt.replica,
-                attempt.arguments_sha256,
-                found,
-            )
-        )
+        found = attempt.found if wakes or any(one.goes_on for one in needed.values()) else ""
+        self._emit(ev.AttemptFailed(now_s, attempt.lease, error, now_s, False, self.run.countable(spent)))
+        repeat = attempt.replica, attempt.arguments_sha256, found, wakes
+        for gate, asked in needed.items():
+            if gate in self.run.tasks:
+                asked = msgspec.structs.replace(asked, question="", pieces=())  # Its first event has them.
+            self._emit(ev.ApprovalAsked(now_s, task.name, attempt.unit, gate, asked, *repeat))
+        self._alarms.set(wakes, task, attempt.unit)
         self._take_in_new_tasks()
         self._changed.append(task)
 
@@ -870,6 +884,8 @@ class RunMachine:
             elif not self.run.ending:
                 record = _located(task, unit, to_record(denied))
                 self._emit(ev.UnitFailed(self._now_s, task.name, unit, record))
+        for gate in withdrawn_gates(self.run, task):
+            self._end(gate, TaskState.CANCELLED)
 
     # Starting attempts
 
@@ -912,6 +928,7 @@ class RunMachine:
         first = task.started_at_s is None
         lease = run.lease_last + 1
         self._emit(ev.AttemptStarted(self._now_s, task.name, unit, number, lease, replica, digest))
+        self._queue.started(task, unit)
         attempt = run.in_flight[lease]
         self._alarms.want(attempt.expires_at_s)
         if task.spec.heartbeat_s is not None:
@@ -1091,6 +1108,7 @@ _HANDLERS: dict[type, Any] = {
     msg.Progress: RunMachine._on_progress,
     msg.Waiting: RunMachine._on_waiting,
     msg.Decide: RunMachine._on_decide,
+    msg.Resolved: RunMachine._on_resolved,
     msg.Pause: RunMachine._on_pause,
     msg.Resume: RunMachine._on_resume,
     msg.Cancel: RunMachine._on_cancel,

@@ -212,7 +212,10 @@ class UnitFailed(Event, frozen=True, array_like=True, tag="unit_failed"):
 
 
 class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
-    """The unit waits for the new task `gate`. After the approval it continues at the same replica, with the same arguments."""
+    """The unit waits for the task `gate`, which is new unless an earlier attempt has asked the same.
+
+    After the first decision of its gates it continues at the same replica, with the same arguments.
+    """
 
     task: str
     unit: int
@@ -221,6 +224,7 @@ class ApprovalAsked(Event, frozen=True, array_like=True, tag="approval_asked"):
     replica: int
     arguments_sha256: bytes
     agent: str = ""  # The address of the agent, if the registry chose it and its work is durable.
+    wakes_at_s: float | None = None  # Another branch of its work sleeps until then.
 
 
 class AttemptStarted(Event, frozen=True, array_like=True, tag="attempt_started"):
@@ -294,8 +298,8 @@ AnyEvent = (
 )
 
 # The format of the journal, by version. Version 2 has `CallsCharged`, version 3 `BudgetReserved` and version 4 `ServiceUpdated`,
-# unknown to an earlier AIP.
-FORM = Form((Lift(), Lift(), Lift()))
+# unknown to an earlier AIP. In version 5 a unit may wait for several gates.
+FORM = Form((Lift(), Lift(), Lift(), Lift()))
 RECORD = 1  # The kind of those journal records that are events.
 DAY_S = 86_400.0  # In UTC.
 

@@ -66,6 +66,12 @@ class Waiting(msgspec.Struct, frozen=True):
     is_waiting: bool
 
 
+class Resolved(msgspec.Struct, frozen=True):
+    """The effect with this id is no longer in doubt."""
+
+    doubt: str
+
+
 class Decide(msgspec.Struct, frozen=True):
     """A person's decision on a gate: "approve" or "deny". If it has approvers, `by` or one of `roles` must be among them.
 
@@ -144,6 +150,7 @@ Input = (
     | Progress
     | Waiting
     | Decide
+    | Resolved
     | Cancel
     | Kill
     | Pause

@@ -75,7 +75,7 @@ class Repeat(NamedTuple):
 
     arguments_sha256: bytes
     replica: int
-    gate: str = ""  # The task that asks for the approval; empty after a crash.
+    gates: tuple[str, ...] = ()  # The tasks that ask people; none after a crash.
     is_asleep: bool = False
     found: str = ""  # The agent that the registry chose for durable work: it has the records.
 
@@ -246,6 +246,7 @@ class Run:
             if (gate := self.order[number].gate) is not None
             and gate.decision == "approve"
             and one.asked.schema is None
+            and not one.asked.is_doubt
             and (one.asked.scope == "run" or (one.task, one.unit) == (task.number, unit))
             for by in (gate.by, gate.role)
             if by
@@ -294,7 +295,7 @@ class Run:
         if self.in_flight:
             return all(one.waits_since_s is not None for one in self.in_flight.values())
         return any(
-            one.is_asleep or ((asked := self.asked_by(one.gate)) is not None and asked.schema is None)
+            one.is_asleep or any(asked and asked.schema is None for asked in map(self.asked_by, one.gates))
             for one in self.repeats.values()
         )
 
@@ -308,13 +309,21 @@ class Run:
     def awaits_approval(self, task: TaskRun, unit: int) -> bool:
         """Whether a delayed unit waits for a person's approval, not for a time."""
         repeat = self.repeats.get((task.number, unit))
-        return repeat is not None and bool(repeat.gate)
+        return repeat is not None and bool(repeat.gates) and not repeat.is_asleep
 
     @property
     def unapproved_count(self) -> int:
-        """The number of units whose approval is not decided yet."""
-        gates = (one.gate for one in self.repeats.values() if one.gate)
-        return sum(not self.tasks[name].state.terminal for name in gates)
+        """The number of units that wait for nothing but people."""
+        waiting = (one.gates for one in self.repeats.values() if one.gates and not one.is_asleep)
+        return sum(not any(self.tasks[name].state.terminal for name in gates) for gates in waiting)
+
+    def doubts(self) -> dict[str, str]:
+        """The open gates that wait for the outcome of an effect, each with the id of that doubt."""
+        return {
+            self.order[number].name: one.asked.digest
+            for number, one in self.approvals.items()
+            if one.asked.is_doubt and self.order[number].state is TaskState.WAITING
+        }
 
     # The run
 
@@ -579,13 +588,18 @@ class Run:
         asking = self.tasks[event.task]
         if asking.units is None or event.unit not in asking.units.delays:
             self._corrupt("an approval was asked for a unit that does not wait", event)
-        gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
-        gate.adder = asking  # So that it is withdrawn when that task runs again.
-        asking.added.append(gate)
-        self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+        if self.asked_by(event.gate) is None:
+            gate = self._append(approval_task(asking.spec, event.gate, event.asked), 1, event)
+            gate.adder = asking  # So that it is withdrawn when that task runs again.
+            asking.added.append(gate)
+            self.approvals[gate.number] = Approval(event.asked, asking.number, event.unit)
+        before = self.repeats.get((asking.number, event.unit))
+        gates = (*(before.gates if before else ()), event.gate)
         self.repeats[asking.number, event.unit] = Repeat(
-            event.arguments_sha256, event.replica, event.gate, found=event.agent
+            event.arguments_sha256, event.replica, gates, event.wakes_at_s is not None, event.agent
         )
+        if event.wakes_at_s is not None:
+            asking.units.delays[event.unit] = event.wakes_at_s
 
     # Tasks
 
@@ -624,6 +638,7 @@ class Run:
         task.gate.note = event.note
         task.gate.answer = event.answer
         task.gate.decided_at_s = event.at_s
+        task.gate.lease_last = self.lease_last
 
     def _vote_tallied(self, event: ev.VoteTallied) -> None:
         votes = self.tasks[event.task].votes

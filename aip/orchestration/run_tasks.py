@@ -39,6 +39,7 @@ BIDS_SUFFIX = ".bids"
 # Each is followed by a number, since one task may need several approvals and answers.
 APPROVAL_SUFFIX = ".approval"
 QUESTION_SUFFIX = ".question"
+DOUBT_SUFFIX = ".doubt"
 
 IDLE, ACTIVE, DELAYED, DONE, FAILED = range(5)
 """Phases of a unit. DELAYED: it may start again at a known time."""
@@ -207,6 +208,7 @@ class GateState:
     note: str = ""
     answer: bytes | None = None
     decided_at_s: float = 0.0
+    lease_last: int = 0  # At its decision, which attempts up to this one do not have.
 
 
 class TaskRun:

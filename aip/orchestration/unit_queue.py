@@ -58,6 +58,12 @@ class UnitQueue:
         heappush(self._due.setdefault(task.number, []), unit)
         self._tasks.push(task.number)
 
+    def started(self, task: TaskRun, unit: int) -> None:
+        """Take a unit from those that are due: it may be delayed again before the next look at its task."""
+        due = self._due.get(task.number)
+        while due and due[0] == unit:
+            heappop(due)
+
     def is_due(self, task: TaskRun, unit: int) -> bool:
         return unit in self._due.get(task.number, ())
 

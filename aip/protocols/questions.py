@@ -16,7 +16,9 @@ Json = Mapping[str, Any]
 
 def questions_in(message: Json) -> Sequence[Json]:
     """The questions of a message that asks, with all their fields."""
-    found = (message["error"] or {}).get("details", {}).get("questions", [])
+    found = [one for wait in message.get("waits", ()) for one in wait.get("questions", ())]
+    if not found and message["state"] == "asking":
+        found = message["error"]["details"].get("questions", [])
     return [{"name": "", "text": "", "kind": "question", **one} for one in found]
 
 

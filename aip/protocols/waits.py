@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from ..runtime.waits import how_to_resolve
+
 Json = Mapping[str, Any]
 
 SLEEP_WAITED_S_MAX = 30.0  # A request waits out a shorter sleep. Many clients give up after a minute.
@@ -20,7 +22,14 @@ def reason_of(message: Json) -> str:
         return f"The work sleeps until {_moment(message['due_at'])}, and then continues by itself."
     if message["state"] != "held":
         return ""
-    asked = message["approval"]
+    return "\n\n".join(_reason(message, one) for one in message.get("waits") or [message["approval"]])
+
+
+def _reason(message: Json, asked: Json) -> str:
+    if asked.get("kind") == "question":
+        return "\n".join(f"The agent asks: {one.get('text', '')}" for one in asked["questions"])
+    if asked.get("kind") == "doubt":
+        return f"{asked['question']}\nThe work continues after an operator's `{how_to_resolve(asked['approval'])}`."
     return (
         f"The work waits for the approval of {' or '.join(asked['approvers'])} until {_moment(asked['expires_at'])}, "
         f"and then continues by itself. An approver decides with `aip approve {message['message']}/{asked['approval']}`.\n"

@@ -31,6 +31,7 @@ class MessageView(MessageRow):
     answer: Any
     error: dict[str, Any] | None
     approval: WaitingMessage | None
+    waits: list[WaitingMessage]  # All that it needs of people. `approval` is the first that holds it.
 
 
 class WatchedMessage(MessageView):
@@ -89,7 +90,7 @@ class WaitingMessage(TypedDict):
     sender: str
     recipient: str
     asked_at: float
-    kind: Literal["approval", "question"]
+    kind: Literal["approval", "question", "doubt"]
     expires_at: float
     approval: str
     question: str

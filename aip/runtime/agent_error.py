@@ -21,6 +21,7 @@ from typing import TypeVar
 
 from ..errors import AgentFailed, AIPError, plain
 from . import codec
+from .waits import WAITS, combined
 
 V = TypeVar("V", list[object], dict[str, object])
 
@@ -35,6 +36,8 @@ _GENERIC = "unhandled errors in a TaskGroup"  # The message of every group of as
 def agent_error(error: BaseException, code_root: str) -> AIPError:
     """The error that a caller gets for what an agent raised. `code_root` is the folder of the author's code."""
     causes = list(islice(_leaves(error), LEAVES_MAX))
+    if len(waits := [one for one in causes if isinstance(one, WAITS)]) == len(causes):
+        causes = [combined(waits)]
     first = causes[0]
     if isinstance(first, AIPError) and _stands_for_all(first, causes):
         first.message, first.hint = sendable(first.message), sendable(first.hint)

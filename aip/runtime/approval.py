@@ -26,6 +26,7 @@ import msgspec
 from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, ErrorRecord, InvalidPayload
 from ..ids import name_in_plan, plain_type
 from .envelope import OWN, Envelope
+from .waits import DOUBT, combined, each
 
 if TYPE_CHECKING:
     from .terms import Approval
@@ -60,6 +61,11 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     capability: str = ""
     pieces: tuple[str, ...] = ()  # Of the arguments as JSON.
     goes_on: bool = False
+
+    @property
+    def is_doubt(self) -> bool:
+        """Whether it asks for the outcome of an effect, whose id is `digest`."""
+        return self.digest.startswith(DOUBT)
 
     @property
     def arguments(self) -> Any:
@@ -185,6 +191,9 @@ def denial(by: str, comment: str) -> dict[str, str]:
 
 def in_durable_work(needed: ApprovalNeeded, answers: Mapping[str, Any]) -> AIPError:
     """The error for a step of durable work that needs an approval: its denial, if that is among the answers."""
+    if len(several := each(needed)) > 1:
+        found = [in_durable_work(one, answers) if isinstance(one, ApprovalNeeded) else one for one in several]
+        return next((one for one in found if isinstance(one, ApprovalDenied)), None) or combined(found)
     told = needed.details.get("approval")
     if not isinstance(told, dict):
         return needed

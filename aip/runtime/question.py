@@ -71,13 +71,14 @@ def questions_in(error: AIPError) -> tuple[Question, ...]:
         return ()  # The error is an agent's own.
 
 
-def asked_by_agent(error: ErrorRecord, run: str) -> Asked | None:
-    """The question for a person, as a gate asks it, where an attempt of this run ended with one."""
+def asked_by_agent(error: ErrorRecord, run: str) -> list[Asked]:
+    """The questions for a person, as gates ask them, where an attempt of this run ended with some."""
     questions = questions_in(from_record(error)) if error.code == InputNeeded.code else ()
-    first = next((one for one in questions if one.kind == "question" and one.schema), None)
-    if first is None:
-        return None
-    return Asked(run=run, digest=first.id, question=first.text, approvers=(), schema=first.schema)
+    return [
+        Asked(run=run, digest=one.id, question=one.text, approvers=(), schema=one.schema)
+        for one in questions
+        if one.kind == "question" and one.schema
+    ]
 
 
 def input_needed(asked: Mapping[str, Question], agent: str) -> InputNeeded:

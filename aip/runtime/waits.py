@@ -20,11 +20,14 @@ from ..errors import (
     ErrorRecord,
     InputNeeded,
     Sleeping,
+    UsageError,
     from_record,
+    plain,
     to_record,
 )
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
+DOUBT = "e-"  # Begins the id of an effect in doubt.
 
 
 def combined(errors: Sequence[AIPError]) -> AIPError:
@@ -56,6 +59,29 @@ def each(error: AIPError) -> list[AIPError]:
         return [error]  # The detail is an agent's own.
 
 
+def records(error: ErrorRecord) -> list[ErrorRecord]:
+    """`each`, of records."""
+    return [to_record(one) for one in each(from_record(error))] if "waits" in error.details else [error]
+
+
+def doubt_in(error: AIPError | ErrorRecord) -> str:
+    """The id under which a person resolves the effect of an `EffectInDoubt`; "" for any other error."""
+    id = error.details.get("doubt")
+    return id if error.code == EffectInDoubt.code and isinstance(id, str) and id.startswith(DOUBT) else ""
+
+
+def how_to_resolve(doubt: str) -> str:
+    return f"aip effects resolve {doubt} --happened [--result JSON] | --not-happened"
+
+
+def not_a_decision(doubt: str) -> UsageError:
+    """The refusal to approve or deny an effect in doubt: a script that denies all must not have a payment repeated."""
+    return UsageError(
+        f"{doubt[:80]} is an effect in doubt, which is neither approved nor denied",
+        hint=f"check the outside system, then: {how_to_resolve(doubt[:80])}",
+    )
+
+
 def _rank(error: AIPError) -> tuple[int, float]:
     place = next((place for place, kind in enumerate(WAITS) if isinstance(error, kind)), len(WAITS))
     until_s = error.details.get("until_s")
@@ -67,8 +93,8 @@ def _identity(error: AIPError) -> Any:
     if isinstance(error, InputNeeded | Sleeping):
         return error.code
     if isinstance(asked := error.details.get("approval"), dict):
-        return error.code, str(asked.get("digest"))
-    return msgspec.json.encode(to_record(error))
+        return error.code, str(asked.get("digest")), str(plain(asked.get("approvers")))
+    return doubt_in(error) or msgspec.json.encode(to_record(error))
 
 
 def _with_questions(first: AIPError, other: AIPError) -> AIPError:

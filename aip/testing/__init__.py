@@ -73,6 +73,7 @@ from ..runtime.placement import CellRecord, Membership, Placement
 from ..runtime.ports import CellLost, EffectGrant, NotSent
 from ..runtime.question import encode_answers
 from ..runtime.step_log import MemorySteps
+from ..runtime.waits import each
 from ..settings import DEFAULT_LIMITS, Limits
 
 if TYPE_CHECKING:
@@ -564,7 +565,7 @@ class TestPlatform:
         timeout_s: float | None = None,
         fields: Any = None,
     ) -> Any:
-        """`call` with the arguments as a map. It is repeated after each decision of the approver, as by a run."""
+        """`call` with the arguments as a map. It is repeated after the decisions of the approver, as by a run."""
         fields = dict(fields or {})
         labels, grants, denials = tuple(fields.get("labels", ())), list[Grant](), dict[str, Any]()
         decided: set[str] = set()
@@ -575,21 +576,23 @@ class TestPlatform:
             except ApprovalNeeded as needed:
                 if self.approver is None or "approval" not in needed.details:
                     raise
-                asked = msgspec.convert(needed.details["approval"], Asked)
-                if asked.digest in decided:
+                told = [one.details["approval"] for one in each(needed) if "approval" in one.details]
+                several = msgspec.convert(told, list[Asked])
+                if any(asked.digest in decided for asked in several):
                     raise
-            decided.add(asked.digest)
-            self.approvals.append(asked)
-            decision = self.approver(asked)
-            comment = decision if isinstance(decision, str) else ""
-            if decision is True:
-                grants.append(Grant(asked.digest, asked.approvers[0]))
-            elif asked.goes_on:
-                denials[asked.digest] = denial(CREDENTIALS.owner, comment)
-            else:
-                raise ApprovalDenied(
-                    f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
-                )
+            self.approvals += several
+            for asked in several:
+                decided.add(asked.digest)
+                decision = self.approver(asked)
+                comment = decision if isinstance(decision, str) else ""
+                if decision is True:
+                    grants.append(Grant(asked.digest, asked.approvers[0]))
+                elif asked.goes_on:
+                    denials[asked.digest] = denial(CREDENTIALS.owner, comment)
+                else:
+                    raise ApprovalDenied(
+                        f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
+                    )
             fields["idempotency_key"] = envelope.idempotency_key or envelope.id
             self._grants[fields["idempotency_key"]] = grants
             work = (("message", fields["idempotency_key"]),) if self.policy else ()

@@ -294,7 +294,7 @@ def letters(journal: Journal) -> None:
         keep(held.begin(f"m-{number}", 1_019.0))
         asked = Asked(run="", digest="d" * 40, question="May it?", approvers=("role:editor",))
         error = to_record(ApprovalNeeded("ask", approval=msgspec.to_builtins(asked)))
-        keep(approvals.hold(held, f"m-{number}", error, asked, 1_020.0))
+        keep(approvals.hold(held, f"m-{number}", error, held.get(f"m-{number}")[1], 1_020.0))
     keep(approvals.decide(held, "m-7", asked.digest, True, "user:ada", ["editor"], "", 1_021.0))
     keep(
         *held.accept(Message("m-8", to, to, "read", b"\x80", 1_022.0, timer=Timer("daily", every_s=86_400.0)))

@@ -11,12 +11,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from aip.errors import AgentFailed, AIPError, ApprovalNeeded, Sleeping, UsageError
-from aip.messaging import Delivery, Message, Messages, State, approvals, timers
+from aip.errors import AgentFailed, AIPError, ApprovalNeeded, EffectInDoubt, InputNeeded, Sleeping, UsageError
+from aip.messaging import Delivery, Message, Messages, State, approvals, timers, views
 from aip.messaging.messages import KEPT_S, Timer
 from aip.runtime.approval import Asked
 from aip.runtime.journal_format import Record
-from aip.runtime.question import decode_answers
+from aip.runtime.question import decode_answers, encode_answers
+from aip.runtime.waits import combined
 
 AGENT, DAY_S = "clerk@000000000000/ada", 86_400.0
 
@@ -24,6 +25,7 @@ AGENT, DAY_S = "clerk@000000000000/ada", 86_400.0
 class World:
     def __init__(self) -> None:
         self.now = 1_000.0
+        self.attempt_s = 0.0
         self.written: list[tuple[int, bytes]] = []
         self.delivered: list[str] = []  # Capabilities.
         self.errors: list[AIPError] = []  # Of the next attempts.
@@ -67,6 +69,7 @@ class World:
 
     async def _send(self, message: Message, answers: bytes) -> bytes:
         self.delivered.append(message.capability)
+        await self._sleep(self.attempt_s)
         if self.errors:
             raise self.errors.pop(0)
         return b"\xc0"
@@ -244,3 +247,78 @@ async def test_timers_have_limits(world: World, monkeypatch: pytest.MonkeyPatch)
     ):
         with pytest.raises(UsageError):
             await world.send("c", **bad)
+
+
+def listed(world: World, id: str) -> dict[str, float]:
+    """The open waits, each with its expiry."""
+    return {
+        one["approval"] or "question": one["expires_at"] for one in views.waiting(*world.messages.get(id))
+    }
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+@pytest.mark.parametrize("order", ["abc", "cab", "bca"])
+async def test_approvals_are_decided_in_any_order_while_the_work_runs(
+    world: World, order: str, from_snapshot: bool
+) -> None:
+    """Q10"""
+    first, second, third = order
+    world.errors = [combined([needed(one) for one in asked]) for asked in ("abc", order[1:], third)]
+    id = await world.send("a")
+    before, world.attempt_s = listed(world, id), 5.0
+    assert list(before) == ["a", "b", "c"]
+    world.restart(from_snapshot)
+    await world.approve(id, first)
+    await world.approve(id, second)
+    assert world.state(id) is State.WORKING
+    await world.pass_time(5.0)
+    await world.pass_time(5.0)
+    assert (world.state(id), listed(world, id)) == (State.HELD, {third: before[third]})
+    await world.approve(id, third)
+    await world.pass_time(5.0)
+    assert (world.state(id), world.messages.pending) == (State.DONE, {})
+
+
+async def test_each_wait_ends_at_its_own_time_and_one_that_is_not_asked_again_is_withdrawn(
+    world: World,
+) -> None:
+    brief, question = needed("a", expires_s=60.0, goes_on=True), InputNeeded("?", questions=[{"id": "q"}])
+    world.errors = [
+        combined([brief, needed("b"), question, Sleeping("", until_s=world.now + 30)]),
+        combined([brief, question]),
+        combined([question, Sleeping("", until_s=world.now + 90)]),
+    ]
+    id = await world.send("a")
+    await world.pass_time(30.0)
+    assert list(listed(world, id)) == ["a", "question"]
+    with pytest.raises(UsageError):
+        await world.approve(id, "b")
+    await world.pass_time(30.0)
+    assert (world.state(id), list(decode_answers(world.messages.get(id)[1].answers))) == (State.ASKING, ["a"])
+    await world.pass_time(30.0)
+    assert world.state(id) is State.DONE
+
+
+async def test_an_answer_and_a_resolution_during_an_attempt_are_not_lost(world: World) -> None:
+    others = [InputNeeded("?", questions=[{"id": "q"}]), EffectInDoubt("?", doubt="e-1")]
+    world.errors = [combined([needed(), *others]), combined(others)]
+    id = await world.send("a")
+    world.attempt_s = 5.0
+    await world.approve(id)
+    world.delivery.write(world.messages.answer(id, encode_answers({"q": 1}), world.now))
+    world.delivery.resolved({"e-1"})
+    assert listed(world, id) == {}
+    await world.pass_time(5.0)
+    await world.pass_time(5.0)
+    assert world.state(id) is State.DONE
+
+
+async def test_a_denial_cuts_off_no_attempt(world: World) -> None:
+    world.errors = [combined([needed("a"), needed("b")]), needed("b")]
+    id = await world.send("a")
+    world.attempt_s = 5.0
+    await world.approve(id, "a")
+    world.delivery.write(approvals.decide(world.messages, id, "b", False, "user:bob", (), "", world.now))
+    assert world.state(id) is State.WORKING
+    await world.pass_time(5.0)
+    assert world.state(id) is State.REFUSED

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import random
 from typing import Any
 
 import msgspec
 import pytest
 from run_kit import World, closing, plan, task, undo
 
-from aip.errors import ErrorRecord
+from aip.errors import EffectInDoubt, ErrorRecord, InputNeeded, Sleeping, from_record, to_record
 from aip.orchestration import decision
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.plan import Tolerance
 from aip.orchestration.run_view import view
 from aip.runtime.approval import DIGEST_CHARS, Asked
+from aip.runtime.waits import combined
 from aip.telemetry.trace import trace_of
 
 DIGEST = "a" * DIGEST_CHARS
@@ -193,3 +195,69 @@ def test_the_trace_of_the_run_shows_who_was_asked_and_who_approved() -> None:
     assert (gate.name, gate.facts["by"], gate.outcome) == ("send.approval-1", "user:ada", "approve")
     (asked,) = (node for node in nodes if node.name == "approval_asked")
     assert asked.facts["asked"]["approvers"] == ["user:ada"]
+
+
+def several(*digests: str, until_s: float = 0.0) -> ErrorRecord:
+    sleeps = [Sleeping("", until_s=until_s)] if until_s else []
+    return to_record(combined([*(from_record(wanted(one, goes_on=True)) for one in digests), *sleeps]))
+
+
+def open_gates(world: World) -> list[str]:
+    return [gate["task"] for gate in view(world.machine)["gates"]]
+
+
+def test_the_earliest_sleep_wakes_work_and_a_gate_that_it_no_longer_needs_is_withdrawn() -> None:
+    world = World(plan(task("send")))
+    world.fail("send", several("a", "b", until_s=world.now_s + 60))
+    world.crash()
+    world.wait(59)
+    assert not world.open
+    world.wait(1)
+    world.fail("send", several("b", until_s=world.now_s + 60))
+    assert open_gates(world) == ["send.approval-2"]
+    decide(world, "send.approval-2")
+    world.fail("send", several("c"))
+    world.wait(60)
+    assert (world.state, world.open) == ("held", {})
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_gates_of_one_attempt_open_together_and_are_decided_in_any_order(seed: int) -> None:
+    """Q10, with decisions during attempts, and crashes."""
+    rng, is_resolved = random.Random(seed), False
+    world = World(plan(task("send"), concurrency=1))
+
+    def work() -> None:
+        sent = world.asked("send")
+        waits = [
+            from_record(several(one))
+            for one in "abc"
+            if f"{one}=" not in sent.approved and one not in sent.answers
+        ]
+        waits += [
+            InputNeeded("?", questions=[{"id": one, "schema": {"type": "string"}}])
+            for one in "pq"
+            if one not in sent.answers
+        ]
+        waits += [] if is_resolved else [EffectInDoubt("?", doubt="e-1")]
+        world.fail("send", to_record(combined(waits))) if waits else world.succeed("send")
+
+    work()
+    left = rng.sample(open_gates(world), 6)
+    while left or world.open:
+        assert sorted(open_gates(world)) == sorted(left)
+        if rng.random() < 0.2:
+            world.crash()
+        elif world.open and (not left or rng.random() < 0.5):
+            work()
+        elif "doubt" in (gate := left.pop()):
+            decide(world, gate, "deny")
+            assert "neither approved nor denied" in world.refusals.pop().error.message
+            is_resolved = True
+            world.tell(inp.Resolved("e-1"))
+        elif "question" in gate:
+            world.tell(inp.Decide(gate, "approve", "user:ada", answer="yes"))
+        else:
+            decide(world, gate, rng.choice(["approve", "deny"]))
+    assert (world.state, world.refusals) == ("succeeded", [])
+    assert world.replayed().run.snapshot() == world.machine.run.snapshot()

@@ -1,6 +1,15 @@
 """Several waits as one error."""
 
-from aip.errors import ApprovalNeeded, EffectInDoubt, InputNeeded, Sleeping, from_record, to_record
+from aip.errors import (
+    ApprovalDenied,
+    ApprovalNeeded,
+    EffectInDoubt,
+    InputNeeded,
+    Sleeping,
+    from_record,
+    to_record,
+)
+from aip.runtime.approval import denial, in_durable_work
 from aip.runtime.waits import combined, each
 
 
@@ -23,3 +32,9 @@ def test_nested_waits_cross_the_wire_each_once() -> None:
     assert whole.details["approval"] == {"digest": "a"}
     assert [one.message for one in each(whole)] == ["a", "b", "q", "d", "soon"]
     assert each(whole)[2].details["questions"] == [{"id": "1"}, {"id": "2"}]
+
+
+def test_a_denial_of_any_of_its_approvals_reaches_a_step() -> None:
+    both = combined([approval("a"), approval("b")])
+    assert [one.details["approval"]["goes_on"] for one in each(in_durable_work(both, {}))] == [True, True]
+    assert isinstance(in_durable_work(both, {"b": denial("user:bob", "")}), ApprovalDenied)

@@ -117,10 +117,10 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
     """The approval or question that was named, or the only one of the run or message. Several are listed, with a `UsageError`."""
     if is_of_message(address.run):
         id = f"{address.run}/{address.task}" if address.task else address.run
-        for held in platform.approvals(all=True):
-            if id in (held["id"], held["message"]):
-                return held
-        raise not_waiting(id)
+        held = [row for row in platform.approvals(all=True) if id in (row["id"], row["message"])]
+        if not held:
+            raise not_waiting(id)
+        return _only(session, f"message {id}", held)
     run = address.find(platform)
     view = platform.run(run)
     rows = [of_gate(run, gate) for gate in view.get("gates") or ()]
@@ -136,11 +136,15 @@ def _find(session: Session, platform: PlatformAPI, address: RunAddress) -> Json:
         rows += [row for row in platform.approvals(all=True) if row["message"] and row["run"] == run]
     if not rows:
         raise UsageError(f"run {run} does not wait for an answer", hint=f"see aip run show {run}")
+    return _only(session, f"run {run}", rows)
+
+
+def _only(session: Session, work: str, rows: Sequence[Json]) -> Json:
     if len(rows) > 1:
         if session.format is Format.TABLE:
             session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
         raise UsageError(
-            f"run {run} asks {len(rows)} questions",
+            f"{work} asks {len(rows)} questions",
             hint=f"name one: aip approve {rows[0]['id']}",
             ids=[row["id"] for row in rows],
         )

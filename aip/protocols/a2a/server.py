@@ -334,7 +334,7 @@ async def _go_on(message: Message, recipient: Recipient, webhook: WebhookView | 
     known = await recipient.show(message.task_id)
     if message.context_id not in ("", known["conversation"]):
         raise InvalidParamsError("The task belongs to another context")
-    if known["state"] != "asking":
+    if known["state"] != "asking" and not questions_in(known):
         raise UnsupportedOperationError(
             f"The task is {known['state']} and waits for no message: send one without a taskId"
         )

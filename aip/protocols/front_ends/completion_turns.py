@@ -198,8 +198,11 @@ def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
         if asked["schema"] and asked["schema"].get("type") != "string":
             words += f"{BREAK}The answer has to fit this JSON Schema: {as_text(asked['schema'])}"
     else:
-        words = (
-            f"{approval_in_words(asked)}{BREAK}An approver decides in the console, or with "
-            f"`aip approve {asked['id']}`. Write again afterwards for the outcome."
-        )
+        held = (_held(one) for one in end["interrupts"] if one["kind"] != "question")
+        words = f"{BREAK.join(held)} Write again afterwards for the outcome."
     return f"{words}{BREAK}{Bookmark(turn['conversation'], turn['turn'], shown_chars, question)}"
+
+
+def _held(asked: Json) -> str:
+    how = f"{BREAK}An approver decides in the console, or with `aip approve {asked['id']}`."
+    return approval_in_words(asked) + (how if asked["kind"] == "approval" else "")

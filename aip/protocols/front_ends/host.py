@@ -118,5 +118,7 @@ def in_words(error: AIPError) -> str:
 
 
 def approval_in_words(asked: Json) -> str:
+    if asked["kind"] == "doubt":
+        return f"This waits until an operator has checked whether an action took place. {asked['question']}"
     call = f" {asked['capability']} {as_text(asked['arguments'])}" if asked["capability"] else ""
     return f"This waits for the approval of {' or '.join(asked['approvers'])}. {asked['question']}{call}"
