@@ -77,18 +77,24 @@ MODULES = {
     "aip.actors.runs.spec": "aip.actors.records.run_spec",
     "aip.actors.stamping": "aip.actors.clients.effects",
     "aip.adapters.own_model": "aip.adapters.adapted_agent",
+    "aip.cli.replay": "aip.cli.run.replay",
+    "aip.gateway.house": "aip.gateway.service",
+    "aip.governance.note": "aip.governance.audit.signed_note",
     "aip.governance.notify.delivery": "aip.runtime.notifications",
     "aip.model_catalogue": "aip.providers.catalogue",
     "aip.model_providers": "aip.providers.names",
+    "aip.orchestration.planner.method_file": "aip.orchestration.planner.methods",
     "aip.place": "aip.client.interface",
     "aip.remote": "aip.client.remote",
     "aip.run_catalog": "aip.stored_runs.catalog",
     "aip.run_index": "aip.stored_runs.index",
     "aip.run_list": "aip.stored_runs.listing",
+    "aip.testing_effects": "aip.testing",
     "aip.testing_transcripts": "aip.testing.transcripts",
     **{f"{old}.{one}": f"{new}.{one}" for (old, new), names in _MOVED.items() for one in names.split()},
 }
 # Modules that were split, by today's name: the other modules, with the classes and functions that have moved there.
+# One that was renamed is written FORMER=TODAY.
 SPLIT = {
     "aip.actors.bank": {"aip.actors.bank.process": "Bank"},
     "aip.actors.broker": {"aip.actors.broker.process": "Broker ProjectMessages"},
@@ -104,6 +110,46 @@ SPLIT = {
     "aip.actors.runs.budget": {"aip.actors.clients.ledger": "LedgerClient"},
     "aip.actors.runs.run": {"aip.actors.runs.host": "RunProcess"},
     "aip.client.local": {"aip.client.local_runs": "StoredRuns"},
+    "aip.cli.run.replay": {"aip.cli.run.replay.command": "replay"},
+    "aip.client": {
+        "aip.compute.inspection": "inspect_code",
+        "aip.deployment.build": "inspect_contained",
+        "aip.former_names.functions": "stored_runs",
+        "aip.stored_runs": "stored_events stored_files stored_logs stored_run",
+    },
+    "aip.compute.sandbox": {
+        "aip.compute.sandbox": "Mean=HostFeature Means=HostFeatures MeansMissing=HostFeatureMissing"
+    },
+    "aip.gateway.service": {
+        "aip.gateway.service": "House=Service",
+        "aip.errors": "AIPError PlatformUnavailable",
+    },
+    "aip.governance.audit": {
+        "aip.former_names.functions": "entry_hash",
+        "aip.governance.audit.entry": "GENESIS Noted=Note canonical line_hash",
+        "aip.governance.audit.verification": "PROBLEMS_MAX",
+    },
+    "aip.governance.audit.signed_note": {
+        "aip.former_names.functions": "cosign",
+        "aip.governance.audit.signed_note": "Opened=VerifiedNote opened=open_note",
+    },
+    "aip.governance.kill": {
+        "aip.governance.kill.orders": "Conduct=LevelRules Fate=Treatment LADDER=LEVEL_RULES"
+    },
+    "aip.orchestration.planner": {
+        "aip.orchestration.planner.capabilities": "Capability Offer=Capability Offers=Capabilities "
+        "offers_of=capabilities_of offers_of_registry=capabilities_of_registry",
+        "aip.orchestration.planner.make": "Made=MadePlan",
+        "aip.orchestration.planner.methods": "templates",
+    },
+    "aip.projects": {
+        "aip.projects": "Book=ProjectStore Change=ProjectChange InLine=RunQueued Living=LiveAgents "
+        "Sharing=FairScheduler Tally=ProjectUsage"
+    },
+    "aip.testing": {
+        "aip.governance.effects.connector": "EffectFailed",
+        "aip.testing": "gateway=effect_gateway",
+    },
 }
 
 
@@ -129,14 +175,19 @@ class _Split(SourceFileLoader):
     """Loads a module that also gives the names that have left it."""
 
     def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        own = vars(module).get("__getattr__")
+
         def find(name: str) -> object:
             for other, names in SPLIT[self.name].items():
-                if name in names.split():
-                    return getattr(importlib.import_module(other), name)
-            raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+                for former, _, today in (one.partition("=") for one in names.split()):
+                    if name == former:
+                        return getattr(importlib.import_module(other), today or name)
+            if own is None:
+                raise AttributeError(f"module {self.name!r} has no attribute {name!r}")
+            return own(name)
 
         vars(module)["__getattr__"] = find
-        super().exec_module(module)
 
 
 class FormerNames:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import json
 import re
 import subprocess
 import sys
@@ -198,3 +199,23 @@ def test_what_documents_and_examples_import_is_there(path: Path) -> None:
 def test_classes_that_stored_data_names_are_found(named: str) -> None:
     module, _, name = named.partition(":")
     assert getattr(importlib.import_module(module), name).__name__ == name
+
+
+EXPORTS = json.loads(Path(__file__).with_name("exports.json").read_bytes())
+
+
+@pytest.mark.parametrize("module", EXPORTS)
+def test_each_name_of_a_released_all_can_be_imported(module: str) -> None:
+    exec(f"from {module} import {', '.join(EXPORTS[module])}", {})
+
+
+def test_former_functions_work_on_a_stored_home(tmp_path: Path) -> None:
+    from stored_home import ENDED, WAITS, unpack
+
+    from aip.client import stored_runs
+    from aip.governance.audit import entry_hash
+    from aip.settings import Home
+
+    assert [row["run"] for row in stored_runs(Home(unpack(tmp_path)))] == [WAITS, ENDED]
+    entry = json.loads(min(tmp_path.glob("audit/audit*.jsonl")).read_bytes().splitlines()[0])
+    assert entry_hash(entry) == entry["hash"]

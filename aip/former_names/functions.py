@@ -1,0 +1,25 @@
+"""Functions that released modules exported, and that AIP itself no longer uses."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any
+
+
+def entry_hash(entry: Mapping[str, Any]) -> str:
+    """The hash of an audit entry."""
+    canonical = import_module("aip.formats.canonical_json").canonical
+    return hashlib.sha256(canonical({key: entry[key] for key in entry if key != "hash"})).hexdigest()
+
+
+def cosign(note: str, signer: Any, at_s: int) -> str:
+    """Add a witness's signature to a signed note."""
+    text, _ = import_module("aip.governance.audit.signed_note")._parts(note)
+    return note + str(signer.line(text, at_s))
+
+
+def stored_runs(home: Any, only: Callable[[str], bool] = lambda run: True) -> Any:
+    """The rows of a home's runs, newest first."""
+    return import_module("aip.stored_runs.index").RunIndex(home).rows(only)
