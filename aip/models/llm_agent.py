@@ -65,7 +65,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
 
 from ..agent import Agent, Context, capability, turn_of
-from ..errors import AgentFailed, AIPError, InvalidPayload, Refused, UsageError
+from ..errors import AgentFailed, AIPError, InvalidPayload, NotFound, Refused, UsageError
 from ..ids import levels_below, name_in_plan, plain_type
 from ..runtime.chat_history import History, alternating, without_chat
 from ..runtime.model_tools import (
@@ -167,7 +167,6 @@ class LLMAgent(Agent):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        _settings_of(cls)  # A wrong one is refused when the plan is checked.
         own = cls.on_start  # Possibly a mixin's.
         if "on_start" not in vars(cls) and any(
             issubclass(base, LLMAgent) and base.on_start is own for base in cls.__bases__
@@ -186,7 +185,8 @@ class LLMAgent(Agent):
     async def on_start(self, ctx: Context) -> None:
         kind = type(self)
         given = self.config.model_fields_set
-        of_class = {name: value for name, value in _settings_of(kind).items() if name not in given}
+        of_class = _settings_of(kind, [name for name in CLASS_SETTINGS if name not in given], ctx)
+        self._has_team_of_class = "team" in of_class
         config = self.config = self.config.model_copy(update=of_class)
         for name in _attributes(kind, NOT_SETTINGS):  # Not refused: the author's own code may read it.
             ctx.log.warning(
@@ -508,7 +508,14 @@ class LLMAgent(Agent):
     async def _tools(self, ctx: Context) -> dict[str, Tool]:
         found = await self._tool_list.found(ctx)
         if self._members is None:
-            self._members = await self._team.tools(ctx)
+            try:
+                self._members = await self._team.tools(ctx)
+            except (NotFound, UsageError) as error:
+                is_foreign = isinstance(error, NotFound) or not ctx.run  # Names of people, say.
+                if not (self._has_team_of_class and is_foreign) or self._team.capabilities:
+                    raise
+                _warn_of_attribute(ctx, type(self), "team", error.message)
+                self._team.members, self._members = {}, []
         return offered([*self._own_tools, *found, *self._members])
 
     def _own(self) -> list[Found]:
@@ -590,18 +597,21 @@ def _attributes(kind: type[LLMAgent], names: Iterable[str]) -> dict[str, Any]:
     }
 
 
-def _settings_of(kind: type[LLMAgent]) -> dict[str, Any]:
-    """The settings that a class has as attributes. Raises `UsageError` for wrong ones."""
-    given = _attributes(kind, CLASS_SETTINGS)
-    try:
-        read = LLMConfig.model_validate(given)
-    except ValidationError as error:
-        problem = error.errors(include_url=False)[0]
-        raise UsageError(
-            f"{kind.__name__}.{'.'.join(map(str, problem['loc']))}: {problem['msg']}",
-            hint="write it as in the `config` of a plan (docs/guides/models.md), or give your attribute another name",
-        ) from None
-    return {name: getattr(read, name) for name in given}
+def _settings_of(kind: type[LLMAgent], names: Iterable[str], ctx: Context) -> dict[str, Any]:
+    """The settings that a class has as attributes. Any other value under such a name is the author's own."""
+    found = {}
+    for name, value in _attributes(kind, names).items():
+        try:
+            found[name] = getattr(LLMConfig.model_validate({name: value}), name)
+        except ValidationError as error:
+            problem = error.errors(include_url=False)[0]
+            _warn_of_attribute(ctx, kind, ".".join(map(str, problem["loc"])), problem["msg"])
+    return found
+
+
+def _warn_of_attribute(ctx: Context, kind: type[LLMAgent], place: str, why: str) -> None:
+    cure = "write it as in a plan's `config`, or give your attribute another name"
+    ctx.log.warning("%s.%s is not used as a setting: %s; %s", kind.__name__, place, why, cure)
 
 
 def with_remembered(prompt: str, hits: Sequence[Mapping[str, Any]]) -> str:

@@ -9,7 +9,7 @@ from model_kit import model
 from scripted_server import Say, scripted
 
 import aip
-from aip.errors import BudgetExceeded, Killed, UsageError
+from aip.errors import BudgetExceeded, Killed
 from aip.models import CallLimitReached, LLMAgent
 from aip.testing import RUN, Level, configured, platform
 
@@ -174,8 +174,14 @@ async def test_attributes_of_the_class_are_settings_and_the_plan_goes_before_the
         ({"budget": {"dollars": 1}}, "budget.dollars"),
         ({"temperature": 7}, "temperature"),
         ({"memory": 4}, "memory"),
+        ({"team": "billing", "budget": 500}, "team"),
+        ({"team": ["ada", "grace"]}, "team"),
     ],
 )
-def test_a_wrong_attribute_is_refused_with_its_name(attribute: dict, named: str) -> None:
-    with pytest.raises(UsageError, match=f"Wrong.{named}: "):
-        type("Wrong", (LLMAgent,), attribute)
+async def test_a_foreign_attribute_gets_a_warning(attribute: dict, named: str, caplog) -> None:
+    from aip.testing import ScriptedModel, platform
+
+    kind = type("Own", (LLMAgent,), {"model": "writer", **attribute})
+    async with platform(kind, ScriptedModel("writer", "Hello")) as p:
+        assert await p.call("own/a", "ask", prompt="Hi") == "Hello"
+    assert f"Own.{named} is not used as a setting" in caplog.text

@@ -20,9 +20,9 @@ from aip.errors import (
     ApprovalNeeded,
     BudgetExceeded,
     InputNeeded,
+    InvalidPayload,
     Killed,
     UnknownCapability,
-    UsageError,
     to_record,
 )
 from aip.ids import child_key, levels_below, memory_address, name_in_plan
@@ -230,8 +230,8 @@ async def test_a_member_may_name_another_capability_and_a_wrong_one_is_refused()
     ],
 )
 def test_wrong_settings_of_a_team_are_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=f"Boss.{next(iter(wrong))}"):
-        type("Boss", (LLMAgent,), wrong)
+    with pytest.raises(InvalidPayload, match=next(iter(wrong))):
+        configured(LLMAgent, "boss", wrong).make()
 
 
 def test_a_child_has_the_name_and_the_memory_of_its_member() -> None:
