@@ -137,6 +137,7 @@ class LossCounter:
 class Sandboxed(Agent):
     """An agent in a sandbox that handles one message at a time."""
 
+    _is_sandboxed = True  # For `state_labels.py`.
     Config = SandboxedConfig
     config: SandboxedConfig
     open_ended: ClassVar[bool] = True

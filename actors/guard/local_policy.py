@@ -555,6 +555,9 @@ class LocalPolicy:
         self.labels.add(envelope, more)
         return sorted({*seen, *filter(None, _data_of(envelope.labels).split(","))})
 
+    def label_facts(self) -> int:
+        return self.labels.store.count()
+
     def keep_labels(self, envelope: Envelope) -> None:
         self.labels.add_to(state_session(envelope.sender), self.labels.of(envelope))
 

@@ -30,6 +30,7 @@ from .mailbox import Mailbox
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
+    from .state_labels import StateLabels
     from .turn import CellTurn
 
 
@@ -58,6 +59,7 @@ class Activation:
     started: asyncio.Future[None] | None = None  # Made by the first that waits for the end of STARTING.
     gone: asyncio.Future[None] | None = None  # Made by the first that waits until it is GONE.
     saving: asyncio.Lock | None = None  # Made by the first checkpoint.
+    labels: StateLabels | None = None  # Made by the first turn, if sessions share the agent.
     claimed_by: str = ""  # The cell that has claimed this agent while it was not ready to go.
     turns: dict[CellTurn, None] = field(default_factory=dict)  # In order of their start.
     run: str = ""  # The run whose message activated it.

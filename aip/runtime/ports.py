@@ -136,6 +136,9 @@ class Budgets(Protocol):
 class DataLabels(Protocol):
     """The labels of the data that runs and conversations have seen (`sessions.py`)."""
 
+    def label_facts(self) -> int:
+        """A number that grows with each new label of any session; 0 while there is none."""
+
     def keep_labels(self, envelope: Envelope) -> None:
         """Keep the labels of this message's work with the state of its sender."""
 

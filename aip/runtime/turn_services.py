@@ -77,6 +77,9 @@ class TurnServices:
         missing = [label for label in more if label not in seen]
         return self._labels.data_labels(envelope, missing) if missing else seen
 
+    def label_facts(self) -> int:
+        return 0 if self._labels is None else self._labels.label_facts()
+
     def keep_labels(self, envelope: Envelope) -> None:
         if self._labels is not None:
             self._labels.keep_labels(envelope)

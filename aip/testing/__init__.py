@@ -221,6 +221,9 @@ class LocalLabels:
         seen.update(more)
         return sorted(seen)
 
+    def label_facts(self) -> int:
+        return sum(map(len, self._seen.values()))
+
     def keep_labels(self, envelope: Envelope) -> None:
         self._seen.setdefault(envelope.sender, set()).update(self.data_labels(envelope, ()))
 
