@@ -14,6 +14,7 @@ from aip.runtime.peer_identity import PEER
 
 from ..clients.broker import BrokerClient
 from ..clients.orchestrator import OrchestratorClient
+from ..clients.shard import ShardClient
 from ..ipc.request import handles
 from ..records.pool import run_of
 
@@ -29,7 +30,7 @@ class BrokerExpiry:
 
     @handles(BrokerClient.in_use)
     async def _in_use(self) -> dict[str, set[str]]:
-        _only_orchestrator()
+        _only(OrchestratorClient.process)
         runs, recipients, types = set[str](), set[str](), set[str]()
         for project in self._projects.values():
             for message, progress in project.messages.listed():
@@ -42,14 +43,22 @@ class BrokerExpiry:
                 types.add(type_of(subscription.to))
         return {"runs": runs, "recipients": recipients, "types": types}
 
+    @handles(BrokerClient.open_messages)
+    async def _open_messages(self) -> set[str]:
+        _only(ShardClient.process)
+        listed = (one for project in self._projects.values() for one in project.messages.listed())
+        return {
+            message.id for message, progress in listed if progress.state not in (State.DONE, State.CANCELLED)
+        }
+
     @handles(BrokerClient.idle_chats)
     async def _idle_chats(self, before_s: float) -> list[str]:
-        _only_orchestrator()
+        _only(OrchestratorClient.process)
         return [_mark(chat) for one in self._projects.values() for chat in _idle(one.messages, before_s)]
 
     @handles(BrokerClient.expire_chats)
     async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
-        _only_orchestrator()
+        _only(OrchestratorClient.process)
         gone = set(marks)
         for project in list(self._projects.values()):
             messages = project.messages
@@ -87,6 +96,6 @@ def _run_of(address: str) -> str:
     return "" if is_standing(address) else run_of(address)
 
 
-def _only_orchestrator() -> None:
-    if (peer := PEER.get()) is not None and peer.name != OrchestratorClient.process:
+def _only(process: str) -> None:
+    if (peer := PEER.get()) is not None and peer.name != process:
         raise SenderNotAllowed(f"{peer.name} may not apply retention")

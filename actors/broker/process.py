@@ -26,7 +26,16 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, BudgetExceeded, ErrorRecord, InvalidPayload, NotFound, to_record
+from aip.errors import (
+    AIPError,
+    BudgetExceeded,
+    DeadlineExceeded,
+    ErrorRecord,
+    InvalidPayload,
+    Killed,
+    NotFound,
+    to_record,
+)
 from aip.governance.effects.connector import KeyedSemaphore
 from aip.ids import TOPIC, type_of
 from aip.messaging import (
@@ -57,6 +66,7 @@ from aip.runtime.notifications import NotDelivered, Notification, Send
 from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity
 from aip.runtime.sessions import PLAN_SETTING
 from aip.runtime.state_journal import StateJournal
+from aip.runtime.transcript_lifetime import FIRST_DUE
 from aip.settings import Home
 from aip.stored_runs import last_view
 from aip.telemetry.metrics import Measure
@@ -72,6 +82,7 @@ from .chat import BrokerChat, LiveTurns
 from .expiry import BrokerExpiry
 from .guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .kept_effects import EFFECTS, KeptEffects
+from .kill_orders import OrderWaits
 from .requests import BrokerRequests
 from .webhooks import WebhookSender, form_named, request
 
@@ -186,6 +197,7 @@ class Broker(Process):
         self.types = TypeCache(self.peers)
         self.guard = BrokerGuard(self, self.types)
         await self.guard.open()
+        self._orders = OrderWaits(self.kill_check, self.clock, lambda run: has_ended(home, run))
         self._places = KeyedSemaphore(AT_ONCE)
         self._cell = OnDemandCell(self._client)
         self.webhook_sender = WebhookSender(home)
@@ -202,6 +214,13 @@ class Broker(Process):
     def begin(self) -> None:
         self.task(with_room(self._upkeep))
         self.task(self._expire_outdated())
+        self.task(with_room(self._follow_orders))
+
+    async def _follow_orders(self) -> None:
+        while True:
+            for one in self.projects.values():
+                self._orders.release(one)
+            await asyncio.sleep(LOOK_EVERY_S)
 
     async def _upkeep(self) -> None:
         while True:
@@ -283,6 +302,7 @@ class Broker(Process):
                 continue
             try:
                 project = self.project(tenant)
+                self._orders.release(project)  # Those that have waited go first.
                 accepted, lines = project.accept(alike)
             except AIPError as error:
                 answers += [error] * len(alike)
@@ -317,6 +337,12 @@ class Broker(Process):
 
     async def deliver(self, message: Message, answers: bytes) -> bytes:
         """One attempt: the agent's answer. Raises the error that ended it."""
+        try:
+            return await self._attempt(message, answers)
+        except (Killed, DeadlineExceeded) as error:
+            raise self._orders.outcome(self.project(message.tenant).messages, message, error) from None
+
+    async def _attempt(self, message: Message, answers: bytes) -> bytes:
         if type_of(message.recipient) == EFFECTS:
             async with self._joined():  # So that the platform stays up.
                 await self._kept_effects.send(message)
@@ -338,6 +364,12 @@ class Broker(Process):
             if message.untrusted:
                 labels.append((PLAN_SETTING, message.untrusted))
             project, payload = self.project(message.tenant), message.payload
+            progress = project.messages.get(message.id)[1]
+            if answers or progress.failures or progress.since is not None:
+                at = message.accepted_at
+                labels.append(
+                    (FIRST_DUE, repr(max(at, message.timer.first_due_at(at)) if message.timer else at))
+                )
             if is_turn := message.id in project.messages.chats:
                 await self.types.read([message.recipient])
                 payload = project.turns.arguments(message, self.types.manifest(type_of(message.recipient)))

@@ -271,6 +271,10 @@ class BrokerClient(OnDemandClient):
     async def in_use(self) -> dict[str, set[str]]: ...
 
     @idempotent
+    async def open_messages(self) -> set[str]:
+        """The ids of the messages that may be tried again, by the broker or by a person."""
+
+    @idempotent
     async def idle_chats(self, before_s: float) -> list[str]: ...
 
     @idempotent

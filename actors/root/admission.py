@@ -12,9 +12,9 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from aip.errors import AIPError, NotFound
+from aip.errors import AIPError, Killed, NotFound
 from aip.governance.kill.orders import PLAN
-from aip.orchestration.run_lifecycle import ENDED
+from aip.orchestration.run_lifecycle import BY_KILL_ORDER, ENDED
 from aip.projects import RunQueued
 from aip.runtime.disk_space import is_no_room, with_room
 from aip.stored_runs import last_view
@@ -65,6 +65,8 @@ class Runs:
         self.accepting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._home, self._active = home, self.declarations.active
         self._waking: set[str] = set()  # Resting runs whose timer has fired, until they have started.
+        self._locked_down: set[str] = set()  # Active runs whose start an order has refused.
+        self._epoch = 0  # Of the kill orders, at the last look for lifts.
 
     async def keep(self) -> None:
         await self.queue.resume(list(self._active))
@@ -112,11 +114,24 @@ class Runs:
     # Runs that continue
 
     def wake_due(self) -> None:
-        """Continue the resting runs whose timer has fired."""
+        """Continue the resting runs whose timer has fired, or whose kill order was lifted."""
+        if (epoch := self.process.kill_check.epoch()) != self._epoch:
+            self._epoch, refused, self._locked_down = epoch, self._locked_down, set()
+            for run in refused.intersection(self._active):
+                self.process.task(self._start(run))
+            for pool in self.pools.by_name.values():
+                if pool.spec.run and self.pools.order_on(pool.spec) is None:
+                    self.process.task(self._serve_again(pool.spec.run))
         due = {run for run, at in self.declarations.alarms.items() if at <= time.time()}
         for run in due - self._waking:
             self._waking.add(run)  # The next look must not wake it again.
             self.process.task(with_room(partial(self._revive, run)))
+
+    async def _serve_again(self, run: str) -> None:
+        with contextlib.suppress(AIPError):  # Then its next call starts it.
+            last = await asyncio.to_thread(last_view, self._home, run)
+            if last is not None and (last["state"], last.get("moved_by")) == ("paused", BY_KILL_ORDER):
+                await self.bring_back(run)
 
     @handles(OrchestratorClient.bring_back)
     async def bring_back(self, run: str) -> None:
@@ -193,6 +208,8 @@ class Runs:
             if is_no_room(error):
                 self.process.task(self._start_later(run))
             elif isinstance(error, AIPError):
+                if isinstance(error, Killed):
+                    self._locked_down.add(run)
                 self.process.feed.note("run.not_started", run, {"error": error.message[:1000]})
             else:
                 raise
@@ -219,6 +236,8 @@ class Runs:
         if state in ENDED:
             for pool in self.pools.served_by(run):
                 task(with_room(partial(self.pools.end_service, pool)))
+        elif state == "paused":
+            self._epoch = 0  # Its order may have been lifted while it left.
         self.on_end(run)
         self.pools.colocation.end(run)
         self.slot_markets.ended(run)

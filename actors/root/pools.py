@@ -14,8 +14,9 @@ from typing import Any
 import msgspec
 
 from aip.errors import AIPError, NotFound, UsageError
-from aip.governance.kill import LEVEL_RULES, KillCheck, Treatment
+from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
+from aip.governance.kill.orders import PLAN
 from aip.ids import is_well_known, project_of
 from aip.runtime.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
@@ -151,6 +152,13 @@ class Pools:
         same = self.by_name.get(service.pool)
         return "" if same is None else same.spec.run
 
+    def order_on(self, service: PoolSpec) -> KillOrder | None:
+        """The kill order that stops a whole service."""
+        kind, config = next(iter(service.configs.items()))
+        plan = kind.partition("@")[0].removesuffix(f".{config['agent']}")
+        order = self.process.kill_check.order_on(f"run/{service.run}", f"{PLAN}{plan}")
+        return order if order is not None and order.level >= ENDING else None
+
     def served_by(self, run: str) -> list[Pool]:
         return [pool for pool in self.by_name.values() if pool.spec.run == run]
 
@@ -160,6 +168,11 @@ class Pools:
         `own` is the run that is to be updated.
         """
         if (run := self.run_of(service)) != own:
+            if run and (order := self.order_on(self.by_name[service.pool].spec)) is not None:
+                raise UsageError(
+                    f"this service is paused by a kill order: {run}",
+                    hint=f"let it go on with its state: aip kill --lift {order.target}; or end it: aip cancel {run}",
+                )
             raise UsageError(
                 f"this service runs already: {run}",
                 hint=f"update it and keep its state: aip submit --update; or end it first: aip cancel {run}; "
@@ -252,6 +265,8 @@ class Pools:
         if pool is None:
             raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
         if pool.spec.run:
+            if (order := self.order_on(pool.spec)) is not None:
+                raise refusal(order)
             return pool.spec.run
         await self.quotas.check_cell(pool, address)
         if pool.wake(address, time.monotonic()):

@@ -45,6 +45,7 @@ from aip.runtime.frame_auth import BROKER
 from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.ports import Activated, EffectGrant
 from aip.runtime.sessions import PLAN_SETTING
+from aip.runtime.transcript_lifetime import FIRST_DUE, ServiceEnded
 from aip.runtime.turn import CURRENT
 
 from ..records.pool import SERVICE, PoolSpec
@@ -109,6 +110,13 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     if is_of_broker and "message" in given and (approved := claimed(envelope)):
         labels |= {"message": given["message"], APPROVED: approved}
     return tuple(labels.items())
+
+
+def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> None:
+    """Raise `ServiceEnded` for a message that was tried in an earlier run of the service."""
+    first_due = dict(envelope.labels).get(FIRST_DUE) if envelope.origin.startswith(BROKER) else None
+    if first_due and float(first_due) < spec.submitted_at:
+        raise ServiceEnded(f"this message began in a run of the service {spec.plan} that has ended")
 
 
 class ServedRun(Protocol):

@@ -31,6 +31,7 @@ from aip.runtime.state_journal import StateJournal
 from aip.runtime.succession import ALL, Upgrade
 
 from ..base.process import Process
+from ..clients.broker import BrokerClient
 from ..clients.cell import CellClient
 from ..clients.effects import EffectsClient
 from ..clients.orchestrator import OrchestratorClient
@@ -69,6 +70,7 @@ class CheckpointShard(Process):
             lambda agent: _only(agent, VISITOR.name if is_guarded(agent) else self._table.holder(agent)),
             self.task,
             self.feed.note,
+            self._open_messages,
         )
         self._outdated = asyncio.Event()
         self._outdated.set()
@@ -320,6 +322,11 @@ class CheckpointShard(Process):
         membership = await OrchestratorClient(self.peers).membership.once()
         self.peers.where = {cell.cell_id: cell.node for cell in membership.cells()}.get
         return membership
+
+    async def _open_messages(self) -> set[str]:
+        if not (self.site.home.state / BrokerClient.process).exists():
+            return set()
+        return await BrokerClient(self.peers).as_started().open_messages()
 
     async def closing(self) -> None:
         await self._steps.close()

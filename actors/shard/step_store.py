@@ -16,7 +16,8 @@ between, a repetition completes it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
@@ -89,7 +90,9 @@ class StepStore:
         check: Callable[[str], None],
         start_task: Callable[[Coroutine[Any, Any, None]], object],
         note: Callable[[str, str, dict[str, Any]], None],
+        open_messages: Callable[[], Awaitable[Collection[str]]] | None = None,
     ) -> None:
+        self._open_messages = open_messages
         self.files = TranscriptFiles(home.state)
         self.table = StepTable()
         self._home = home
@@ -106,6 +109,7 @@ class StepStore:
         self._changing: frozenset[str] = frozenset()  # Works whose requests wait, since they may be removed.
         self._started_s = clock()
         self._lasting: dict[str, int] = {}  # Runs that had not ended, with the time of their stored view.
+        self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Their runs, once they had durable work.
         self._is_closed = False
         if self._folder.is_dir():
             self._opened()
@@ -168,6 +172,8 @@ class StepStore:
         id = request.work.id if isinstance(request, Open) else request.id
         if isinstance(request, Open) and "message" in request.work.labels:
             request = Open(await self._of_message(request.work))
+        if isinstance(request, Open):
+            await self._refuse_ended(request.work)
         await self._unchanged(id)
         filed = self.files.read(id)
         if isinstance(request, Open):
@@ -186,6 +192,16 @@ class StepStore:
             )
             room_bytes -= len(page[-1])
         return Answer(log.attempt, log.count, page)
+
+    async def _refuse_ended(self, work: Work) -> None:
+        """Raise `ServiceEnded` for work that was unfinished at the end of a run, unless it still has its records."""
+        if not (tombstone := lifetime.tombstone_id(work)) or self._journal is None:
+            return
+        if work.run not in self._services:  # The last run may have ended since the last sweep.
+            await self._end_runs()
+            self._services.append(work.run)
+        if self.files.path(tombstone).exists() and not self.files.path(work.id).exists():
+            raise lifetime.ServiceEnded(f"this call of {work.capability} began in a service that has ended")
 
     async def _of_message(self, work: Work) -> Work:
         """Work that the broker has delivered. Its envelope has neither the labels of its run's plan nor its sender's chain."""
@@ -325,15 +341,18 @@ class StepStore:
         for due_s in await asyncio.to_thread(index.times):
             if due_s > now:
                 break
+            messages = await self._open_messages() if self._open_messages else ()
             async with self._filing:
-                await self._sweep(due_s)
+                await self._sweep(due_s, messages)
 
-    async def _sweep(self, due_s: int) -> None:
+    async def _sweep(self, due_s: int, open_messages: Collection[str]) -> None:
         lasts: dict[str, bool] = {}
 
         def after(log: Log) -> Log | None:
             if log.due_s != due_s:  # It was opened or filed again.
                 return log
+            if log.work.labels.get("message") in open_messages:
+                return msgspec.structs.replace(log)
             run = log.work.run
             if lifetime.is_of_task(log.work) and RUN.match(run):
                 if run not in lasts:
@@ -380,6 +399,8 @@ class StepStore:
             if at_s and log.started_s > at_s and self._end_of(run) is None:  # A person has retried the run.
                 kept.append(log.work.id)
                 return log
+            if not lifetime.has_ended(log) and lifetime.tombstone_id(log.work):
+                self.files.write([lifetime.tombstone(log.work, now)], now)
             return lifetime.after_its_run(log, now)
 
         filed = await asyncio.to_thread(self.files.index.ids, ("awaits", run))

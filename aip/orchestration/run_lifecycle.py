@@ -5,7 +5,7 @@ A module of its own because clients and the command line need the states, and no
     state of a run  meaning                                            may become
     ACCEPTED        the journal has its first event                    RUNNING, FAILED, CANCELLED, KILLED
     RUNNING         tasks start                                        PAUSED, HELD, SERVING, COMPENSATING, CLOSING, or an end
-    PAUSED          by a person, or because the budget is used up      RUNNING, COMPENSATING, CLOSING, or an end
+    PAUSED          by a person, a spent budget or a kill order        RUNNING, COMPENSATING, CLOSING, or an end
     HELD            only decisions of people are awaited               RUNNING, PAUSED, COMPENSATING, CLOSING, or an end
     SERVING         a plan without tasks: calls from outside are awaited   PAUSED, CLOSING, or an end
     COMPENSATING    the run has failed or was cancelled: undoing work  CLOSING, FAILED, CANCELLED, KILLED
@@ -26,6 +26,8 @@ a task leads out of a terminal state; the retried tasks begin a new *generation*
 from __future__ import annotations
 
 from enum import StrEnum
+
+BY_KILL_ORDER = "kill order"  # In place of a person, where it pauses a service until its lift.
 
 
 class RunState(StrEnum):

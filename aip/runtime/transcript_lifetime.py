@@ -10,7 +10,9 @@ entry.
     failed          the plan's                 a day
     succeeded       the plan's                 5 minutes     its caller may have died before it had the answer
 
-The work of a task also stays on disk while its run lasts, which may be paused for any time. The end of a run ends its work.
+The work of a task also stays on disk while its run lasts, which may be paused for any time. That of a message stays
+until the message is done, cancelled or forgotten. The end of a run ends its work. Unfinished work of a service leaves a
+tombstone, so that it does not begin again in the service's next run.
 """
 
 from __future__ import annotations
@@ -19,11 +21,13 @@ import math
 
 import msgspec
 
+from ..errors import Refused
 from ..ids import person_name
 from .step_log import Log
-from .transcript import Work
+from .transcript import Work, work_id
 
 LABEL = "aip.transcripts"
+FIRST_DUE = "aip.first_due"  # The label of a message that may have been tried before: from when on.
 OFF = "off"
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
 KEEP_S = 30 * DAY_S
@@ -31,6 +35,16 @@ KEEP_S_MAX = 3_660 * DAY_S
 WAITING_S = 367 * DAY_S  # The longest sleep, and a day to wake.
 UNFINISHED_S = DAY_S
 ANSWERED_S = 5 * MINUTE_S
+
+
+class ServiceEnded(Refused):
+    """The service in which this work began has ended, with the records of its effects. In a new one it could act twice."""
+
+    code = "refused.service_ended"
+    default_hint = (
+        "see what it has done (`aip audit query --kind effect`), and send the rest as new work; "
+        "`aip submit --update` changes a service without ending it"
+    )
 
 
 def keep_s(work: Work) -> int:
@@ -59,7 +73,7 @@ def due_s(log: Log, now: float) -> int:
     until_s = max(
         shown_until_s(log), log.touched_s + (ANSWERED_S if log.state == "succeeded" else UNFINISHED_S)
     )
-    if until_s <= now and is_of_task(log.work):
+    if until_s <= now and (is_of_task(log.work) or "message" in log.work.labels):
         until_s = now + DAY_S
     left_s = until_s - now
     step_s = MINUTE_S if left_s <= HOUR_S else HOUR_S if left_s <= 2 * DAY_S else DAY_S
@@ -88,6 +102,18 @@ def after_its_run(log: Log, now: float) -> Log | None:
         return log
     ended = log if has_ended(log) else msgspec.structs.replace(log, state="interrupted", touched_s=now)
     return ended if is_shown(ended, now) else None
+
+
+def tombstone_id(work: Work) -> str:
+    """The same for a call in any run of its service; "" for other work."""
+    if is_of_task(work) or not is_in_run(work):
+        return ""
+    agent = work.agent.partition("/")[2].removeprefix(work.run)
+    return work_id("ended", work.tenant, work.person, agent, work.capability, work.idempotency_key)
+
+
+def tombstone(work: Work, now: float) -> Log:
+    return erased(Log(msgspec.structs.replace(work, id=tombstone_id(work)), state="waiting"), now)
 
 
 def is_of_person(work: Work, person: str, tenant: str | None) -> bool:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from aip.actors.records.run_spec import read_spec
 
 from ...errors import AIPError, NotFound
+from ...orchestration.run_lifecycle import BY_KILL_ORDER
 from ..audit.log import LogReader
 from ..framework import text
 from ..framework.exit_code import ExitCode, of_run
@@ -189,7 +190,8 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
         unit = text.unit_name(view.budget[0].unit) if view.budget else "UNIT"
         more = f" --budget {unit}=AMOUNT" if view.cause else ""
         session.say(f"paused: {text.line(view.reason)}")
-        session.say(f"  next  aip resume {run_id}{more}")
+        is_killed = view.moved_by == BY_KILL_ORDER
+        session.say("  next  aip kill --list" if is_killed else f"  next  aip resume {run_id}{more}")
     elif view.state == "serving":
         for name in view.serves:
             session.say(f"serving: {name}/KEY, where each KEY is an agent of its own")
