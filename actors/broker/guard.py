@@ -35,7 +35,7 @@ from aip.messaging.addresses import is_url
 from aip.runtime import codec
 from aip.runtime.approval import APPROVED, Grant, label
 from aip.runtime.credential import CredentialInvalid, end_after
-from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.envelope import WAITED_S_MAX, Envelope, Kind
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.guard import Guard
 from aip.runtime.peer_identity import PEER, VISITOR
@@ -214,7 +214,9 @@ class BrokerGuard:
     def renewed(self, message: Message, approved: Sequence[Grant] = ()) -> str:
         """A new credential for an attempt, for which the guard has checked the message again. Raises what refuses it."""
         now = self._broker.clock()
-        credential = self.policy.credentials.renewed(message.credential, end_after(now + ATTEMPT_S))
+        credential = self.policy.credentials.renewed(
+            message.credential, end_after(now + ATTEMPT_S + WAITED_S_MAX)
+        )
         self._check(message, judged_recipient(message.recipient, message.tenant), credential, now, approved)
         return credential
 

@@ -60,6 +60,7 @@ from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.disk_space import with_room
 from aip.runtime.drain import Step, Work
+from aip.runtime.envelope import WAITED_S_MAX
 from aip.runtime.frame_auth import BROKER as CLIENT
 from aip.runtime.notifications import Delivery as Notifications
 from aip.runtime.notifications import NotDelivered, Notification, Send
@@ -384,6 +385,7 @@ class Broker(Process):
                 "budget": message.budget,
                 "conversation": message.session,
                 "labels": tuple(labels),
+                "deadline_max": self.clock() + ATTEMPT_S + WAITED_S_MAX,
             }
             what = message.recipient, message.capability, msgspec.Raw(payload), ATTEMPT_S
             if is_turn:

@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,8 @@ def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tup
 
     Principal and policy check the messages of other cells again, whose guards may have been patched.
     """
-    breakers = Breakers(BreakerConfig(), process.rng)
+    # A slow answer is an answer: models, and the agents that call them, take minutes.
+    breakers = Breakers(BreakerConfig(slow_s=float("inf")), process.rng)
     principal = PrincipalCheck(policy.credentials, process.kill_check.credential)
     checks: list[Check | Permit] = [
         principal,
@@ -156,6 +158,7 @@ class CellProcess(Process):
             holds=_holds,
             quota=self.quota,
             wake=self.waker.wake,
+            gates=partial(OrchestratorClient(self.peers).vendor_shares.once, self.name),
             limits=limits,
         )
         loop = asyncio.get_running_loop()

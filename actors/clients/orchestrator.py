@@ -26,8 +26,10 @@ if TYPE_CHECKING:
         ScheduleView,
         SlotBid,
     )
+    from aip.results.runs import Waiting
     from aip.runtime.drain import Drained
     from aip.runtime.placement import Membership
+    from aip.runtime.vendor_gate import Report, Share
 
     from ..records.pool import PoolSpec
     from ..records.run_spec import RunSpec
@@ -64,8 +66,10 @@ class OrchestratorClient(Client):
         "Membership": "aip.runtime.placement",
         "PoolSpec": "aip.actors.records.pool",
         "Question": "aip.council.agenda",
+        "Report": "aip.runtime.vendor_gate",
         "RunSpec": "aip.actors.records.run_spec",
         "Schedule": "aip.orchestration.schedules",
+        "Share": "aip.runtime.vendor_gate",
         "Use": "aip.projects.quota",
         "Vote": "aip.council.agenda",
     }
@@ -137,6 +141,14 @@ class OrchestratorClient(Client):
     @idempotent
     async def load(self, cell: str, agents: int, turns: int = ...) -> int:
         """Take a cell's heartbeat. The answer is the epoch, so that the cell notices a membership that it missed."""
+
+    @idempotent
+    async def vendor_shares(self, cell: str, reports: list[Report]) -> list[Share]:
+        """Take a cell's reports to the gates of vendors, and return its share of each."""
+
+    @idempotent
+    async def waiting(self) -> dict[str, list[Waiting]]:
+        """The calls that wait at those gates, by their runs."""
 
     @idempotent
     async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:

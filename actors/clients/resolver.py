@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from collections.abc import Mapping
 from typing import Any
 
-from aip.errors import NotFound
+from aip.errors import AIPError, NotFound, from_record, to_record
 from aip.identity.reputation import Beta
 from aip.runtime import codec
 from aip.runtime.new_message import NewMessage
@@ -20,6 +21,8 @@ from .run import RunClient
 RESOLVED_FOR_S = 5.0
 RESOLVED_MAX = 10_000  # Capabilities, for each person on whose behalf agents ask for them.
 PLANS_MAX = 256  # Runs whose names of agents a cell remembers.
+
+Names = dict[str, tuple[str, int]]
 
 
 def choose(candidates: Mapping[Beta, list[str]], rng: random.Random) -> list[str]:
@@ -39,9 +42,10 @@ class RegistryResolver:
         self._broker = BrokerClient(peers)
         # By capability and person: until when, and the candidates' addresses by the evidence on them.
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
-        self._plans: dict[
-            str, dict[str, list[str]]
-        ] = {}  # run -> name in its plan -> addresses of its replicas
+        self._plans: dict[str, Names] = {}  # By run.
+        self._asking: dict[
+            str, asyncio.Task[Names | AIPError]
+        ] = {}  # All agents of the cell share one request.
 
     async def resolve(self, capability: str, person: str = "") -> str:
         known = self._known.get((capability, person))
@@ -57,19 +61,37 @@ class RegistryResolver:
     async def named(self, run: str, name: str) -> str:
         plan = self._plans.get(run)
         if plan is None or name not in plan:  # An update may have added it just now.
-            plan = await RunClient(self._peers, run, brings_back=True).addresses()
-            while len(self._plans) >= PLANS_MAX:
-                del self._plans[next(iter(self._plans))]
-            self._plans[run] = plan
-        addresses = plan.get(name)
-        if not addresses:
+            if run not in self._asking:
+                self._asking[run] = asyncio.create_task(self._ask(run))
+            found = await asyncio.shield(self._asking[run])
+            if isinstance(found, AIPError):
+                raise from_record(to_record(found))
+            plan = found
+        if name not in plan:
             raise NotFound(
                 f"the plan of this run has no agent {name!r}", hint=f"it has: {', '.join(sorted(plan))}"
             )
-        return addresses[0] if len(addresses) == 1 else self._rng.choice(addresses)
+        first, replicas = plan[name]
+        return first if replicas == 1 else f"{first.rpartition('.')[0]}.{self._rng.randrange(replicas)}"
+
+    async def _ask(self, run: str) -> Names | AIPError:
+        """The error is returned, since all callers may have left."""
+        try:
+            plan = await RunClient(self._peers, run, brings_back=True).addresses()
+        except AIPError as error:
+            return error
+        finally:
+            if is_current := self._asking.get(run) is asyncio.current_task():
+                del self._asking[run]
+        if is_current:
+            while len(self._plans) >= PLANS_MAX:
+                del self._plans[next(iter(self._plans))]
+            self._plans[run] = plan
+        return plan
 
     async def forget_plan(self, run: str) -> None:
         self._plans.pop(run, None)
+        self._asking.pop(run, None)
 
     async def resource_updated(self, uri: str) -> None:
         await self._registry.resource_updated(uri)

@@ -77,8 +77,8 @@ class RunClient(Client):
         """Go on with the specification that is on disk, if it is another one. Raises `UsageError` if the run is ending."""
 
     @idempotent
-    async def addresses(self) -> dict[str, list[str]]:
-        """The addresses of the run's agents, by their names in the plan."""
+    async def addresses(self) -> dict[str, tuple[str, int]]:
+        """The address of the first replica of each agent, and the number of replicas, by its name in the plan."""
 
     @idempotent
     async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:

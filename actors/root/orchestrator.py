@@ -90,6 +90,7 @@ from .readiness import Readiness
 from .run_supervisors import RunSupervisors
 from .schedules import Schedules
 from .service_updates import ServiceUpdates
+from .vendors import Vendors
 
 if TYPE_CHECKING:
     from ..consensus.group import ConsensusGroup
@@ -119,6 +120,7 @@ class Orchestrator(Process):
         self._opening: asyncio.Lock | None = None
         self._drained: asyncio.Task[Drained] | None = None
         self._ended_children = 0
+        self.vendors = Vendors()
         # After a restart by Ray, no other process calls `open`.
         threading.Thread(target=self._open_after_restart, name="aip-open", daemon=True).start()
 
@@ -228,7 +230,7 @@ class Orchestrator(Process):
             self.site.health, self._supervisors, lambda: bool(self.kill_check.standing), self.feed.note
         )
         self.methods |= {
-            **handlers_of(self.pools, self.runs, self.updates, self.schedules),
+            **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
             **handlers_of(ProxyBudgets(self.site.home, self.quotas, self.membership.clients)),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
@@ -362,6 +364,7 @@ class Orchestrator(Process):
         if living is None:
             self._ended_children += 1
             self.quotas.cell_left(name)
+            self.vendors.gates.cell_left(name)
         if self.consensus is not None:
             self.consensus.child_changed(name, is_alive=living is not None)
         await self.pools.child_changed(name, living)
@@ -394,6 +397,8 @@ class Orchestrator(Process):
         self._serving = [spec.run for spec in pools if run_process(spec.run) in alive]
         for spec in pools:
             self.pools.restore(spec, alive)
+        if any(pool.wanted for pool in self._pools.values()):
+            self.vendors.await_survivors()
 
     async def _await_adoption(self) -> None:
         """Publish the first membership once all surviving cells are adopted: a cell missing from it would count as dead."""
@@ -525,6 +530,7 @@ class Orchestrator(Process):
 
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_root_started_seconds", self.started_at)
+        yield from self.vendors.measures()
         if self.consensus is not None:
             yield from self.consensus.measures()
 

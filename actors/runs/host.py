@@ -39,6 +39,7 @@ from .run import ActiveRun
 from .shared import Shared
 
 REFRESH_EVERY_S = 2.0
+WAITING_EVERY_S = 1.0
 FILES_OF_RUN = 16  # Its journal, its socket, and connections to a few cells and clients.
 YOUNG_OBJECTS_MAX = 20_000  # Between garbage collections. At Python's 700, each small run causes several.
 RUNS_MAX = 4_000  # Of a host, which looks at each ten times a second.
@@ -65,6 +66,14 @@ class _WithRuns(Process):
         self.task(self.shared.policy.follow())
         self.task(_every(SWEEP_S, self._sweep))
         self.task(_every(REFRESH_EVERY_S, self._refresh_membership))
+        self.task(_every(WAITING_EVERY_S, self._refresh_waiting))
+
+    async def _refresh_waiting(self) -> None:
+        if runs := [run for run in self.runs.values() if run.calls_vendors]:
+            with contextlib.suppress(AIPError):
+                waiting = await self.shared.orchestrator.waiting()
+                for run in runs:
+                    run.show_waiting(waiting.get(run.run, []))
 
     async def _sweep(self) -> None:
         for run in list(self.runs.values()):

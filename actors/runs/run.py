@@ -55,7 +55,7 @@ from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import RunState
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_view import short_view, view
-from aip.results.runs import RunView
+from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
@@ -63,7 +63,7 @@ from aip.runtime.cell import Cell
 from aip.runtime.disk import DiskStorage
 from aip.runtime.disk_space import is_no_room, with_room
 from aip.runtime.drain import CellDrain, Step, Work
-from aip.runtime.envelope import Envelope, Kind
+from aip.runtime.envelope import WAITED_S_MAX, Envelope, Kind
 from aip.runtime.journal import DiskFull
 from aip.runtime.mailbox import PASSED_ON
 from aip.runtime.question import encode_answers, questions_in
@@ -142,6 +142,7 @@ class ActiveRun:
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
         self._last_view: RunView | None = None  # Of an ended run: its watchers and its file share one.
         self._next_view_s = 0.0
+        self._waiting: list[Waiting] = []
         self._reputation: dict[str, int] = {}  # Weights of the plan's agents in votes and auctions.
 
     async def open(self) -> None:
@@ -301,6 +302,15 @@ class ActiveRun:
     def holds(self) -> list[str]:
         return list(self._ledger.holds)
 
+    @property
+    def calls_vendors(self) -> bool:
+        return any(name.startswith(("models.", "tools.")) for name in self._spec.types)
+
+    def show_waiting(self, waiting: list[Waiting]) -> None:
+        if waiting != self._waiting and not self._driver.over:
+            self._waiting = waiting
+            self._wake_watchers()
+
     def sweep(self) -> None:
         """End the run under a kill order, whatever its agents do, and let it rest if it only waits."""
         self.cell.sweep()
@@ -348,6 +358,9 @@ class ActiveRun:
             self._stopped.set()
         else:
             self._stopped.clear()
+        self._wake_watchers()
+
+    def _wake_watchers(self) -> None:
         self._version += 1
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
@@ -557,6 +570,9 @@ class ActiveRun:
         if account:
             self._ledger.begin(account, task.generation, dispatch.budget)
         fields: dict[str, Any] = {"answers": encode_answers(dispatch.answers)} if dispatch.answers else {}
+        ends_at = time.time() + timeout_s
+        if dispatch.deadline_s is None and self.calls_vendors:
+            ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
         envelope = self.cell.request(
             f"run/{self.run}",
             self._sequence,
@@ -568,7 +584,7 @@ class ActiveRun:
             budget=account,
             conversation=self.run,
             tenant=self._spec.project,
-            credential=self.people.credential(time.time() + timeout_s, task.spec.may),
+            credential=self.people.credential(ends_at, task.spec.may),
             idempotency_key=dispatch.idempotency_key,
             labels=(
                 *dispatch.labels.items(),
@@ -598,9 +614,10 @@ class ActiveRun:
         return self._agents.of(dispatch.agent, dispatch.replica)
 
     @handles(RunClient.addresses)
-    async def _addresses(self) -> dict[str, list[str]]:
+    async def _addresses(self) -> dict[str, tuple[str, int]]:
+        agents = self._plan.agents
         return {
-            name: [self._agents.of(name, replica) for replica in range(self._plan.agents[name].replicas_max)]
+            name: (self._agents.of(name), agents[name].replicas_max if agents[name].key is None else 1)
             for name in self._spec.types
         }
 
@@ -633,7 +650,7 @@ class ActiveRun:
             idempotency_key=envelope.idempotency_key or envelope.id,  # Also of its repetition with answers.
             conversation=served_session(envelope, run),
             causation=envelope.id,
-            credential=self.people.for_caller(envelope.credential, deadline),
+            credential=self.people.for_caller(envelope.credential, max(deadline, envelope.deadline_max)),
             # A person's call stays one: the ids of its questions go by that.
             chain=(*envelope.chain, envelope.recipient) if envelope.chain else (),
             labels=passed_labels(envelope, self._plan.labels, agent),
@@ -753,6 +770,8 @@ class ActiveRun:
                 "plan_file": self._spec.plan_file,
                 "version": version,
             }
+            if self._waiting and not self._driver.over:
+                shown["waiting"] = self._waiting
             self._last_view = shown if self.machine.run.has_ended else None
         return {**shown, "fsyncs": self._driver.journal.syncs}
 

@@ -38,7 +38,7 @@ from ..runtime.tool_list import ends_the_ask
 from ..runtime.turn import CURRENT
 from ..runtime.turn_keys import Scope
 
-CALL_S_MAX = 3_600.0  # The time limit of a model call in a turn without a deadline.
+CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 
 T = TypeVar("T")
 _LIMITS: ContextVar[TurnLimits | None] = ContextVar("aip_turn_limits", default=None)
@@ -169,7 +169,7 @@ class TurnLimits:
             try:
                 with self._keys.within(scope):
                     answer: dict[str, Any] = await self.ctx.call(
-                        self._address(), "chat", request, timeout_s=self._timeout_s()
+                        self._address(), "chat", request, timeout_s=CALL_S_MAX
                     )
             except AIPError as error:
                 self._raise_unless_pictures(error)
@@ -183,9 +183,7 @@ class TurnLimits:
             self.check()
             begun, request = False, self._request(arguments)
             with self._keys.within(scope):
-                parts: Any = self.ctx.stream(
-                    self._address(), "chat_stream", request, timeout_s=self._timeout_s()
-                )
+                parts: Any = self.ctx.stream(self._address(), "chat_stream", request, timeout_s=CALL_S_MAX)
             try:
                 async with aclosing(parts):
                     async for part in parts:
@@ -297,9 +295,6 @@ class TurnLimits:
             )
         whole = "/" in self.model or self.model.startswith("models.")
         return self.model if whole else f"models.{self.model}"
-
-    def _timeout_s(self) -> float:
-        return min(self.ctx.remaining_s, CALL_S_MAX)
 
 
 # What frameworks lose of a conversation ---------------------------------------------------------------------------------

@@ -14,19 +14,22 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
-from typing import Any, ClassVar, NotRequired
+from typing import Any, ClassVar, NotRequired, cast
 
 from typing_extensions import TypedDict
 
-from ..agent import Agent, Context, capability
+from ..agent import Agent, Context, capability, turn_of
 from ..errors import BulkheadFull, InvalidPayload
+from ..runtime.turn import CellTurn
+from ..runtime.vendor_call import vendor_call
 from . import cloud, embeddings, fallback
+from .admission import Admission, lane_of
 from .chat import ToolChoice, checked_request
 from .config import ModelConfig
 from .endpoint import Endpoint
 from .exchange import Exchange, SharedModel
 
-WAITING_MAX = 10_000  # Calls that wait for one model. With more, the last would miss their deadlines anyway.
+WAITING_MAX = 50_000  # Calls of one run to one model on one node. Each keeps its prompt in memory.
 LIMIT_UNITS = ("tokens", "usd_micro")
 
 
@@ -66,8 +69,8 @@ class ModelAgent(Agent):
         key = await asyncio.to_thread(cloud.key_of, self.config)
         self._endpoint = Endpoint(self.config, key)
         await asyncio.to_thread(self._endpoint.load)
-        slots = asyncio.Semaphore(self.config.concurrency)
-        self._model = SharedModel(self._endpoint, self.config, slots, random.Random())
+        self._lane = lane_of(self.config)
+        self._model = SharedModel(self._endpoint, self.config, random.Random())
         self._calls = 0
 
     async def on_stop(self, ctx: Context) -> None:
@@ -88,10 +91,14 @@ class ModelAgent(Agent):
         stop: list[str] | None = None,
         tool_choice: ToolChoice | None = None,
         limit: dict[str, int] | None = None,
+        wait: bool = False,
     ) -> ChatAnswer:
-        """Answer a conversation. `schema` is the JSON Schema of the answer, `limit` the most that this call may use."""
+        """Answer a conversation. `schema` is the JSON Schema of the answer, `limit` the most that this call may use.
+
+        With `wait`, a rate limit does not send the call to a fallback.
+        """
         request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
-        with self._exchange(ctx, limit) as exchange:
+        with self._exchange(ctx, limit, wait) as exchange:
             answer: ChatAnswer = await fallback.answered(ctx, self.config, exchange.chat(request))
             return answer
 
@@ -107,10 +114,11 @@ class ModelAgent(Agent):
         stop: list[str] | None = None,
         tool_choice: ToolChoice | None = None,
         limit: dict[str, int] | None = None,
+        wait: bool = False,
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer a conversation as it is written: `{"delta": text}` again and again, and the answer of `chat` last."""
         request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
-        with self._exchange(ctx, limit) as exchange:
+        with self._exchange(ctx, limit, wait) as exchange:
             async with aclosing(fallback.streamed(ctx, self.config, exchange.stream(request))) as parts:
                 async for part in parts:
                     yield part
@@ -125,12 +133,12 @@ class ModelAgent(Agent):
     ) -> EmbedAnswer:
         """Make a vector of each text. `dimensions` shortens them where the model can."""
         request = embeddings.checked_request(texts, dimensions)
-        with self._exchange(ctx, limit) as exchange:
+        with self._exchange(ctx, limit, wait=True) as exchange:
             answer: EmbedAnswer = await exchange.embed(request)  # type: ignore[assignment]
             return answer
 
     @contextmanager
-    def _exchange(self, ctx: Context, limit: dict[str, int] | None) -> Iterator[Exchange]:
+    def _exchange(self, ctx: Context, limit: dict[str, int] | None, wait: bool) -> Iterator[Exchange]:
         """Count a call among those that wait, for as long as it takes."""
         wrong = [unit for unit, amount in (limit or {}).items() if unit not in LIMIT_UNITS or amount < 0]
         if wrong:
@@ -141,6 +149,9 @@ class ModelAgent(Agent):
             )
         self._calls += 1
         try:
-            yield Exchange(self._model, ctx.reserve, lambda: ctx.remaining_s, limit or {})
+            with vendor_call(cast(CellTurn, turn_of(ctx)), self._lane) as call:
+                falls_back = bool(self.config.fallback) and not wait
+                gate = Admission(call, self.config, self._endpoint.rate_headers, falls_back)
+                yield Exchange(self._model, gate, ctx.reserve, call.remaining_s, limit or {})
         finally:
             self._calls -= 1

@@ -64,7 +64,8 @@ class ModelConfig(BaseModel):
     timeout_s: float = Field(default=120.0, gt=0, le=3_600)  # For one attempt, until the end of its answer.
     idle_timeout_s: float = Field(default=30.0, gt=0, le=3_600)  # Between two parts of a streamed answer.
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
-    concurrency: int = Field(default=16, ge=1, le=CONCURRENCY_MAX)  # Requests at the same time; others wait.
+    # Requests at the same time, in all runs. None: as many as the vendor takes (`admission.py`).
+    concurrency: int | None = Field(default=None, ge=1, le=CONCURRENCY_MAX)
     # How much the model thinks: an effort in the vendor's words (`none`, `low`, `high`), or a number of tokens.
     reasoning: str | int | None = None
     seed: int | None = Field(default=None, ge=0, le=SEED_MAX)

@@ -1,7 +1,7 @@
 """HTTP to one model's endpoint: the only module here that opens a connection.
 
     send     one answer, within `timeout_s`
-    stream   its texts as they come, then the whole; ends when nothing comes for `idle_timeout_s`
+    stream   its first text at once, later ones joined, then the whole; ends when nothing comes for `idle_timeout_s`
     embed    the vectors of some texts, within `timeout_s`
 
 `dialect.py` makes the request and names the codec that reads the answer. Nothing is retried here, because each attempt is paid
@@ -15,11 +15,15 @@ request with its headers stays on as their context.
 from __future__ import annotations
 
 import asyncio
+import io
 import math
+import os
 import time
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -43,17 +47,55 @@ from .errors import (
     error_in,
 )
 from .extra_settings import reference_in
+from .rate_headers import RateHeaders
 
 if TYPE_CHECKING:
-    from httpx2 import AsyncClient, Response
+    from ssl import SSLContext
+
+    from aiohttp import ClientResponse, ClientSession
 
 END_S_MAX = 0.05  # From a stream's last event to the end of its body, which mostly come together.
 CONNECT_S_MAX = 10.0  # A host that does not answer within it is down or not there.
 ERROR_BYTES_MAX = 2**20  # The most that is read of the body of an error status.
-# Errors of the transport after which the request was surely not sent.
-_NEVER_LEFT = frozenset(
-    {"ConnectError", "ConnectTimeout", "PoolTimeout", "UnsupportedProtocol", "ProxyError"}
-)
+SINGLE_MAX = 8  # The first texts of a stream are not joined, so that a short answer keeps its parts.
+JOIN_S = 0.05  # Between two texts of a stream. Each costs a message in every process on its way.
+# Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
+KEEP_ALIVE_S = 4.0
+
+
+def proxy_for(base_url: str) -> str | None:
+    """The proxy that the environment names for this address. May block."""
+    import urllib.request
+
+    url, proxies = urlsplit(base_url), urllib.request.getproxies()
+    proxy = proxies.get(url.scheme) or proxies.get("all")
+    if not proxy or urllib.request.proxy_bypass(url.netloc):
+        return None
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+@cache
+def _tls(*trusted: str | None) -> SSLContext:
+    """One context for each setting of the trusted certificates."""
+    import httpx2
+
+    return httpx2.create_ssl_context()
+
+
+class _Pace:
+    """Lets the bytes of a stream gather until `due_at`, or until they end."""
+
+    def __init__(self) -> None:
+        self.due_at = 0.0
+        self.woken = asyncio.Event()
+
+    async def wait(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self.due_at > loop.time():
+            self.woken.clear()
+            timer = loop.call_at(self.due_at, self.woken.set)
+            await self.woken.wait()
+            timer.cancel()
 
 
 class Endpoint:
@@ -62,7 +104,8 @@ class Endpoint:
     def __init__(self, config: ModelConfig, key: ApiKey | str) -> None:
         self._config = config
         self._key = ApiKey.fixed(key) if isinstance(key, str) else key
-        self._client: AsyncClient | None = None
+        self._client: ClientSession | None = None
+        self.rate_headers = RateHeaders()
         self._secret_headers: dict[str, ApiKey] = {}
         self._dialect = Dialect(config)
 
@@ -70,30 +113,32 @@ class Endpoint:
         return f"Endpoint({self._config.base_url}, {self._config.model})"
 
     def load(self) -> None:
-        """Read the secrets of `headers`, and make the client. Both may block: call it in a thread."""
-        import httpx2
+        """Read the secrets of `headers`, and import the client. Both may block: call it in a thread."""
+        import aiohttp
 
         self._secret_headers = {
             name.lower(): ApiKey.of_secret(reference)
             for name, value in self._config.headers.items()
             if (reference := reference_in(value))
         }
-        self._client = httpx2.AsyncClient(
-            headers={"user-agent": "aip", "accept": "application/json"},
-            timeout=httpx2.Timeout(
-                self._config.timeout_s, connect=min(CONNECT_S_MAX, self._config.timeout_s)
-            ),
-            # The model's slots limit the connections.
-            limits=httpx2.Limits(max_connections=None, max_keepalive_connections=self._config.concurrency),
+        proxy = proxy_for(self._config.base_url)
+        is_plain = self._config.base_url.startswith("http:")
+        tls = is_plain or _tls(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
+        # Its pool finds a connection in constant time. The vendor's gate limits their number.
+        self._new_client: Callable[[], ClientSession] = lambda: aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=KEEP_ALIVE_S, ssl=tls),
+            headers={"user-agent": "aip", "accept": "application/json", "content-type": "application/json"},
+            timeout=aiohttp.ClientTimeout(connect=min(CONNECT_S_MAX, 0.9 * self._config.timeout_s)),
+            proxy=proxy,
         )
 
     async def close(self) -> None:
         if self._client is not None:
-            await self._client.aclose()
+            await self._client.close()
 
     async def send(self, request: Request, timeout_s: float) -> Answer:
         """One answer. Raises the errors of `errors.py`."""
-        body = await _whole(self._bytes(request, timeout_s, timeout_s, streamed=False), ANSWER_BYTES_MAX)
+        body = await _whole(self._bytes(request, timeout_s, timeout_s), ANSWER_BYTES_MAX)
         with self._redacted():
             return self._dialect.marked(self._dialect.codec.read_answer(body))
 
@@ -109,13 +154,22 @@ class Endpoint:
 
     async def stream(self, request: Request, timeout_s: float) -> AsyncGenerator[str | Answer, None]:
         """The answer's texts as they come, and at last the answer. Raises the errors of `errors.py`."""
-        answer_stream = self._dialect.codec.stream()
-        idle_s, chars = self._config.idle_timeout_s, 0
-        async with aclosing(self._bytes(request, timeout_s, idle_s, streamed=True)) as parts:
+        answer_stream, single = self._dialect.codec.stream(), SINGLE_MAX
+        idle_s, chars, pace = self._config.idle_timeout_s, 0, _Pace()
+        async with aclosing(self._bytes(request, timeout_s, idle_s, pace)) as parts:
             async for part in parts:
-                texts = answer_stream.feed(part)
-                while (text := self._next(texts)) is not None:
+                texts: list[str] = []
+                try:
+                    with self._redacted():
+                        texts.extend(answer_stream.feed(part))
+                except ModelFailed:
+                    for text in texts:  # They came before the error.
+                        yield text
+                    raise
+                for text in filter(None, [*texts[:single], "".join(texts[single:])]):
+                    single = max(0, single - 1)
                     chars += len(text)
+                    pace.due_at = asyncio.get_running_loop().time() + JOIN_S
                     yield text
                 if answer_stream.done:
                     await _read_to_its_end(parts)
@@ -127,16 +181,16 @@ class Endpoint:
         yield self._dialect.marked(answer)
 
     async def _bytes(
-        self, request: Request, timeout_s: float, idle_s: float, *, streamed: bool
+        self, request: Request, timeout_s: float, idle_s: float, pace: _Pace | None = None
     ) -> AsyncGenerator[bytes, None]:
         """The body of the reply, part by part. Failures of the transport are raised as errors of `errors.py`."""
         # Deadlines are checked between parts: a timeout scope may not stay open across a yield.
         ends = asyncio.get_running_loop().time() + timeout_s
         path = self._dialect.codec.path
-        body: dict[str, Any] | None = self._dialect.body(request, streamed=streamed)
+        body: dict[str, Any] | None = self._dialect.body(request, streamed=pace is not None)
         while body is not None:
             try:
-                async with aclosing(self._keyed(path, body, timeout_s, ends, idle_s)) as parts:
+                async with aclosing(self._keyed(path, body, timeout_s, ends, idle_s, pace)) as parts:
                     async for part in parts:
                         yield part
                 return
@@ -145,7 +199,13 @@ class Endpoint:
         raise refused
 
     async def _keyed(
-        self, path: str, body: dict[str, Any], timeout_s: float, ends: float, idle_s: float
+        self,
+        path: str,
+        body: dict[str, Any],
+        timeout_s: float,
+        ends: float,
+        idle_s: float,
+        pace: _Pace | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """The body of the reply to a request with the current keys, or with renewed ones if those are refused."""
         now = asyncio.get_running_loop().time
@@ -155,7 +215,7 @@ class Endpoint:
             for name, key in self._secret_headers.items():
                 headers[name] = headers[name].rpartition(secret.PREFIX)[0] + sent[key]
             try:
-                async with aclosing(self._reply(path, body, headers, timeout_s, ends, idle_s)) as parts:
+                async with aclosing(self._reply(path, body, headers, timeout_s, ends, idle_s, pace)) as parts:
                     async for part in parts:
                         yield part
                 return
@@ -179,61 +239,83 @@ class Endpoint:
         timeout_s: float,
         ends: float,
         idle_s: float,
+        pace: _Pace | None,
     ) -> AsyncGenerator[bytes, None]:
         """The body of the reply to one request."""
         failed: ModelFailed
-        response: Response | None = None
+        response: ClientResponse | None = None
         try:
             async with _until(ends, idle_s):
                 response = await self._post(*cloud.routed(self._config, path, body), headers)
-            if response.is_success:
-                parts = response.aiter_bytes()
-                while True:
+            if 200 <= response.status < 300:
+                self.rate_headers.newest, content = response.headers, response.content
+                if pace is not None:
+                    content.on_eof(pace.woken.set)
+                while not content.at_eof():
                     async with _until(ends, idle_s):
-                        part = await anext(parts, None)
-                    if part is None:
-                        return
+                        part = await content.readany()
                     yield part
+                    if pace is not None and not content.is_eof():
+                        await pace.wait()
+                    if asyncio.get_running_loop().time() >= ends and not content.is_eof():
+                        raise TimeoutError  # Bytes that have gathered are read without a wait.
+                return
             async with _until(ends, idle_s):
                 failed = await self._status_failure(response)
-        except TimeoutError:
-            failed = CutOff(f"the endpoint was silent for {idle_s:g} s, or not done after {timeout_s:g} s")
         except Exception as error:  # noqa: BLE001 - each exception of the transport becomes an error of ours
-            failed = self._failure(error)
+            late = f"the endpoint was silent for {idle_s:g} s, or not done after {timeout_s:g} s"
+            failed = CutOff(late) if type(error) is TimeoutError else self._failure(error)
         finally:
             if response is not None:
-                await response.aclose()
+                response.close()  # The connection of a whole answer is back in the pool already.
         raise failed
 
-    async def _post(self, path: str, body: Mapping[str, Any], headers: dict[str, str]) -> Response:
+    async def _post(self, path: str, body: Mapping[str, Any], headers: dict[str, str]) -> ClientResponse:
         """Send one request, and wait for the headers of its reply."""
-        assert self._client is not None, "load() comes first"
-        request = self._client.build_request("POST", self._config.base_url + path, json=body, headers=headers)
+        if self._client is None:
+            self._client = self._new_client()
+        if not all(
+            value.isascii() and value.isprintable() and value == value.strip() for value in headers.values()
+        ):
+            raise Rejected(
+                "the request could not be made: a header has a character that HTTP does not allow",
+                hint="does the secret of api_key or of a header have a line break, or a space at its end?",
+            )
         # On a redirect to another host the client removes `authorization`, but no other header.
         follow = headers.keys() <= {"authorization"}
-        return await self._client.send(request, stream=True, follow_redirects=follow)
+        encoded = msgspec.json.encode(body)
+        data = (
+            io.BytesIO(encoded) if len(encoded) > 2**20 else encoded
+        )  # aiohttp writes a large body in parts.
+        return await self._client.post(
+            self._config.base_url + path, data=data, headers=headers, allow_redirects=follow
+        )
 
     def _failure(self, error: Exception) -> ModelFailed:
-        import httpx2
+        import aiohttp
 
-        kind, said = type(error).__name__, self._without_key(str(error))
-        if kind in _NEVER_LEFT:
+        if isinstance(error, ModelFailed):
+            return error
+        # The whole text of an error with a status has the address of a proxy, with its password.
+        said = self._without_key(
+            error.message if isinstance(error, aiohttp.ClientResponseError) else str(error)
+        )
+        kind = type(error).__name__
+        if isinstance(
+            error,
+            aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ClientHttpProxyError,
+        ):  # The request was surely not sent.
             hint = Unreachable.default_hint
             if self._config.provider == "ollama":
                 hint = f"{how_to_serve(self._config.model)}; or name a provider's model in the plan, and set its key"
             return Unreachable(f"no connection to {self._config.base_url}: {said or kind}", hint=hint)
-        if isinstance(error, httpx2.LocalProtocolError):  # Its text quotes the header.
-            return Rejected(
-                "the request could not be made: a header has a character that HTTP does not allow",
-                hint="does the secret of api_key or of a header have a line break, or a space at its end?",
-            )
-        if isinstance(error, OSError | httpx2.HTTPError | httpx2.StreamError):
+        if isinstance(error, OSError | aiohttp.ClientError | aiohttp.http.HttpProcessingError):
             return CutOff(f"the connection to {self._config.base_url} broke off: {said or kind}")
         return Rejected(f"the request could not be made: {kind}: {said}")
 
-    async def _status_failure(self, response: Response) -> ModelFailed:
+    async def _status_failure(self, response: ClientResponse) -> ModelFailed:
         body = bytearray()
-        async for part in response.aiter_bytes():
+        async for part in response.content.iter_any():
             body += part
             if len(body) > ERROR_BYTES_MAX:
                 break
@@ -241,14 +323,9 @@ class Endpoint:
             document = msgspec.json.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             document = body.decode(errors="replace").strip()
-        said = error_in(document) or document or response.reason_phrase
+        said = error_in(document) or document or response.reason
         after_s = pause_in_headers(response.headers, time.time())
-        return self._safe(endpoint_error(said, self._config.base_url, response.status_code, after_s))
-
-    def _next(self, texts: Iterator[str]) -> str | None:
-        """The next text. One by one, so that texts before an error in the same bytes are still read."""
-        with self._redacted():
-            return next(texts, None)
+        return self._safe(endpoint_error(said, self._config.base_url, response.status, after_s))
 
     @contextmanager
     def _redacted(self) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """Errors of models' endpoints. The class of an error decides whether it is retried, and whether the request may cost anything.
 
     class               code                 retried here        the endpoint may charge for it
-    RateLimited         model.rate_limited   yes, when it says   no
+    RateLimited         model.rate_limited   it waits            no
     Unreachable         model.unreachable    yes                 no (a 5xx, a connection that never was), unless it had begun
     CutOff              model.cut_off        yes                 yes: it stalled, or broke off in the middle
     Garbage             model.garbage        yes                 yes: its reply is no answer
@@ -71,11 +71,13 @@ class ModelFailed(AgentFailed):
 
 
 class RateLimited(ModelFailed):
-    """The model's endpoint answered 429: too many requests."""
+    """The model's endpoint answered 429, and the call could not wait any longer."""
 
     code = "model.rate_limited"
     retried = True
-    default_hint = "lower the model's concurrency, or ask its provider for more"
+    default_hint = (
+        "allow the call more time, give the model a `fallback`, or ask its provider for a higher limit"
+    )
 
 
 class Unreachable(ModelFailed):

@@ -1,6 +1,6 @@
 """One call of a model from its request to its answer: attempts, pauses and a repair round, each of them paid for.
 
-    slot ─► reserve the bound ─► send ─┬─ answer ───────────► settle its usage ─► fits the schema? ─┬─ yes: done
+    gate ─► reserve the bound ─► send ─┬─ answer ───────────► settle its usage ─► fits the schema? ─┬─ yes: done
       ▲      BudgetExceeded: nothing   │                       └─ holds none (filtered, declined,   └─ no: one repair
       │      was sent                  │                          cut off, empty): an error, paid once
       │                                ├─ failed, free ─────► settle nothing  ──┐
@@ -8,11 +8,11 @@
       └── pause, if retries and the deadline leave room ◄───────────────────────┘
 
 Each attempt has a reservation of its own, because the endpoint may charge for each: retries never overspend an account. A call
-waits for its slot before it reserves, so that waiting calls hold no money. A model without a price is refused under a budget that
+waits at the gate before it reserves, so that waiting calls hold no money. A model without a price is refused under a budget that
 limits money (`amounts.money_limit`), before anything is sent.
 
 The pause between attempts is the one that the endpoint asks for, else exponential with full jitter, a uniform draw from nothing
-to the pause: callers that were refused together spread over the whole interval.
+to the pause: callers that were refused together spread over the whole interval. A 429 is no attempt (`admission.py`).
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ..errors import DeadlineExceeded, Refused
+from ..errors import AIPError, DeadlineExceeded, Refused
 from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
 from ..runtime.backoff import Backoff, asked_pause_s
 from . import embeddings, meter, structured_output
 from .chat import Answer, Request, answer_error
 from .config import ModelConfig
 from .embeddings import Embeddings, EmbedRequest
-from .errors import ModelFailed, Rejected, Unpriced, Unstructured
+from .errors import ModelFailed, RateLimited, Rejected, Unpriced, Unstructured
 from .meter import Bound, Usage
 
 SCHEMA_UNKNOWN = (400, 404, 415, 422, 501)  # Statuses for a field that the endpoint does not know.
@@ -60,6 +60,17 @@ class Sender(Protocol):
     async def embed(self, request: EmbedRequest, timeout_s: float) -> Embeddings: ...
 
 
+class Gate(Protocol):
+    """`Admission`, or a test's stand-in."""
+
+    async def __aenter__(self) -> None: ...
+    async def __aexit__(self, *raised: object) -> None: ...
+    def sending(self) -> None: ...
+    def streaming(self) -> None: ...
+    def answered(self, usage: Usage) -> None: ...
+    def failed(self, error: ModelFailed) -> bool: ...
+
+
 class CallLimitReached(Refused):
     """The `limit` of this model call is used up. Raise that limit: a larger budget does not help."""
 
@@ -68,11 +79,10 @@ class CallLimitReached(Refused):
 
 @dataclass(slots=True)
 class SharedModel:
-    """One model as its exchanges share it: endpoint, slots, and the schemas that the endpoint has refused."""
+    """One model as its exchanges share it: its endpoint, and the schemas that the endpoint has refused."""
 
     sender: Sender
     config: ModelConfig
-    slots: asyncio.Semaphore
     rng: random.Random
     refused_schemas: dict[bytes, None] = field(default_factory=dict)  # By digest, the oldest first.
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -128,6 +138,7 @@ class Exchange:
     """One call of a caller. `used` is what all its attempts have cost so far."""
 
     model: SharedModel
+    gate: Gate
     reserve: Reserve
     remaining_s: Callable[[], float]
     limit: Mapping[str, int] = field(default_factory=dict)
@@ -236,7 +247,9 @@ class Exchange:
     async def _pause(self, error: ModelFailed, failures: int) -> None:
         """Wait for the next attempt, or raise `error` if this was the last."""
         self._count_on(error, failures)
-        if not error.retried or failures > self.model.config.retries:
+        # The gate has decided on a rate limit, unless that came within an answer which may cost something.
+        is_retried = error.cost_unknown if isinstance(error, RateLimited) else error.retried
+        if not is_retried or failures > self.model.config.retries:
             raise error
         seconds = pause_s(failures, error.after_s, self.model.rng)
         if seconds > PAUSE_S_MAX or seconds + ATTEMPT_S_MIN > self.remaining_s():
@@ -244,7 +257,7 @@ class Exchange:
         await self.model.sleep(seconds)
 
     def _count_on(self, error: ModelFailed, failures: int) -> None:
-        error.details["attempts"] = failures
+        error.details["attempts"] = failures + error.details.pop("refused_before", 0)
         if self.used.tokens:
             error.details["usage"] = self.used.as_json()
 
@@ -255,33 +268,46 @@ class Exchange:
 
     async def _paid(self, bound: Bound, send: Callable[[float], Awaitable[Paid]]) -> Paid:
         """One attempt under its own reservation. `send` gets its time-out."""
-        async with self.model.slots:
-            self._check_limit(bound)
-            timeout_s = self._timeout_s()
-            async with self.reserve(**self._amounts(bound)) as held:
+        self._check_limit(bound)
+        while True:
+            async with self.gate, self.reserve(**self._amounts(bound)) as held:
                 try:
-                    answer = await send(timeout_s)
+                    answer = await send(self._begin(held, bound))
                 except ModelFailed as error:
                     self._settle_failure(held, bound, error)
-                    raise
-                self._settle(held, bound, answer)
-                return answer
+                    if not self.gate.failed(error) or error.cost_unknown:
+                        raise
+                else:
+                    self._settle(held, bound, answer)
+                    return answer
 
     async def _streamed(self, request: Request) -> AsyncGenerator[str | Answer, None]:
-        async with self.model.slots:
-            bound = meter.bound(request, self.model.config)
+        bound, has_begun = meter.bound(request, self.model.config), False
+        while not has_begun:
             self._check_limit(bound)
-            timeout_s = self._timeout_s()
-            async with self.reserve(**self._amounts(bound)) as held:
+            async with self.gate, self.reserve(**self._amounts(bound)) as held:
                 try:
-                    async with aclosing(self.model.sender.stream(request, timeout_s)) as parts:
+                    async with aclosing(self.model.sender.stream(request, self._begin(held, bound))) as parts:
                         async for part in parts:
+                            has_begun = True
                             if isinstance(part, Answer):
                                 self._settle(held, bound, part)
+                            else:
+                                self.gate.streaming()
                             yield part
                 except ModelFailed as error:
                     self._settle_failure(held, bound, error)
-                    raise
+                    if not self.gate.failed(error) or error.cost_unknown or has_begun:
+                        raise
+
+    def _begin(self, held: HeldBudget, bound: Bound) -> float:
+        """The time-out of an attempt that has waited for gate and budget. One that may not begin any more costs nothing."""
+        try:
+            self.gate.sending()
+            return self._timeout_s()
+        except AIPError:
+            held.settle(**dict.fromkeys(self._amounts(bound), 0))
+            raise
 
     def _timeout_s(self) -> float:
         left = self.remaining_s()
@@ -337,6 +363,7 @@ class Exchange:
     def _settle(self, held: HeldBudget, bound: Bound, answer: Answer | Embeddings) -> None:
         usage = meter.measured(answer.usage, bound, self.model.config)
         self.used += usage
+        self.gate.answered(usage)
         spent = {"tokens": usage.tokens}
         held.settle(**(spent if bound.usd_micro is None else {**spent, "usd_micro": usage.usd_micro}))
 

@@ -13,6 +13,7 @@ from typing import Any, cast
 from ..agent import Context, turn_of
 from ..errors import AIPError
 from ..runtime import codec
+from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.fallback import NEXT, OUTAGES, Fallback, model_name
 from ..runtime.turn import CellTurn
 from .config import ModelConfig
@@ -60,5 +61,5 @@ def _for_caller(ctx: Context, config: ModelConfig, error: AIPError) -> Fallback:
     asked = turn.envelope
     if asked.chain:
         raise error
-    timeout_s = turn.remaining_s() if asked.deadline else None
+    timeout_s = WAITED_S_MAX + turn.remaining_s() if asked.deadline else None
     return Fallback(turn, ctx.agent, asked.capability, codec.decode(asked.payload), timeout_s, "")

@@ -92,7 +92,7 @@ from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, T
 from .window import Window, room_bytes, size_bytes
 
 STEPS_MAX = 100  # Whatever is configured: each step pays for the whole conversation again.
-CALL_S_MAX = 3_600.0  # The time limit of a model call in a turn without a deadline.
+CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 SAME_CALL_MAX = 2  # A third time, the model is in a loop.
 ARGUMENT_STRIKES_MAX = 1  # For each tool: a model that errs again after it was told does not know the tool.
 CALLS_AT_ONCE_MAX = 16  # Tool calls of one answer, which run at the same time.
@@ -432,15 +432,14 @@ class LLMAgent(Agent):
         self, ctx: Context, scope: Scope, asked: dict[str, Any], streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         given = {name: value for name, value in asked.items() if value is not None}
-        timeout_s = min(ctx.remaining_s, CALL_S_MAX)
         if not streamed:
             with turn_of(ctx).keys.within(scope):
-                answer = await ctx.call(self._model, "chat", given, timeout_s=timeout_s)
+                answer = await ctx.call(self._model, "chat", given, timeout_s=CALL_S_MAX)
             yield answer
             return
         with turn_of(ctx).keys.within(scope):
             # A stream is an async generator, so that leaving it early cancels it at its source.
-            parts: Any = ctx.stream(self._model, "chat_stream", given, timeout_s=timeout_s)
+            parts: Any = ctx.stream(self._model, "chat_stream", given, timeout_s=CALL_S_MAX)
         async with aclosing(parts):
             async for part in parts:
                 yield part

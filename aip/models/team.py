@@ -26,6 +26,7 @@ from ..agent import Context, turn_of
 from ..errors import AgentFailed, AgentLost, BudgetExceeded, Refused, UnknownCapability, UsageError
 from ..ids import child_key, levels_below, type_of
 from ..runtime.credential import CAPABILITIES_FORM, PATTERNS_MAX
+from ..runtime.envelope import WAITED_S_MAX
 from ..runtime.model_tools import DOC_CHARS_MAX, Found, Reference, chosen
 from ..runtime.transcript import party
 
@@ -203,7 +204,7 @@ class Children:
         while True:
             try:
                 child = await ctx.spawn(kind, own_key)
-                timeout_s = ctx.remaining_s if ctx.remaining_s < float("inf") else CHILD_S_MAX
+                timeout_s = WAITED_S_MAX + ctx.remaining_s if ctx.remaining_s < float("inf") else CHILD_S_MAX
                 return await ctx.call(child, capability, arguments, timeout_s=timeout_s, idempotency_key=key)
             except AgentLost:
                 losses += 1

@@ -31,7 +31,7 @@ from enum import StrEnum
 from random import Random
 from typing import TYPE_CHECKING
 
-from ..errors import AIPError, CircuitOpen, UsageError
+from ..errors import AgentLost, AIPError, CircuitOpen, UsageError
 from ..ids import type_of
 from ..runtime.backoff import Backoff
 
@@ -93,7 +93,14 @@ class BreakerConfig:
     half_open_calls: int = 3
     half_open_max_s: float = 120.0  # Twice the default deadline of a call. 0: no limit.
     record: tuple[str, ...] = ("agent.failed", "undelivered")
-    ignore: tuple[str, ...] = ("refused", "user", "undelivered.cancelled", "effect", "state")
+    ignore: tuple[str, ...] = (
+        "refused",
+        "user",
+        "undelivered.cancelled",
+        "effect",
+        "state",
+        "model.rate_limited",
+    )
 
     def __post_init__(self) -> None:
         within("window_calls", self.window_calls, 1, WINDOW_CALLS_MAX)
@@ -113,7 +120,7 @@ class BreakerConfig:
         own_code = error.details.get("code")  # For errors of an author whose class this cell does not know.
         if isinstance(own_code, str):
             families |= _prefixes(own_code)
-        if not families.isdisjoint(self.ignore):
+        if not families.isdisjoint(self.ignore) or error.details.get("waited") is True:  # For a vendor.
             return Judgement.IGNORED
         return Judgement.SUCCESS if families.isdisjoint(self.record) else Judgement.FAILURE
 
@@ -152,6 +159,7 @@ class CircuitBreaker:
         "_slow_s",
         "attempts",
         "due_at",
+        "lost_at",
         "name",
         "refused",
         "state",
@@ -166,6 +174,7 @@ class CircuitBreaker:
         self._rng = rng
         self._slow_s = config.slow_s
         self._since = 0.0
+        self.lost_at = float("-inf")  # When it last counted a call whose process had ended.
         self.due_at: float | None = None  # When OPEN or HALF_OPEN ends by itself.
         self._permits = 0  # Probes that may still be sent.
         self._outstanding = 0  # Probes that are not answered yet.
@@ -362,7 +371,10 @@ class Breakers:
 
 
 class BreakerCheck:
-    """The breakers as a permit of the guard. It applies to calls only, since a tell has no answer."""
+    """The breakers as a permit of the guard. It applies to calls only, since a tell has no answer.
+
+    The calls that were lost with one process count as one failure.
+    """
 
     name = "breaker"
 
@@ -393,7 +405,13 @@ class BreakerCheck:
     def settle(self, envelope: Envelope, now: float, duration_s: float, error: AIPError | None) -> None:
         if envelope.kind == CALL:
             key = (type_of(envelope.recipient), envelope.capability)
-            (self.breakers.find(key) or self.breakers.of(key)).settle(now, duration_s, error)
+            breaker = self.breakers.find(key) or self.breakers.of(key)
+            if isinstance(error, AgentLost):
+                if now - duration_s < breaker.lost_at:
+                    breaker.ignore(now, duration_s)
+                    return
+                breaker.lost_at = now
+            breaker.settle(now, duration_s, error)
 
 
 def refusal(breaker: CircuitBreaker, now: float) -> CircuitOpen:

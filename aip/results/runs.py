@@ -56,6 +56,14 @@ class Spend(TypedDict):
     limits: dict[str, int]
 
 
+class Waiting(TypedDict):
+    """Calls that wait for the model or tool server `name`. `reason` is `rate_limit`, `concurrency` or `capacity`."""
+
+    name: str
+    reason: str
+    calls: int
+
+
 class RunView(TypedDict):
     """The whole state of a run, without the inputs and results of its tasks. One that has not begun lacks optional keys."""
 
@@ -83,6 +91,7 @@ class RunView(TypedDict):
     wakes_at_s: NotRequired[float]
     serves: NotRequired[list[str]]
     slots: NotRequired[Any]
+    waiting: NotRequired[list[Waiting]]
 
 
 class RunRow(TypedDict):

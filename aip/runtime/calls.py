@@ -66,6 +66,7 @@ class Call:
     probed_at: float
     cell: str = ""  # The cell that it was sent to; "" while it waits to be sent.
     is_returned: bool = False  # That cell is ending, and has said that the call has not begun.
+    has_waited: bool = False  # For a vendor.
     listener: Listener | None = None
     log: Callable[[int, str], None] | None = None  # Reads the receiver's log lines.
     parts: deque[bytes] | None = None

@@ -24,11 +24,12 @@ import random
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from concurrent.futures import Executor
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..errors import AIPError, BudgetExceeded, Cancelled, Deadlock, InvalidPayload, Upgraded
+from ..errors import AIPError, BudgetExceeded, Cancelled, DeadlineExceeded, Deadlock, InvalidPayload, Upgraded
 from ..settings import DEFAULT_LIMITS, Limits
 from . import codec
 from .activation import Activation, AgentType
@@ -48,6 +49,7 @@ from .envelope import (
     Progress,
     Reply,
     Taken,
+    Waited,
     decode_frame,
     encode,
 )
@@ -79,6 +81,7 @@ from .turn_services import TurnServices
 
 if TYPE_CHECKING:
     from .playback import Player
+    from .vendor_queue import Gates, VendorQueues
 
 SWEEP_S = 0.1  # How soon a deadline or a kill order reaches a turn that is already running.
 PASSIVATE_EVERY = 50  # Sweeps between two looks for idle agents.
@@ -108,6 +111,7 @@ class Cell:
         wake: Callable[[str], None] | None = None,
         steps: Steps | None = None,
         holds: Callable[[str, Any], bool] | None = None,
+        gates: Gates | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         """`wake` is called with the address of an agent whose pool has no cell while messages wait for it."""
@@ -116,6 +120,7 @@ class Cell:
         self.locator = locator
         self.checkpoints = checkpoints
         self.steps = steps
+        self._gates = gates
         # In a replay: in place of the recorder.
         self.player_of: Callable[[Envelope], Player | None] | None = None
         self.audit = audit
@@ -170,6 +175,12 @@ class Cell:
         await self.host.stop_all()
         await self.router.stop()
         await self.tasks.stop()
+
+    @cached_property
+    def vendors(self) -> VendorQueues:
+        from .vendor_queue import VendorQueues  # Only cells of models and tool servers have any.
+
+        return VendorQueues(self.tasks, self._gates)
 
     def new_id(self) -> str:
         self._count += 1
@@ -348,6 +359,11 @@ class Cell:
         """Give back what the guard holds for a call, and account for how it ended."""
         envelope, now = call.envelope, self.clock()
         self.calls.close(envelope.id)
+        if call.has_waited and isinstance(error, DeadlineExceeded):
+            error.details["waited"] = True
+            error.hint = (
+                "it waited for a model or a tool server: allow more time, or leave the time limit out"
+            )
         if call.parts is None:  # A stream takes as long as its reader.
             self.took.add(now - call.started_at)
         self.guard.settle(envelope, now, now - call.started_at, error)
@@ -411,6 +427,11 @@ class Cell:
                         call.log(item.level, item.text)
                 elif call is not None and call.listener is not None:
                     call.listener(item.fraction, item.text)
+            case Waited():
+                if (call := self._call_at(source, item.id)) is not None:
+                    call.has_waited = True
+                    call.envelope = _postponed(call.envelope, item.deadline - call.envelope.deadline)
+                    self.postpone(call.envelope.causation, item.since, item.until)
             case Credit():
                 self.host.credit(item.id, item.number)
             case Cancel():
@@ -465,6 +486,28 @@ class Cell:
                     turn.stop(Cancelled("the caller's process ended"))
         self.host.moved(gone)
 
+    def postpone(self, message: str, since: float, until: float) -> None:
+        """Leave a wait for a vendor out of the default deadlines of a turn, of its callers, and of the mail behind it (D1)."""
+        turn = self.host.turns.get(message)
+        # Calls that wait at the same time count once.
+        if turn is None or (by_s := until - max(since, turn.waited_until)) <= 0:
+            return
+        turn.waited_until = until
+
+        def postponed(envelope: Envelope) -> Envelope:
+            envelope = _postponed(envelope, by_s)
+            if envelope.deadline:
+                self.router.send(envelope.origin, Waited(envelope.id, envelope.deadline, since, until))
+            return envelope
+
+        turn.envelope = postponed(turn.envelope)
+        if isinstance(turn, OwnTurn):
+            self.postpone(turn.envelope.causation, since, until)
+        elif not turn.activation.reentrant:
+            queue = turn.activation.mailbox.queue
+            for index in range(len(queue)):
+                queue[index] = postponed(queue[index])
+
     def _is_orphaned(self, envelope: Envelope) -> bool:
         """Whether the caller of this message is gone. An id begins with its cell and that cell's generation."""
         living = self.locator.generation(envelope.origin)
@@ -490,3 +533,8 @@ class Cell:
         self._sweeps += 1
         if self._sweeps % PASSIVATE_EVERY == 0:
             self.host.passivate_idle(now)
+
+
+def _postponed(envelope: Envelope, by_s: float) -> Envelope:
+    deadline = min(envelope.deadline + by_s, envelope.deadline_max)
+    return msgspec.structs.replace(envelope, deadline=deadline) if deadline > envelope.deadline else envelope

@@ -24,6 +24,7 @@ import msgspec
 from ..errors import ErrorRecord
 
 OWN = "own"  # The recipient of an effect that an agent does itself, as the guard checks it. No agent has this address.
+WAITED_S_MAX = 86_400.0  # The longest that the default deadline of a task or a message stands still.
 
 
 class Kind(IntEnum):
@@ -56,6 +57,8 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="E"):
     answers: bytes = b""  # To questions of agents, by the one who began (`question.py`).
     # The caller reads the receiver's log lines from this level on (`caller_log.py`); 0: none.
     log_level: int = 0
+    # A default deadline stands still while the work waits for a vendor, up to this time (`Waited`); 0: it does not.
+    deadline_max: float = 0.0
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R"):
@@ -81,6 +84,15 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="G"):
     fraction: float | None
     text: str
     level: int = 0
+
+
+class Waited(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="D"):
+    """The work on a call waits for a vendor from `since` to `until`, which has moved its deadline."""
+
+    id: str
+    deadline: float
+    since: float
+    until: float
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="W"):
@@ -130,7 +142,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="C"):
     epoch: int
 
 
-Item = Envelope | Reply | Part | Progress | Credit | Cancel | Probe | HandOver | Claim | Taken
+Item = Envelope | Reply | Part | Progress | Credit | Cancel | Probe | HandOver | Claim | Taken | Waited
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, tag="F"):

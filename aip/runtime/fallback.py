@@ -7,8 +7,9 @@ trace and audit log show it. A recorded step has all of them within it: its reco
     has an outage       the next one is called        has an outage, or is denied    the next one is called
     fails otherwise     the caller gets that error    fails otherwise                the caller gets that error
 
-The fallbacks of a fallback come before the rest of the list, and no model is called twice. Where none answers, the caller gets
-the error of the first. A stream falls back only before its first part.
+The fallbacks of a fallback come before the rest of the list, and no model is called twice. Where none answers, the call waits for
+the first that was only at its rate limit; without one, the caller gets the error of the first model.
+A stream falls back only before its first part.
 
 A model names its fallbacks in the error of its outage. If the call has not reached it, its description has them.
 """
@@ -59,6 +60,8 @@ class Fallback:
         self._timeout_s = timeout_s
         self._key = key
         self._waiting: list[str] = []
+        self._limited = ""  # The first model that has passed the call on for its rate limit.
+        self._waits = False
         self._failed: dict[str, AIPError] = {}
         self._used: dict[str, Any] = {}  # By the models that have failed.
 
@@ -120,6 +123,8 @@ class Fallback:
 
     async def _fallbacks(self, address: str, error: AIPError) -> list[str]:
         if not isinstance(error, UNANSWERED):
+            if error.code == "model.rate_limited" and NEXT in error.details:
+                self._limited = self._limited or model_name(address)
             return list(error.details.pop(NEXT, ()))
         try:
             described = await self._turn.call(address, "aip.describe", {}, self._timeout_s, "")
@@ -131,6 +136,9 @@ class Fallback:
 
     def _next(self) -> str:
         self._waiting = [name for name in self._waiting if name not in self._failed]
+        if not self._waiting and self._limited and not self._waits:
+            self._waits, self._arguments = True, {**self._arguments, "wait": True}
+            return self._limited
         return self._waiting.pop(0) if self._waiting else ""
 
     async def _address(self, name: str) -> str:
@@ -140,7 +148,7 @@ class Fallback:
         return await self._turn.cell.services.named(run, MODELS + name)
 
     def _count(self, address: str, error: AIPError) -> None:
-        self._failed[model_name(address)] = error
+        self._failed.setdefault(model_name(address), error)
         self._used = _sum(self._used, error.details.get("usage") or {})
 
     def _rest(self) -> Mapping[str, Any]:

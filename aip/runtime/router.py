@@ -20,7 +20,7 @@ from ..errors import AIPError, MailboxFull, Undelivered, to_record
 from ..settings import Limits
 from .backoff import Backoff
 from .calls import OpenCalls, agent_lost, not_begun
-from .envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken
+from .envelope import Cancel, Claim, Credit, Envelope, HandOver, Item, Kind, Reply, Taken, Waited
 from .executor import Tasks
 from .frames import FrameSender
 from .ports import Audit, Clock, Locator, Transport
@@ -273,7 +273,7 @@ class Router:
                         self.answer_lost(envelope, cell)
                     if again:
                         self.send(cell, HandOver(item.agent, item.incarnation, (), item.seen))
-                case Reply() | Cancel() | Credit() | Claim() | Taken() if again:
+                case Reply() | Cancel() | Credit() | Claim() | Taken() | Waited() if again:
                     self.send(cell, item)
                 case _:
                     pass  # A part ends its stream by its absence; progress and probes may be lost.

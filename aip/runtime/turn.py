@@ -38,7 +38,7 @@ from .agent_error import sendable
 from .audit_note import PREFIX, audit_note
 from .codec import all_parts
 from .credential import MAY, condition, end_after, person_of
-from .envelope import Envelope, Kind, Part, Progress
+from .envelope import WAITED_S_MAX, Envelope, Kind, Part, Progress
 from .new_message import NewMessage, Timer
 from .ports import Audit
 from .question import Question
@@ -94,6 +94,7 @@ class CellTurn:
         "started",
         "stopped",
         "task",
+        "waited_until",
         "wake",
     )
 
@@ -105,7 +106,7 @@ class CellTurn:
         self.envelope = envelope
         self.agent = activation.address
         self.restored: Any = None
-        self.started = cell.clock()
+        self.started = self.waited_until = cell.clock()
         self.stopped: AIPError | None = None
         self.begun = False
         self.task: asyncio.Task[Any] | None = None
@@ -371,7 +372,7 @@ class CellTurn:
         key: str,
         action: Callable[[], Awaitable[Any]] | None = None,
     ) -> Any:
-        timeout_s = self.remaining_s() if self.envelope.deadline else OWN_CALL_S_MAX
+        timeout_s = WAITED_S_MAX + self.remaining_s() if self.envelope.deadline else OWN_CALL_S_MAX
         envelope = self._envelope(Kind.CALL, self.agent, capability, arguments, timeout_s, key)
         return codec.decode(await self.cell.dispatch_own(self, envelope, action))
 
@@ -656,7 +657,10 @@ class CellTurn:
 
     def only(self, capabilities: Sequence[str]) -> PartTurn:
         cause, now = self.envelope, self.cell.clock()
-        limit, ends_at = condition(MAY, capabilities), end_after(cause.deadline or now)
+        limit, ends_at = (
+            condition(MAY, capabilities),
+            end_after(max(cause.deadline_max, cause.deadline) or now),
+        )
         credential = self.cell.services.credentials.narrowed(cause, limit, ends_at)
         return PartTurn(self, msgspec.structs.replace(cause, credential=credential))
 
@@ -723,11 +727,13 @@ class CellTurn:
             target, capability, key = (
                 sendable(str.__str__(text or "")) for text in (target, capability, key)
             )
-        deadline = 0.0
+        deadline = deadline_max = 0.0
         if kind is not Kind.TELL:
             deadline = cell.clock() + float(cell.limits.call_timeout_s if timeout_s is None else timeout_s)
-            if cause.deadline and cause.deadline < deadline:
-                deadline = cause.deadline
+            deadline_max = deadline + WAITED_S_MAX if timeout_s is None else deadline
+            if cause.deadline:
+                deadline = min(deadline, cause.deadline)
+                deadline_max = min(deadline_max, max(cause.deadline_max, cause.deadline))
         # By position: twenty names would cost as much as all the rest of this function.
         return Envelope(
             cell.new_id(),
@@ -751,6 +757,8 @@ class CellTurn:
             cause.labels,
             activation.incarnation,
             cause.answers,
+            0,  # log_level
+            deadline_max,
         )
 
 
@@ -776,7 +784,18 @@ class PartTurn(CellTurn):
 
     def _check(self, capability: str) -> None:
         self.whole._check_running()
+        self._check_running()
         super()._check(capability)
+
+    def _check_running(self) -> None:
+        super()._check_running()
+        if self.envelope.deadline != (
+            deadline := self.whole.envelope.deadline
+        ):  # It has waited for a vendor.
+            self.envelope = msgspec.structs.replace(self.envelope, deadline=deadline)
+
+    def remaining_s(self) -> float:
+        return self.whole.remaining_s()
 
 
 def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:

@@ -79,6 +79,7 @@ _CHILDREN = (
     "registry",
     "run",
 )
+_WAITS = ("rate_limit", "concurrency", "capacity")
 _OUTCOMES = ("done", "failed", "refused", "unknown")
 METRICS: Mapping[str, Metric] = {
     metric.name: metric
@@ -110,6 +111,9 @@ METRICS: Mapping[str, Metric] = {
         Metric("aip_messages_refused_total", _C, "Messages that were refused.", "code"),
         Metric("aip_messages_lost_total", _C, "Tells that were lost with their receiver."),
         Metric("aip_circuits", _G, "Circuit breakers that are not closed.", "state"),
+        Metric("aip_vendor_calls", _G, "Calls that models and tool servers are working on."),
+        Metric("aip_vendor_calls_waiting", _G, "Calls that wait for a model or a tool server.", "reason", _WAITS),
+        Metric("aip_vendor_refusals_total", _C, "Requests that a model's endpoint refused for its rate limit."),
         # Governance
         Metric("aip_kill_orders", _G, "Kill orders in force.", "level"),
         Metric("aip_notifications_failed_total", _C, "Failed attempts to notify a receiver of a kill order."),

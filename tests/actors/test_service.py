@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,6 +13,7 @@ import msgspec
 import pytest
 
 import aip
+from aip.actors.clients.resolver import RegistryResolver
 from aip.actors.clients.run import RunClient
 from aip.actors.records.pool import PoolSpec
 from aip.actors.records.run_spec import PoolUse, RunSpec, Submitter
@@ -133,13 +135,25 @@ class Processes:
             return b""
         if "orchestrator.bring_back" not in self.asked:
             raise PlatformUnavailable(f"{name} did not answer")
-        return msgspec.msgpack.encode({"helper": []})
+        return msgspec.msgpack.encode({"helper": ("helper/r.helper.0", 3)})
+
+
+@pytest.mark.parametrize("agents", [100, 1_000])
+async def test_the_agents_of_a_cell_share_one_request_for_addresses(agents: int) -> None:
+    resolver = RegistryResolver(processes := Processes(), random.Random(1))
+    found = await asyncio.gather(*(resolver.named(RUN, "helper") for _ in range(agents)))
+    assert set(found) == {f"helper/r.helper.{replica}" for replica in range(3)}
+    assert len(processes.asked) == 3  # With those that bring the run back.
 
 
 async def test_who_needs_a_run_that_rests_has_the_root_bring_it_back() -> None:
     processes = Processes()
-    assert await RunClient(processes, RUN, brings_back=True).addresses() == {"helper": []}
-    assert await RunClient(processes, RUN, brings_back=True).addresses() == {"helper": []}
+    assert await RunClient(processes, RUN, brings_back=True).addresses() == {
+        "helper": ("helper/r.helper.0", 3)
+    }
+    assert await RunClient(processes, RUN, brings_back=True).addresses() == {
+        "helper": ("helper/r.helper.0", 3)
+    }
     first = [f"run-{RUN}.addresses", "orchestrator.bring_back", f"run-{RUN}.addresses"]
     assert processes.asked == [*first, f"run-{RUN}.addresses"]
     with pytest.raises(NotFound):

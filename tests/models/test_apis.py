@@ -318,7 +318,7 @@ async def test_errors_of_messages_are_free_and_the_same_as_a_status_and_as_an_ev
 @pytest.mark.parametrize(
     ("code", "expected", "after_s"),
     [
-        ("rate_limit_exceeded", models.RateLimited, 1.5),
+        ("rate_limit_exceeded", models.RateLimited, 0.015),
         ("insufficient_quota", models.QuotaExhausted, None),
         ("context_length_exceeded", models.PromptTooLong, None),
         ("bio_policy", models.Filtered, None),
@@ -328,7 +328,7 @@ async def test_errors_of_messages_are_free_and_the_same_as_a_status_and_as_an_ev
 async def test_a_response_that_is_refused_within_its_stream_is_free(
     code: str, expected: type, after_s: Any
 ) -> None:
-    said = {"code": code, "message": "No. Please try again in 1500ms."}
+    said = {"code": code, "message": "No. Please try again in 15ms."}
     failed_response = {
         "type": "response.failed",
         "response": {"status": "failed", "error": said, "output": []},

@@ -113,6 +113,15 @@ class Script:
         yield whole
 
 
+class Slots(asyncio.Semaphore):
+    """A gate that learns nothing, and lets no call wait for a rate limit."""
+
+    def failed(self, *_: object) -> bool:
+        return False
+
+    sending = streaming = answered = failed
+
+
 class Stage:
     """A line with a script behind it and an account before it; pauses are noted, not slept."""
 
@@ -127,15 +136,15 @@ class Stage:
         self.account = account or Account()
         self.pauses: list[float] = []
         self.left_s = 100.0
-        slots = asyncio.Semaphore(self.config.concurrency)
-        self.line = SharedModel(self.script, self.config, slots, random.Random(7), sleep=self._sleep)
+        self.gate = Slots(self.config.concurrency or 16)
+        self.line = SharedModel(self.script, self.config, random.Random(7), sleep=self._sleep)
 
     async def _sleep(self, seconds: float) -> None:
         self.pauses.append(seconds)
         self.left_s -= seconds
 
     def exchange(self, **limit: int) -> Exchange:
-        return Exchange(self.line, self.account.reserve, lambda: self.left_s, limit)
+        return Exchange(self.line, self.gate, self.account.reserve, lambda: self.left_s, limit)
 
     def bound(self, request: Request = ASKED) -> meter.Bound:
         return meter.bound(request, self.config)
@@ -189,14 +198,14 @@ async def test_retries_end_with_their_number_and_say_how_many_there_were() -> No
 
 
 async def test_a_pause_is_as_long_as_the_endpoint_says() -> None:
-    stage = Stage(RateLimited("later", after_s=7.0), answer())
+    stage = Stage(Unreachable("later", after_s=7.0), answer())
     await stage.exchange().chat(ASKED)
     assert 7.0 <= stage.pauses[0] <= 7.7
 
 
 @pytest.mark.parametrize(("after_s", "left_s"), [(7.0, 5.0), (PAUSE_S_MAX + 1, 10_000.0)])
 async def test_nobody_waits_for_an_attempt_that_would_come_too_late(after_s: float, left_s: float) -> None:
-    stage = Stage(RateLimited("later", after_s=after_s), answer())
+    stage = Stage(RateLimited("later", after_s=after_s, cost_unknown=True), answer())
     stage.left_s = left_s
     with pytest.raises(RateLimited):
         await stage.exchange().chat(ASKED)
@@ -354,7 +363,7 @@ async def test_a_request_that_is_wrong_in_itself_teaches_nothing_about_schemas()
 
 
 async def test_a_stream_gives_its_texts_and_then_the_whole() -> None:
-    stage = Stage(RateLimited("later"), answer("one two"))
+    stage = Stage(Unreachable("later"), answer("one two"))
     parts = [part async for part in stage.exchange().stream(ASKED)]
     assert [part.get("delta") for part in parts] == ["one", "two", None]
     assert parts[-1]["text"] == "one two"

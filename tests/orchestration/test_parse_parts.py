@@ -92,7 +92,7 @@ def test_a_model_is_an_agent_of_our_own_code() -> None:
         "structured_output": "validate",
         "output_limit_field": "max_completion_tokens",
     }
-    assert free.config == {"base_url": "http://127.0.0.1:8000/v1", "model": "small-1", "concurrency": 8}
+    assert free.config == {"base_url": "http://127.0.0.1:8000/v1", "model": "small-1"}
 
 
 def test_a_tool_server_is_an_agent_in_a_process_of_its_own() -> None:

@@ -52,6 +52,7 @@ async def test_a_call_carries_on_what_caused_it() -> None:
     assert 0 < told.pop("deadline") <= cause.deadline
     assert told.pop("id").startswith(f"{call.origin}.1.")
     assert msgspec.msgpack.decode(told.pop("payload")) == {"n": 7}
+    assert told.pop("deadline_max") > 0
     assert told == {
         **inherited,
         "kind": Kind.CALL,

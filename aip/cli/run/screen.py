@@ -96,6 +96,8 @@ def frame(view: RunView, now_s: float, width: int, height: int, ascii_only: bool
         yield gate_line(view.run_id, gate, ascii_only)
     for budget in view.budget[:BUDGETS_SHOWN_MAX]:
         yield budget_line(budget, ascii_only)
+    for line in view.waiting:
+        yield Text(text.line(line))
     if view.slots:
         yield Text(text.line(view.slots))
     if view.reason and view.state in STATES_WITH_REASON and not view.gates:

@@ -92,6 +92,7 @@ class RunView:
     outputs: Any = None
     in_flight: int = 0
     slots: str = ""  # What it waits for or pays on nodes of a kind.
+    waiting: tuple[str, ...] = ()  # A line for each model or tool server that calls wait for.
     serves: tuple[str, ...] = ()  # Of a service: the names under which others call its agents.
 
     @property
@@ -155,8 +156,14 @@ def read(view: Json) -> RunView:
         outputs=view.get("outputs"),
         in_flight=int(view.get("in_flight") or 0),
         slots=_slots(view.get("slots") or {}),
+        waiting=tuple(map(_waiting, view.get("waiting") or ())),
         serves=tuple(map(str, view.get("serves") or ())),
     )
+
+
+def _waiting(found: Json) -> str:
+    calls, reason = int(found.get("calls") or 0), str(found.get("reason")).replace("_", " ")
+    return f"{calls:,} {'call waits' if calls == 1 else 'calls wait'} for the {reason} of {found.get('name')}"
 
 
 def _slots(found: Json) -> str:

@@ -113,6 +113,8 @@ export function runPage(app, id) {
     const outputs = Object.keys(run.outputs ?? {}).length ? JSON.stringify(run.outputs, null, 2) : ''
     return html`<aside class="card" aria-label="Result"><header><h2>${ENDED.has(run.state) ? 'Result' : 'This run'}</h2></header>
       ${run.reason || run.error ? html`<p>${text(run.error?.message ?? run.reason)}</p>` : nothing}
+      ${(run.waiting ?? []).map(one => html`<p class="reason">${count(one.calls, 'call')} ${one.calls === 1 ? 'waits' : 'wait'}
+        for the ${text(one.reason.replace('_', ' '))} of ${text(one.name)}</p>`)}
       <p class="dim">Accepted ${moment(run.accepted_at_s)} from ${person(run.submitted_by)}.
         ${isService(run) ? 'Choose a call to see its steps.' : 'Choose a task to see its input, output and log.'}</p>
       ${outputs ? html`<h3>Outputs</h3>

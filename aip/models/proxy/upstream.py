@@ -6,7 +6,6 @@ aiohttp sends the requests: a proxy's latency is mostly that of its HTTP client.
 from __future__ import annotations
 
 import time
-import urllib.request
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -20,15 +19,13 @@ from ...providers import catalogue
 from ...providers.names import PROVIDERS, with_defaults
 from ..api_key import REFUSED, ApiKey
 from ..config import ModelConfig
-from ..endpoint import CONNECT_S_MAX
+from ..endpoint import CONNECT_S_MAX, KEEP_ALIVE_S, proxy_for
 from ..errors import Rejected, Unreachable
 from ..prices import Prices
 from .request import ProxyRequest
 
 KEY_HEADER = "x-api-key"
 SILENT_S_MAX = 600.0  # The vendors' own packages wait as long.
-# Below the five seconds of common servers: a request on a connection that is being closed is charged in full.
-KEEP_ALIVE_S = 4.0
 KEY_CHARS_MIN = 12  # A shorter one is a placeholder such as `ollama`, which other texts may contain.
 MODELS_MAX = 1_000  # In the cache of their settings.
 STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 200 bytes each.
@@ -55,8 +52,7 @@ class Upstream:
         url = urlsplit(base_url)
         same_host = (name for name, one in PROVIDERS.items() if urlsplit(one.base_url).netloc == url.netloc)
         self._provider = next(same_host, vendor)
-        is_direct = urllib.request.proxy_bypass(url.netloc)
-        self._proxy = None if is_direct else urllib.request.getproxies().get(url.scheme)
+        self._proxy = proxy_for(base_url)
         self._tls = httpx2.create_ssl_context() if url.scheme == "https" else None
         self._stored: dict[tuple[str, str], int] = {}
         self.config = lru_cache(MODELS_MAX)(self._config)

@@ -42,7 +42,6 @@ from .reader import Reader, Section
 MODEL_AGENT = "aip.models.agent:ModelAgent"
 # The names by which `agents:` may use the class.
 MODEL_AGENTS = frozenset({MODEL_AGENT, "aip.models:ModelAgent"})
-MODEL_CALLS_DEFAULT = 8  # Calls at the same time: hosted endpoints take more, a laptop's server fewer.
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REMOTE_AGENT = "aip.protocols.a2a.remote_agent:RemoteAgent"
 OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # They pass their arguments on to other people's code.
@@ -197,7 +196,7 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
         node = Node({"model": node}, node.line, node.column, keys={"model": (node.line, node.column)})
     found = reader.section(node, "model", f"models.{name}")
     found.require("model", "write PROVIDER:NAME, or the name that its endpoint has for it")
-    config: dict[str, Any] = {"concurrency": MODEL_CALLS_DEFAULT}
+    config: dict[str, Any] = {}
     for key in found.entries:
         match key:
             case "base_url":

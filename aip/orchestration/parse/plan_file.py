@@ -35,7 +35,7 @@ from ..expression import LATE_RUN_FIELDS, Template
 from ..graph import cycle
 from ..plan import AgentSpec, Defaults, InputSpec, Isolation, OnExceeded, Plan, PlanLimits, Role, TaskSpec
 from . import vocabulary as v
-from .agents import agent, model, refuse_unpriced, tool_server
+from .agents import agent, model, models_of, refuse_unpriced, tool_server
 from .document import Node, read, text_of
 from .inputs import input_spec
 from .problem import invalid, pointed, quoted
@@ -94,6 +94,11 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     inputs = _inputs(reader, found["inputs"]) if "inputs" in found else {}
     agents = _agents(reader, found, inputs)
     _refuse_unused_price(reader, found, limits, agents.values())
+    written = found["limits"].value if "limits" in found else None
+    if models_of(agents.values()) and not (isinstance(written, dict) and "concurrency" in written):
+        # The gates of the models find the limit, so that each replica may work.
+        replicas = sum(agent.replicas_max for agent in agents.values())
+        limits = replace(limits, concurrency=max(limits.concurrency, min(replicas, v.CONCURRENCY_MAX)))
     together = "together" in found and _together(reader, found["together"], agents.values())
     drafts = _drafts(reader, found, "tasks", base, agents)
     closing_drafts = _drafts(reader, found, "finally", base, agents)

@@ -95,7 +95,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "output_limit_field": "The endpoint's field for the limit of an answer: max_tokens or max_completion_tokens.",
         "structured_output": "json_schema, or validate for endpoints without response_format.",
         "retries": "How often a call is repeated after a temporary failure.",
-        "concurrency": "Calls at the same time.",
+        "concurrency": "Calls at the same time, in all runs; if left out, as many as the vendor takes.",
         "reasoning": "How much the model thinks: an effort such as none, low or high, or a number of tokens.",
         "seed": "The seed of sampling, where the API has one.",
         "top_p": "The share of probability that tokens are sampled from, 0 to 1.",

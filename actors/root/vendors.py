@@ -1,0 +1,45 @@
+"""The orchestrator's vendor gates (`aip/runtime/vendor_gate.py`): their requests and metrics."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+
+from aip.results.runs import Waiting
+from aip.runtime.vendor_gate import SILENT_S, Report, Share, VendorGates
+from aip.telemetry.metrics import Measure
+
+from ..base.process import check_sender
+from ..clients.orchestrator import OrchestratorClient
+from ..ipc.request import handles
+
+
+class Vendors:
+    def __init__(self) -> None:
+        self.gates = VendorGates()
+
+    def await_survivors(self) -> None:
+        """Let the cells of the last orchestrator report their slots before any is given out."""
+        self.gates = VendorGates(time.monotonic() + SILENT_S)
+
+    @handles(OrchestratorClient.vendor_shares)
+    async def _shares(self, cell: str, reports: list[Report]) -> list[Share]:
+        check_sender(cell)
+        return self.gates.share(cell, reports, time.monotonic())
+
+    @handles(OrchestratorClient.waiting)
+    async def _waiting(self) -> dict[str, list[Waiting]]:
+        found: dict[str, list[Waiting]] = {}
+        for (run, name, reason), calls in sorted(self.gates.waiting().items()):
+            found.setdefault(run, []).append({"name": name, "reason": reason, "calls": calls})
+        return found
+
+    def measures(self) -> Iterator[Measure]:
+        reasons: Counter[str] = Counter()
+        for (_, _, reason), calls in self.gates.waiting().items():
+            reasons[reason] += calls
+        for reason, calls in reasons.items():
+            yield Measure("aip_vendor_calls_waiting", calls, reason)
+        yield Measure("aip_vendor_calls", self.gates.running())
+        yield Measure("aip_vendor_refusals_total", self.gates.refused)

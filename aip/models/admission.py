@@ -1,0 +1,145 @@
+"""A model call at its vendor's gate (`runtime/vendor_gate.py`): what each outcome says of the vendor's capacity.
+
+outcome                                   the gate                      the call
+an answer in good time                    widens its window
+a late one, from a server that queues     narrows it
+a time-out, 503 or 529                    halves it                     uses one of its `retries`
+429                                       pauses, and finds the rate    waits in its place, or goes to its fallback
+429 among many answers, or the fourth     goes on                       waits by itself
+429 that asks for more than `WAIT_S_MAX`  goes on                       fails: a quota is spent
+only 429s for `WAIT_S_MAX`                ends its waiting calls        fails
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+from collections.abc import Mapping
+
+from ..runtime.backoff import Backoff
+from ..runtime.vendor_call import BATCH, VendorCall
+from ..runtime.vendor_gate import Lane
+from .config import ModelConfig
+from .errors import CutOff, ModelFailed, RateLimited
+from .extra_settings import reference_in
+from .meter import Usage
+from .rate_headers import RateHeaders
+
+OWN_SERVERS = ("", "ollama")  # Providers whose servers may queue requests until they time out.
+WINDOW_OWN, WINDOW_HOSTED = 8, 64
+ACCOUNT_HEADERS = ("openai-organization", "openai-project")
+WAIT_S_MAX = 900.0
+ASKED_S_MIN = 0.1
+FALLBACK_AFTER_S = 1.0
+PAUSES_MAX = 3  # Of the gate for one call: a request that never fits must not stop the others.
+REFUSALS_MAX = 30  # Of one call, which takes about twenty minutes.
+# Refusals that do not pause the gate: for each request, in a row, and the longest pause that they may ask for.
+TOLERATED, TOLERANCE_MAX, TOLERATED_S_MAX = 0.1, 3.0, 2.0
+EARLY, LATE = 1 / 16, 1 / 4  # Parts of the time limit.
+BACKOFF = Backoff(initial_s=0.25, max_s=60.0)
+
+
+def lane_of(config: ModelConfig) -> Lane:
+    """The lane of a model. Its account is known by the names of its secrets."""
+    headers: Mapping[str, str] = {name.lower(): value for name, value in config.headers.items()}
+    account = sorted(one for one in headers.items() if one[0] in ACCOUNT_HEADERS or reference_in(one[1]))
+    gate = hashlib.sha256(repr((config.base_url, config.model, config.api_key, account)).encode()).hexdigest()
+    window = WINDOW_OWN if config.provider in OWN_SERVERS else WINDOW_HOSTED
+    return Lane(gate[:32], config.concurrency or window, config.concurrency is not None)
+
+
+class Admission:
+    """`async with` it around each attempt. A call that `falls_back` does not wait for a rate limit beyond its `retries`."""
+
+    def __init__(self, call: VendorCall, config: ModelConfig, headers: RateHeaders, falls_back: bool) -> None:
+        self._call, self._queue = call, call.queue
+        self._config = config
+        self._headers = headers
+        self._falls_back = falls_back
+        self._now = asyncio.get_running_loop().time
+        self._sent_at = self._alone_s = 0.0
+        self._strain: float | None = None
+        self._refusals = 0
+
+    async def __aenter__(self) -> None:
+        call, queue = self._call, self._queue
+        if self._alone_s:
+            with call.waiting():
+                await asyncio.sleep(self._alone_s)
+            self._alone_s = 0.0
+        if not self._falls_back or self._config.retries:
+            return await call.enter()
+        while queue.pause_s < FALLBACK_AFTER_S:
+            try:
+                async with asyncio.timeout(FALLBACK_AFTER_S):
+                    return await call.enter()
+            except TimeoutError:
+                if queue.is_paced:
+                    break
+        raise RateLimited(f"{self._config.model} is at its rate limit", after_s=queue.pause_s or None)
+
+    async def __aexit__(self, *raised: object) -> None:
+        self._queue.leave()
+
+    def sending(self) -> None:
+        self._call.check_orders()
+        self._sent_at, self._strain = self._now(), None
+        queue = self._queue
+        queue.tolerance = min(TOLERANCE_MAX + TOLERATED * queue.running, queue.tolerance + TOLERATED)
+
+    def streaming(self) -> None:
+        if self._strain is None:
+            self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
+
+    def answered(self, usage: Usage) -> None:
+        queue, took_s = self._queue, self._now() - self._sent_at
+        strain = max(self._strain or 0.0, took_s / self._config.timeout_s)
+        queue.quickest, queue.refusing_since = min(queue.quickest, strain), math.inf
+        queue.news.told_per_s = told = self._headers.allowed_per_s(usage, took_s)
+        if strain < EARLY or told is not None or self._config.provider not in OWN_SERVERS:
+            queue.news.widen += 3
+        else:
+            queue.news.widen += -1 if strain > max(LATE, 1.5 * queue.quickest) else 1
+
+    def failed(self, error: ModelFailed) -> bool:
+        """Learn from an attempt's error. True if the call is to wait, which uses none of its `retries`."""
+        queue = self._queue
+        if isinstance(error, RateLimited):
+            return self._refused(error)
+        is_overloaded = isinstance(error, CutOff) or error.details.get("status") in (503, 529)
+        if is_overloaded and self._sent_at > queue.overloaded_at:
+            queue.overloaded_at, queue.news.is_overloaded = self._now(), True
+        return False
+
+    def _refused(self, error: RateLimited) -> bool:
+        call, queue, now = self._call, self._queue, self._now()
+        error.details["refused_before"] = self._refusals
+        self._refusals += 1
+        queue.news.refused += 1
+        call.was_refused = True
+        queue.refusing_since = min(queue.refusing_since, now)
+        pause_s = error.after_s or BACKOFF.plain_s(self._refusals)
+        if pause_s > WAIT_S_MAX:
+            return False
+        if now - queue.refusing_since > WAIT_S_MAX:
+            queue.refusing_since = math.inf
+            queue.give_up(lambda: RateLimited(error.message, after_s=error.after_s))
+            return False
+        if self._refusals > PAUSES_MAX:
+            self._alone_s = max(pause_s, BACKOFF.plain_s(self._refusals - PAUSES_MAX))
+        elif (
+            self._refusals < PAUSES_MAX
+            and call.rank == BATCH
+            and queue.tolerance >= 1
+            and pause_s <= TOLERATED_S_MAX
+        ):
+            queue.tolerance -= 1
+            self._alone_s = pause_s
+        else:
+            queue.pause(pause_s)
+        # Nothing shows that waiting helps: no pause is asked for, and no other call has met this endpoint.
+        is_blind = (error.after_s or 0.0) < ASKED_S_MIN and queue.calls == 1 and queue.quickest == math.inf
+        uses_retries = self._falls_back or (is_blind and "retries" in self._config.model_fields_set)
+        refusals_max = self._config.retries if uses_retries else REFUSALS_MAX
+        return self._refusals <= refusals_max and pause_s < call.remaining_s()

@@ -1,0 +1,79 @@
+"""The rate limits that vendors announce in the headers of their answers.
+
+    OpenAI, Azure, Groq   x-ratelimit-{limit,remaining,reset}-{requests,tokens}   reset: `2m59.56s`, or seconds
+    Anthropic             anthropic-ratelimit-{requests,[input-,output-]tokens}-{limit,remaining,reset}   reset: RFC 3339
+
+`reset` is when the allowance is full again, so the rate follows from the three values. No period is assumed: Groq counts requests
+by the day. Azure may send -1. Sources: the pages on rate limits of Anthropic and Groq, and openai-dotnet's issue 838.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Mapping
+from datetime import datetime
+
+from ..runtime.backoff import retry_after_s
+from .meter import Usage
+
+LOW = 0.5  # With more of an allowance left, calls are not paced.
+KEPT = 0.03  # Of an allowance: left unused, so that the large prompt of a chat fits at once.
+AHEAD_S_MIN = 2.0  # The rest is spread over this long, or over two answers, since their headers are that old.
+_NAMES = {  # And whether requests, input tokens and output tokens count.
+    "x-ratelimit-{}-requests": (1, 0, 0),
+    "x-ratelimit-{}-tokens": (0, 1, 1),
+    "anthropic-ratelimit-requests-{}": (1, 0, 0),
+    "anthropic-ratelimit-tokens-{}": (0, 1, 1),
+    "anthropic-ratelimit-input-tokens-{}": (0, 1, 0),
+    "anthropic-ratelimit-output-tokens-{}": (0, 0, 1),
+}
+_COUNT = re.compile(r"[0-9]{1,15}")
+_NUMBER = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)"
+_DURATION = re.compile(rf"(?:{_NUMBER}h)?(?:{_NUMBER}m)?(?:{_NUMBER}(?:s|$))?(?:{_NUMBER}ms)?")
+
+
+class RateHeaders:
+    """The `newest` headers of one endpoint, and the mean size of its calls."""
+
+    def __init__(self) -> None:
+        self.newest: Mapping[str, str] = {}
+        self._calls = self._input = self._output = 0.0
+
+    def allowed_per_s(self, usage: Usage, took_s: float) -> float | None:
+        """The calls a second that the limits allow after this answer; None if no limit is announced."""
+        if usage.reported:
+            # Cached tokens count at some vendors only. Too high a rate is corrected by 429s.
+            self._calls = 0.9 * self._calls + 1
+            self._input = 0.9 * self._input + usage.input_tokens - usage.cached_tokens
+            self._output = 0.9 * self._output + usage.output_tokens
+        rates = []
+        for name, (requests, inputs, outputs) in _NAMES.items():
+            if _COUNT.fullmatch(limit := self.newest.get(name.format("limit"), "")):
+                cost = requests + (inputs * self._input + outputs * self._output) / max(1.0, self._calls)
+                rates.append(self._per_s(name, int(limit), took_s) / cost if cost else math.inf)
+        return min(rates, default=None)
+
+    def _per_s(self, name: str, limit: int, took_s: float) -> float:
+        left = self.newest.get(name.format("remaining"), "")
+        if not _COUNT.fullmatch(left) or int(left) >= LOW * limit:
+            return math.inf
+        if (reset_s := self._reset_s(self.newest.get(name.format("reset"), ""))) <= 0:
+            return math.inf
+        refill = (limit - int(left)) / reset_s
+        return max(refill / 2, refill + (int(left) - KEPT * limit) / max(AHEAD_S_MIN, 2 * took_s))
+
+    def _reset_s(self, text: str) -> float:
+        if found := _DURATION.fullmatch(text):
+            return sum(
+                float(one or 0) * unit
+                for one, unit in zip(found.groups(), (3_600, 60, 1, 0.001), strict=True)
+            )
+        try:
+            # By the vendor's own clock, where it says.
+            return datetime.fromisoformat(text).timestamp() - (
+                retry_after_s(self.newest.get("date"), 0) or time.time()
+            )
+        except (ValueError, OverflowError):
+            return 0.0
