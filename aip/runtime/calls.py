@@ -20,6 +20,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
+from heapq import heappop, heappush
 
 from ..errors import AgentLost, AIPError, Cancelled, DeadlineExceeded, Deadlock, from_record
 from . import codec
@@ -63,7 +64,7 @@ class Call:
     envelope: Envelope
     future: asyncio.Future[bytes | None]
     started_at: float
-    probed_at: float
+    is_swept: bool = False  # A sweep has seen it.
     cell: str = ""  # The cell that it was sent to; "" while it waits to be sent.
     is_returned: bool = False  # That cell is ending, and has said that the call has not begun.
     has_waited: bool = False  # For a vendor.
@@ -95,8 +96,8 @@ class OpenCalls:
         self._depth_max = depth_max
         self._send = send
         self._calls: dict[str, Call] = {}
-        # For probes, which come by the thousand. Made by the first of them, and dropped when a call opens.
-        self._by_sender: dict[str, list[str]] | None = None
+        self._probes: list[tuple[float, str, str]] = []  # A heap: when, the call, and its sender.
+        self._probed: dict[str, dict[str, None]] = {}  # Calls by sender, also some that have ended.
         self._timer: asyncio.TimerHandle | None = None
         self.next_deadline = NEVER  # When the timer goes off.
 
@@ -110,8 +111,7 @@ class OpenCalls:
         return self._calls.get(call_id)
 
     def open(self, envelope: Envelope, now: float) -> Call:
-        call = self._calls[envelope.id] = Call(envelope, asyncio.get_running_loop().create_future(), now, now)
-        self._by_sender = None
+        call = self._calls[envelope.id] = Call(envelope, asyncio.get_running_loop().create_future(), now)
         if envelope.deadline < self.next_deadline:
             self._set_timer(envelope.deadline)
         return call
@@ -223,13 +223,29 @@ class OpenCalls:
     # Deadlocks ------------------------------------------------------------------------------------------------------
 
     def probe(self, now: float) -> None:
-        """Send a probe for each call that has waited long and was made in a turn."""
-        for call in self:
-            envelope = call.envelope
-            if now - call.probed_at >= PROBE_AFTER_S and envelope.chain:
-                call.probed_at = now
-                path = (envelope.sender, envelope.recipient)
-                self._send_probe(call, Probe(envelope.id, self._cell, path, envelope.recipient))
+        """Send a probe for each call that has waited long and was made in a turn.
+
+        A circle is found by the first probe of its youngest call. Later ones, in case that is lost, come ever more rarely.
+        """
+        for call in reversed(self._calls.values()):
+            if call.is_swept:
+                break
+            call.is_swept = True
+            if call.envelope.chain:
+                heappush(
+                    self._probes, (call.started_at + PROBE_AFTER_S, call.envelope.id, call.envelope.sender)
+                )
+        while self._probes and self._probes[0][0] <= now:
+            _, id, sender = heappop(self._probes)
+            probed = self._probed.setdefault(sender, {})
+            if (waiting := self._calls.get(id)) is None:
+                probed.pop(id, None)
+                if not probed:
+                    del self._probed[sender]
+                continue
+            probed[id], recipient = None, waiting.envelope.recipient
+            heappush(self._probes, (now + max(PROBE_AFTER_S, now - waiting.started_at), id, sender))
+            self._send_probe(waiting, Probe(id, self._cell, (sender, recipient), recipient))
 
     def follow(self, probe: Probe) -> None:
         """Pass a probe on along the calls that `probe.recipient` waits for. A call back into the path closes the circle."""
@@ -242,11 +258,7 @@ class OpenCalls:
                 self._send_probe(call, Probe(probe.call_id, probe.origin, (*probe.path, target), target))
 
     def _made_by(self, sender: str) -> list[Call]:
-        if self._by_sender is None:
-            self._by_sender = {}
-            for call_id, call in self._calls.items():
-                self._by_sender.setdefault(call.envelope.sender, []).append(call_id)
-        return [self._calls[one] for one in self._by_sender.get(sender, ()) if one in self._calls]
+        return [self._calls[one] for one in self._probed.get(sender, ()) if one in self._calls]
 
     def _send_probe(self, call: Call, probe: Probe) -> None:
         """Send a message about a call to the cell that has it, or will get it once there is room."""

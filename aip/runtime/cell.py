@@ -162,6 +162,7 @@ class Cell:
         self._ids = f"{name}.{generation}.{rng.getrandbits(40):010x}."
         self._count = 0
         self._sweeps = 0
+        self._fence_changes: object = None
 
     def start(self, *, sweeps: bool = True) -> None:
         """Begin to watch deadlines; call once, on the loop that the cell runs on. Without `sweeps` its owner calls `sweep`."""
@@ -526,8 +527,12 @@ class Cell:
     def sweep(self) -> None:
         """Enforce deadlines and kill orders. Due every `SWEEP_S`."""
         now = self.clock()
-        self.host.enforce(now)
-        self.calls.enforce(self.guard.fence, now)
+        # Work is checked when it begins. A fence that does not count its changes is asked each time.
+        changes = getattr(self.guard.fence, "changes", object)()
+        has_new_orders, self._fence_changes = changes != self._fence_changes, changes
+        self.host.enforce(now, has_new_orders)
+        if has_new_orders:
+            self.calls.enforce(self.guard.fence, now)
         self.calls.probe(now)
         self.router.retry_overdue(now)
         self._sweeps += 1

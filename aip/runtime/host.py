@@ -19,6 +19,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Mapping
 from enum import IntEnum
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -103,6 +104,7 @@ class Host:
         self.took = Durations()  # Of turns.
         self.on_trial: dict[str, tuple[float, Tally]] = {}  # Type -> when its trial began, and its turns.
         self.ended = 0  # Activations that had begun.
+        self.next_deadline = inf  # No running turn has an earlier one.
         self.closing = False  # No agent is activated here any more.
         self.intake = Intake.ALL
         self._paying: Counter[str] = Counter()  # Account -> running turns of this cell that work on it.
@@ -228,6 +230,8 @@ class Host:
             self._router.has_room(activation.address)
         turn = self.turns[envelope.id] = CellTurn(cell, activation, envelope)
         activation.turns[turn] = None
+        if 0 < envelope.deadline < self.next_deadline:
+            self.next_deadline = envelope.deadline
         if envelope.budget:
             self._paying[envelope.budget] += 1
         return turn
@@ -343,16 +347,21 @@ class Host:
         elif (owner := self._cell.locator.locate(recipient)) is not None and owner != self._cell.name:
             self._router.send(owner, Cancel(call_id, recipient, reason))  # The message went on to there.
 
-    def enforce(self, now: float) -> None:
+    def enforce(self, now: float, has_new_orders: bool = True) -> None:
         """Stop running turns whose deadline has passed or that a kill order covers, and look again at mail that was held back."""
         fence = self._cell.guard.fence
-        for turn in list(self.turns.values()):
+        turns: list[CellTurn] = []
+        if has_new_orders or now >= self.next_deadline:
+            turns, self.next_deadline = list(self.turns.values()), inf
+        for turn in turns:
             deadline = turn.envelope.deadline
             if deadline and now >= deadline:
                 late = f"{turn.agent} was still at {turn.envelope.capability} at the deadline"
                 turn.stop(DeadlineExceeded(late))
-            elif (refusal := fence.peek(turn.envelope, now)) is not None:
+            elif has_new_orders and (refusal := fence.peek(turn.envelope, now)) is not None:
                 turn.stop(refusal)
+            elif 0 < deadline < self.next_deadline:
+                self.next_deadline = deadline
         for address in list(self._held):
             self._held.discard(address)
             activation = self.agents.get(address)

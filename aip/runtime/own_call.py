@@ -43,6 +43,7 @@ class OwnTurn(CellTurn):
         """The payload of the answer. `turns` are the running ones of the cell, which deadlines and kill orders stop."""
         await self._wait_while_held()
         turns[self.envelope.id] = self
+        self.cell.host.next_deadline = min(self.cell.host.next_deadline, self.envelope.deadline)
         task = self.task = self.cell.tasks.start(self._outcome())
         try:
             await asyncio.wait([task])

@@ -78,6 +78,7 @@ class KillCheck:
         self._orders = KillOrders()
         self._holding = False
         self._any = False
+        self._changes = 0
 
     @classmethod
     def at(cls, fence: Fence, places: tuple[str, ...] = ()) -> KillCheck:
@@ -134,6 +135,12 @@ class KillCheck:
         order = self._orders.against(envelope, self._places)
         return None if order is None or order.level not in levels else refusal(order)
 
+    def changes(self) -> int:
+        """A number that grows whenever `peek` may have another answer for a message."""
+        if self._revision() != self._known:
+            self.refresh()
+        return self._changes
+
     def holds(self) -> bool:
         """Whether any message may have to wait. A mailbox checks this first."""
         if self._revision() != self._known:
@@ -162,8 +169,10 @@ class KillCheck:
             self._on_spawn(parent, child)
         if self._revision() != self._known:
             self.refresh()  # Read again, in case an order was read before the lineage was written.
-        if self._any and self._orders.adopt(parent, child) is not None and self._invalidate is not None:
-            self._invalidate()
+        if self._any and self._orders.adopt(parent, child) is not None:
+            self._changes += 1
+            if self._invalidate is not None:
+                self._invalidate()
 
     def stop(self, by: str, target: str, reason: str, now: float) -> None:
         """An agent ends itself or a descendant. In force when this returns. Raises `Denied`, `UsageError`."""
@@ -214,6 +223,7 @@ class KillCheck:
         self._any = bool(self._orders.standing)
         self._holding = self._orders.holding
         self._known = known
+        self._changes += 1
 
 
 def refusal(order: KillOrder) -> Killed:
