@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any
 from weakref import WeakValueDictionary
 
 import msgspec
 
-from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record
+from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record, to_record
 from aip.ids import PROJECT_PAYS
 from aip.orchestration.budget import (
     Amounts,
@@ -22,11 +24,43 @@ from aip.orchestration.budget import (
     LeaseReturn,
     Reservation,
 )
+from aip.runtime.batcher import Batcher
+from aip.runtime.turn import CURRENT
 
 from ..ipc.peers import Peers
 from ..ipc.request import Client, Request, idempotent
 from .orchestrator import OrchestratorClient
 from .run import RunClient
+
+WAITS = ErrorRecord(
+    "waits", "other calls have reserved this budget"
+)  # An answer to a hold, and never raised.
+LISTEN_AGAIN_S = 0.02  # Meanwhile the holds that were decided ask again.
+ASK_AGAIN_S = 10.0  # For a hold that waits: a ledger that has restarted does not know it.
+
+
+class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
+    """Asks for a hold of the most that one call can cost. Without a `turn` it does not wait."""
+
+    name: str  # `cell#generation+number`
+    account: str
+    amounts: dict[str, int]
+    turn: str = ""
+    agent: str = ""
+    callers: tuple[str, ...] = ()
+
+
+class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
+    """Charges what the call of a hold has cost, and frees the rest."""
+
+    name: str
+    account: str
+    spent: dict[str, int]
+
+
+def cell_of(holder: str) -> str:
+    """The cell and its generation, from the name of a hold or of a lease's holder."""
+    return holder.partition("+")[0]
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -64,23 +98,63 @@ class PayerClient(Client):
         """Close a lease."""
 
     @idempotent
-    async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
-        """Reserve the most that one call can cost, or return the refusal."""
+    async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
+        """Make changes in their order, by one write: of each its refusal, `WAITS`, or nothing."""
 
     @idempotent
-    async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
-        """Charge what the call has cost, and free the rest."""
+    async def decided_holds(self, account: str, holder: str) -> list[str]:
+        """The names of a cell's holds whose wait is over. It waits a moment for one."""
 
     @idempotent
     async def split(self, account: str, part: str, limits: dict[str, int]) -> None:
         """Open a part of an account for an agent to which the work is passed on."""
 
 
+class _Holds:
+    """The holds of a cell at one ledger. They travel together, in their order: the rest of one is room for the next."""
+
+    def __init__(self, payer: PayerClient, holder: str) -> None:
+        self._payer = payer
+        self._holder = holder
+        self.changes = Batcher(self._send, _no_size)
+        self._waiting: dict[str, asyncio.Future[None]] = {}
+        self._listening: asyncio.Task[None] | None = None
+
+    async def _send(self, changes: list[Reserve | Release]) -> Sequence[ErrorRecord | None]:
+        try:
+            return await self._payer.holds(changes)
+        except AIPError as error:  # As values: the turn of a release may be gone.
+            return [to_record(error)] * len(changes)
+
+    async def reserve(self, hold: Reserve) -> ErrorRecord | None:
+        while (refusal := await self.changes.submit(hold)) == WAITS:
+            decided = self._waiting[hold.name] = asyncio.get_running_loop().create_future()
+            if self._listening is None or self._listening.done():
+                self._listening = asyncio.create_task(self._listen(hold.account))
+            try:
+                await asyncio.wait([decided], timeout=ASK_AGAIN_S)
+            finally:
+                self._waiting.pop(hold.name, None)
+        return refusal
+
+    async def _listen(self, account: str) -> None:
+        with suppress(AIPError):  # Each hold gets this error when it asks again.
+            while self._waiting:
+                for name in await self._payer.decided_holds(account, self._holder):
+                    if (decided := self._waiting.pop(name, None)) is not None:
+                        decided.set_result(None)
+                await asyncio.sleep(LISTEN_AGAIN_S)
+
+
+def _no_size(request: object) -> int:
+    return 0
+
+
 class LedgerClient:
     """Spends a cell's budget leases, and renews them from the ledger of the run or project that pays.
 
     A lease is renewed in the background when it runs low. A message waits for the ledger only if its account is new, or if it
-    spends faster than the ledger answers.
+    spends faster than the ledger answers. Turns that need a lease or end at the same time share one request.
     """
 
     def __init__(self, peers: Peers, holder: str) -> None:
@@ -88,69 +162,79 @@ class LedgerClient:
         self._holder = holder
         self._peers = peers
         # Kept while they are in use.
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._requests: WeakValueDictionary[str, Batcher[Amounts | None, None]] = WeakValueDictionary()
+        self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
         self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
         self._numbers = count(1)
-        self._holds: dict[str, dict[str, Amounts]] = {}  # By account and name.
-        self._unholding: dict[str, set[asyncio.Task[AIPError | None]]] = {}  # By account.
+        # Names of holds by account and amounts, then by turn. Equal holds stand for each other.
+        self._holds: dict[tuple[str, frozenset[tuple[str, int]]], dict[str, list[str]]] = {}
+        self._released: dict[
+            str, asyncio.Future[ErrorRecord | None]
+        ] = {}  # By account, the last release under way.
 
     async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
         """Spend from an account. Raises `BudgetExceeded`."""
-        while self.leases.of(account).spend(amounts) is not None:
-            await self.fill(account, amounts)
+        try:
+            while self.leases.of(account).spend(amounts) is not None:
+                await self.fill(account, amounts)
+        except BudgetExceeded as refusal:
+            said = refusal.details
+            if (
+                not said.get("reserved")
+                or said["spent"] + said["wanted"] > said["limit"]
+                or CURRENT.get() is None
+            ):
+                raise
+            await self.hold(account, amounts)  # Its room may only be held by other calls.
+            self.unhold(account, amounts, amounts)
 
     async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
         """Reserve at the ledger, which has journaled it when this returns. Raises `BudgetExceeded`."""
-        await self._unheld(account)  # The rest of an earlier hold may be the room for this one.
-        name = f"{self._holder}+{next(self._numbers)}"
-        payer = PayerClient(self._peers, account)
+        name, turn, ledger = f"{self._holder}+{next(self._numbers)}", CURRENT.get(), self._ledger(account)
+        who = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
+        hold = Reserve(name, account, dict(amounts), *who)
         try:
-            refusal = await payer.hold(name, account, dict(amounts))
+            refusal = await ledger.reserve(hold)
             if refusal is not None and self.leases.find(account) is not None:
-                await self._close_lease(account)  # So may the unused part of this cell's lease.
-                refusal = await payer.hold(name, account, dict(amounts))
+                await self._ask(account, None)  # The unused part of this cell's lease may be the room for it.
+                refusal = await ledger.reserve(hold)
         except BaseException:
-            self._unhold_soon(account, name, {})  # The ledger may have granted it.
+            self._release(Release(name, account, {}))  # The ledger may have granted it.
             raise
         if refusal is not None:
-            raise from_record(refusal)
-        self._holds.setdefault(account, {})[name] = dict(amounts)
+            if not isinstance(error := from_record(refusal), BudgetExceeded):
+                self._release(Release(name, account, {}))
+            raise error
+        self._holds.setdefault((account, frozenset(amounts.items())), {}).setdefault(hold.turn, []).append(
+            name
+        )
 
     def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        holds = self._holds[account]
-        # Equal holds stand for each other.
-        name = next(name for name, amounts in holds.items() if amounts == held)
-        del holds[name]
-        if not holds:
-            del self._holds[account]
+        key, turn = (account, frozenset(held.items())), CURRENT.get()
+        equal = self._holds[key]
+        owner = turn.envelope.id if turn is not None and turn.envelope.id in equal else next(iter(equal))
+        name = equal[owner].pop()
+        if not equal[owner]:
+            del equal[owner]
+        if not equal:
+            del self._holds[key]
         if (lease := self.leases.find(account)) is not None:
             lease.spent_beside(spent)
-        self._unhold_soon(account, name, spent)
+        self._release(Release(name, account, dict(spent)))
 
-    def _unhold_soon(self, account: str, name: str, spent: Mapping[str, int]) -> None:
-        """Report in a task of its own, so that the cancellation of a turn cannot prevent it."""
+    def _release(self, release: Release) -> None:
+        def forget(done: object) -> None:
+            if self._released.get(release.account) is done:
+                del self._released[release.account]
 
-        async def report() -> AIPError | None:
-            try:
-                await PayerClient(self._peers, account).unhold(name, account, dict(spent))
-            except AIPError as error:
-                # A run that has ended has charged it in full.
-                return None if isinstance(error, NotFound) else error
-            finally:
-                tasks.discard(task)
-                if not tasks:
-                    del self._unholding[account]
-            return None
+        sent = self._released[release.account] = self._ledger(release.account).changes.submit(release)
+        sent.add_done_callback(forget)
 
-        tasks = self._unholding.setdefault(account, set())
-        tasks.add(task := asyncio.get_running_loop().create_task(report()))
-
-    async def _unheld(self, account: str) -> AIPError | None:
-        """Wait for the reports of the account's holds that have ended, and return the error of one that failed."""
-        if not (tasks := self._unholding.get(account)):
-            return None
-        done, _ = await asyncio.wait(tasks)
-        return next((task.result() for task in done if not task.cancelled() and task.result()), None)
+    def _ledger(self, account: str) -> _Holds:
+        payer = account.partition("/")[0]
+        if (found := self._ledgers.get(payer)) is None:
+            found = self._ledgers[payer] = _Holds(PayerClient(self._peers, account), self._holder)
+        return found
 
     def left(self, account: str) -> Mapping[str, int]:
         """The rest of an account as far as this cell knows, for policies. Empty for an account without a lease."""
@@ -162,15 +246,8 @@ class LedgerClient:
 
     async def fill(self, account: str, need: Mapping[str, int]) -> None:
         """Renew a lease until it covers this need. Raises `BudgetExceeded`."""
-        async with self._lock(account):
-            lease = self.leases.of(account)
-            if lease.covers(need):
-                return  # The last request covered this one too.
-            draw = lease.request(need)
-            assert draw is not None, "the lock allows one request at a time"
-            refusal = await self._request(lease, draw)
-            if refusal is not None and not lease.covers(need):
-                raise refusal
+        if not self.leases.of(account).covers(need):
+            await self._ask(account, need)
 
     def _renew_ahead(self, account: str) -> None:
         if account not in self._ahead:
@@ -178,10 +255,7 @@ class LedgerClient:
 
     async def _renewed_ahead(self, account: str) -> None:
         try:
-            async with self._lock(account):
-                lease = self.leases.find(account)
-                if lease is not None and (draw := lease.request()) is not None:
-                    await self._request(lease, draw)
+            await self._ask(account, {})
         except AIPError:
             return  # Nothing waits for it. The next request reports the error.
         finally:
@@ -197,30 +271,51 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        failed = await self._unheld(account)
-        await self._close_lease(account)
-        if failed is not None:
-            raise failed
+        released = self._released.get(account)  # The turn's own, or one in the same or the next message.
+        if self.leases.find(account) is not None:
+            await self._ask(account, None)
+        # A run that has ended has charged it in full.
+        if (
+            released is not None
+            and (failed := await asyncio.shield(released))
+            and failed.code != NotFound.code
+        ):
+            raise from_record(failed)
+
+    def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:
+        """Have an account's lease cover a need, renewed if the need is empty, or closed for None."""
+        if (requests := self._requests.get(account)) is None:
+            requests = self._requests[account] = Batcher(partial(self._serve, account), _no_size)
+        return requests.submit(need)
+
+    async def _serve(self, account: str, needs: list[Amounts | None]) -> list[AIPError | None]:
+        if None in needs:
+            await self._close_lease(account)
+        total = Counter[str]()
+        for need in needs:
+            total.update(need)
+        lease = self.leases.of(account) if total else self.leases.find(account)
+        if lease is None or (draw := lease.request(total)) is None:
+            return [None] * len(needs)
+        if (refusal := await self._request(lease, draw)) is None:
+            return [None] * len(needs)
+        answers: list[AIPError | None] = []
+        asked: Amounts = total
+        for need in needs:  # There is not enough for all.
+            if need and need != asked and not lease.covers(need) and (draw := lease.request(need)):
+                asked, refusal = need, await self._request(lease, draw) or refusal
+            answers.append(from_record(to_record(refusal)) if need and not lease.covers(need) else None)
+        return answers
 
     async def _close_lease(self, account: str) -> None:
-        lease = self.leases.find(account)
-        if lease is None:
+        if (lease := self.leases.find(account)) is None:
             return
-        async with self._lock(account):
-            if lease.has_unreported and (draw := lease.request()) is not None:
-                await self._request(lease, draw)
-            given = lease.close()
-            if given is not None:
-                await self._give_back(account, given)
-                lease.closed()
-            if lease.idle:
-                self.leases.forget_idle()
-
-    def _lock(self, account: str) -> asyncio.Lock:
-        lock = self._locks.get(account)
-        if lock is None:
-            lock = self._locks[account] = asyncio.Lock()
-        return lock
+        if lease.has_unreported and (draw := lease.request()) is not None:
+            await self._request(lease, draw)
+        if (given := lease.close()) is not None:
+            await self._give_back(account, given)
+            lease.closed()
+        self.leases.forget(account)
 
     async def _draw(self, draw: LeaseRequest) -> LeaseGrant:
         payer = PayerClient(self._peers, draw.account)

@@ -56,7 +56,7 @@ from aip.settings import Home
 from aip.stored_runs import VIEW_FILE
 from aip.stored_runs.catalog import reading
 
-from ..clients.ledger import Grant, PayerClient
+from ..clients.ledger import Grant, PayerClient, Release, Reserve
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.request import handles
 from ..records.pool import Pool
@@ -275,9 +275,26 @@ class ProjectQuotas:
         refusal = self._as_quota(granted.refusal, project, tenant, usage, at_least)
         return msgspec.structs.replace(granted, refusal=refusal)
 
-    @handles(PayerClient.hold)
-    async def _hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
-        return await self._hold_of(*self._payer(account, cell_of(name)), name, account, amounts)
+    @handles(PayerClient.holds)
+    async def _holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
+        ((project, tenant),) = {self._payer(one.account, cell_of(one.name)) for one in changes}
+        usage, now = await self._usage(tenant), time.time()
+
+        def change(one: Reserve | Release) -> ErrorRecord | None:
+            try:
+                if isinstance(one, Reserve):
+                    return self._as_quota(ledger.queue.ask(one), project, tenant, usage, one.amounts)
+                ledger.unhold(one.name, one.account, one.spent)
+            except AIPError as error:
+                return to_record(error)
+            return None
+
+        with self._call_ledgers.within(project, now, self._left(tenant, usage, now)) as ledger:
+            return [change(one) for one in changes]
+
+    @handles(PayerClient.decided_holds)
+    async def _decided_holds(self, account: str, holder: str) -> list[str]:
+        return await self._call_ledgers.today(self._payer(account, holder)[0], time.time()).queue.news(holder)
 
     async def hold_for_proxy(self, name: str, account: str, amounts: Amounts) -> None:
         """Reserve for a call through the model proxy (`proxy_budgets.py`). Raises `QuotaExceeded`."""
@@ -295,12 +312,6 @@ class ProjectQuotas:
         with self._call_ledgers.within(project, now, self._left(tenant, usage, now)) as ledger:
             refusal = ledger.hold(name, account, amounts)
         return self._as_quota(refusal, project, tenant, usage, amounts)
-
-    @handles(PayerClient.unhold)
-    async def _unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
-        project, _ = self._payer(account, cell_of(name))
-        with self._call_ledgers.changing(project, time.time()) as ledger:
-            ledger.unhold(name, account, spent)
 
     def _left(self, tenant: str, usage: ProjectUsage, now: float) -> int | None:
         """The money that the project's runs leave for calls today; None without a quota."""
@@ -494,7 +505,7 @@ class CallLedgers:
     def _enter(self, project: str, now: float) -> None:
         """Journal the settled spending together with the open holds, if that has changed."""
         day, ledger = int(now // DAY_S), self.today(project, now)
-        settled = ledger.taken(USD)[1] + sum(hold.amounts.get(USD, 0) for hold in ledger.holds.values())
+        settled = ledger.taken(USD)[1] + ledger.held[USD]
         before_day, before = self._known.get(project, (0, 0))
         if settled != (before if before_day == day else 0):
             self._known[project] = day, settled

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from aip.errors import ErrorRecord, NotFound
+from aip.errors import AIPError, ErrorRecord, NotFound, to_record
 from aip.orchestration import run_messages as msg
 from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
 from aip.orchestration.plan import Plan
@@ -19,7 +19,7 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import CellRecord
 
-from ..clients.ledger import Grant, PayerClient
+from ..clients.ledger import Grant, PayerClient, Release, Reserve
 from ..ipc.request import handles
 from .budget import RunLedger, cell_of
 
@@ -90,27 +90,37 @@ class RunAccounts:
             self._journal(account, self._ledger.unreported(self._account(account), spent))
             await self._driver.written()
 
-    @handles(PayerClient.hold)
-    async def hold(self, name: str, account: str, amounts: dict[str, int]) -> ErrorRecord | None:
-        self._driver.flush()
-        if self._run.has_ended:
-            raise NotFound(f"the run {self._id} has ended, and pays for no more calls")
-        self._admit(account, cell_of(name))
-        refusal = self._ledger.hold(name, account, amounts)
-        if refusal is None:
-            self._driver.record(msg.Reserve(name, account, amounts))
-            await self._driver.written()
+    @handles(PayerClient.holds)
+    async def holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
+        with self._driver.one_write():
+            answers = [self._change(one) for one in changes]
+        await self._driver.written()
+        return answers
+
+    def _change(self, change: Reserve | Release) -> ErrorRecord | None:
+        try:
+            if isinstance(change, Release):
+                _check_holder(cell_of(change.name))
+                self._unhold(change.name, change.account, change.spent)
+                return None
+            if self._run.has_ended:
+                raise NotFound(f"the run {self._id} has ended, and pays for no more calls")
+            self._admit(change.account, cell_of(change.name))
+            if (refusal := self._ledger.queue.ask(change)) is None:
+                self._driver.record(msg.Reserve(change.name, change.account, change.amounts))
+        except AIPError as error:
+            return to_record(error)
         return refusal
 
-    @handles(PayerClient.unhold)
-    async def unhold(self, name: str, account: str, spent: dict[str, int]) -> None:
-        _check_holder(cell_of(name))
-        self._unhold(name, account, spent)
-        await self._driver.written()
+    @handles(PayerClient.decided_holds)
+    async def decided_holds(self, account: str, holder: str) -> list[str]:
+        _check_holder(holder)
+        return await self._ledger.queue.news(holder)
 
     def charge_lost(self, holds: Iterable[str], cells: Iterable[CellRecord]) -> None:
         """Charge those of `holds` in full whose cells are not among the living `cells`: their calls can have cost that much."""
         living = {f"{cell.cell_id}#{cell.generation}" for cell in cells}
+        self._ledger.queue.drop_cells(living.__contains__)
         for name in holds:
             if cell_of(name) not in living and (hold := self._ledger.holds.get(name)) is not None:
                 self._unhold(name, hold.account, dict(hold.amounts))

@@ -8,7 +8,8 @@ kinds of account:
     any other task               an account under the plan's limits
 
 A call whose price is known only afterwards (`ctx.reserve`) takes no lease. It has a *hold*, a reservation of its own at the
-ledger, which is in the journal before the call begins. A hold whose cell is lost is charged in full.
+ledger, which is in the journal before the call begins. A hold whose cell is lost is charged in full. One that only
+other holds keep from fitting waits for them (`hold_queue.py`).
 
 After a restart of the run's process its ledger begins with the spending and the holds in the journal. Leases that survived report
 their whole spending with their next request or when they close, and what the ledger has not heard of is charged then. The name of
@@ -27,6 +28,8 @@ from aip.errors import BudgetExceeded, ErrorRecord, NotFound, UsageError, to_rec
 from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts, parent_of
 
 from ..clients.ledger import Grant
+from ..clients.ledger import cell_of as cell_of
+from .hold_queue import HoldQueue
 
 
 class Hold(NamedTuple):
@@ -34,11 +37,6 @@ class Hold(NamedTuple):
     amounts: Amounts
     ledger: Ledger
     reservation: str
-
-
-def cell_of(holder: str) -> str:
-    """The cell and its generation, from the name of a hold or of a lease's holder."""
-    return holder.partition("+")[0]
 
 
 class RunLedger:
@@ -54,6 +52,9 @@ class RunLedger:
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
         self._parts: dict[str, dict[str, None]] = {}  # By account, the oldest first.
         self.holds: dict[str, Hold] = {}  # By name: `cell#generation+number`.
+        self.held = Counter[str]()  # By all of them.
+        self.queue = HoldQueue(self)
+        self._cells: set[str] = set()  # That may have leases or holds.
 
     def begin(self, account: str, generation: int, budget: Amounts) -> None:
         """Open the account of an attempt. `budget` is what the task's own budget still allows, if it has one."""
@@ -86,11 +87,15 @@ class RunLedger:
                 if hold.ledger is ledger:
                     self.adopt(name, self._run, hold.amounts)
 
+    def has_own_budget(self, account: str) -> bool:
+        return account in self._own
+
     def owned(self) -> list[str]:
         return list(self._own)
 
     def draw(self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts) -> Grant:
-        drawn = self._of(account).grant(LeaseRequest(account, holder, spent, wanted, at_least))
+        self._cells.add(holder)
+        drawn = self.payer_of(account).grant(LeaseRequest(account, holder, spent, wanted, at_least))
         given = drawn.reservation
         refusal = None if drawn.refusal is None else to_record(drawn.refusal)
         name = f"{self._life}:{given.id}"
@@ -100,7 +105,7 @@ class RunLedger:
     def settle(self, account: str, holder: str, reservation: str, spent: Amounts) -> bool:
         """Close a lease, and return whether it was open. One of an earlier ledger is charged with its whole spending."""
         life, _, name = reservation.partition(":")
-        ledger = self._of(account)
+        ledger = self.payer_of(account)
         if int(life) != self._life:
             name = ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id
         try:
@@ -112,30 +117,42 @@ class RunLedger:
     def hold(self, name: str, account: str, amounts: Amounts) -> ErrorRecord | None:
         """Reserve the most that one call can cost, or return the refusal. A repetition changes nothing."""
         if name not in self.holds:
-            ledger = self._of(account)
+            ledger = self.payer_of(account)
+            self._cells.add(cell_of(name))
             reserved = ledger.reserve(account, amounts, holder=name)
             if isinstance(reserved, BudgetExceeded):
                 return to_record(reserved)
-            self.holds[name] = Hold(account, amounts, ledger, reserved.id)
+            self._put(name, Hold(account, amounts, ledger, reserved.id))
         return None
 
     def adopt(self, name: str, account: str, amounts: Amounts) -> None:
         """Take over the hold of a call that has begun, whatever room there is. The plan pays for an account that is not open."""
         ledger, account = (
-            (self._of(account), account) if account in self._reported else (self._plan, self._run)
+            (self.payer_of(account), account) if account in self._reported else (self._plan, self._run)
         )
         opened = ledger.grant(LeaseRequest(account, name, {}, amounts, amounts))
-        self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
+        self._put(name, Hold(account, amounts, ledger, opened.reservation.id))
 
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
         """Charge what the call has cost, and free the rest. A repetition changes nothing."""
         check_amounts(spent)
-        if (hold := self.holds.pop(name, None)) is not None:
+        if (hold := self._take(name)) is not None:
             hold.ledger.settle(hold.reservation, spent)
+        self.queue.ended(name)
+
+    def _put(self, name: str, hold: Hold) -> None:
+        self._take(name)
+        self.holds[name] = hold
+        self.held.update(hold.amounts)
+
+    def _take(self, name: str) -> Hold | None:
+        if (hold := self.holds.pop(name, None)) is not None:
+            self.held.subtract(hold.amounts)
+        return hold
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
         """Charge the spending of another run, once that has ended."""
-        ledger = self._of(account)
+        ledger = self.payer_of(account)
         ledger.settle(ledger.grant(LeaseRequest(account, holder, spent, {}, {})).reservation.id, spent)
 
     def newly_spent(self, account: str) -> dict[str, int]:
@@ -143,7 +160,7 @@ class RunLedger:
         reported = self._reported.get(account)
         if reported is None:
             return {}
-        spent = dict(self._of(account).statement(account).spent)
+        spent = dict(self.payer_of(account).statement(account).spent)
         self._reported[account] = spent
         self._drawn_on.discard(account)
         return dict(Counter(spent) - Counter(reported))
@@ -177,8 +194,7 @@ class RunLedger:
         """Spending and reservations together, and the part of it that is settled."""
         whole = self._plan.statement(self._run)
         spent = self._spent_before.get(unit, 0) + whole.spent.get(unit, 0)
-        open_ = sum(one.spent.get(unit, 0) for one in self._plan.reservations())
-        return spent + whole.reserved.get(unit, 0), spent - open_
+        return spent + whole.reserved.get(unit, 0), spent - self._plan.unsettled.get(unit, 0)
 
     def used_up(self) -> str:
         """The unit of which closed leases have spent all that the plan allows; "" while each has some left."""
@@ -189,10 +205,13 @@ class RunLedger:
 
     def lost(self, is_there: Callable[[str], bool]) -> None:
         """Charge leases and holds whose cells have ended with all that they were granted."""
-        for holder in {one.holder for one in self._plan.reservations()}:
-            if not is_there(cell_of(holder)):
+        if gone := {cell for cell in self._cells if not is_there(cell)}:
+            self._cells -= gone
+            self.queue.drop_cells(is_there)
+            for holder in {one.holder for one in self._plan.reservations() if cell_of(one.holder) in gone}:
                 self._plan.lost(holder)
-                self.holds.pop(holder, None)
+                self._take(holder)
+                self.queue.ended(holder)
 
     def set_limits(self, limits: Mapping[str, int]) -> None:
         """Change the limits, but not below what is spent and leased."""
@@ -208,7 +227,7 @@ class RunLedger:
 
     def split(self, account: str, part: str, limits: Amounts) -> None:
         """Open a part of an account for an agent to which the work is passed on. It ends with the account."""
-        self._of(account).part(account, part, limits)
+        self.payer_of(account).part(account, part, limits)
         run, task, *_ = account.split("/")
         self._parts.setdefault(f"{run}/{task}", {})[part] = None
 
@@ -219,10 +238,10 @@ class RunLedger:
             return
         for part in list(islice(parts, len(parts) - most)):
             with contextlib.suppress(UsageError):  # It has reservations, or parts of its own.
-                self._of(account).close(part)
+                self.payer_of(account).close(part)
                 del parts[part]
 
-    def _of(self, account: str) -> Ledger:
+    def payer_of(self, account: str) -> Ledger:
         """The ledger of an account, or of the account that it is a part of."""
         above = account
         while above not in self._reported:

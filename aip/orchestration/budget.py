@@ -191,6 +191,7 @@ class Ledger:
         self._by_holder: dict[str, dict[str, None]] = {}  # Their reservations, the oldest first.
         self._units: set[str] = set()
         self._number = 0
+        self.unsettled: dict[str, int] = {}  # Spending that open reservations have reported.
 
     # Accounts
 
@@ -402,6 +403,7 @@ class Ledger:
             hold.spent[unit] = hold.spent.get(unit, 0) + new
             _charge_path(path, unit, new, before - (0 if closing else hold.outstanding(unit)))
             own[unit] = own.get(unit, 0) + new
+            self.unsettled[unit] = self.unsettled.get(unit, 0) + new - (hold.spent[unit] if closing else 0)
 
     def _account(self, account: str) -> _Account:
         node = self._accounts.get(account)
@@ -725,6 +727,11 @@ class BudgetLeases:
 
     def find(self, account: str) -> BudgetLease | None:
         return self._leases.get(account)
+
+    def forget(self, account: str) -> None:
+        """Drop the lease of an account if it is idle."""
+        if (lease := self._leases.get(account)) is not None and lease.idle:
+            del self._leases[account]
 
     def forget_idle(self) -> None:
         self._leases = {account: lease for account, lease in self._leases.items() if not lease.idle}

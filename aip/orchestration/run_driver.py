@@ -18,9 +18,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import inf
 from typing import Any
 
@@ -88,6 +88,7 @@ class RunDriver:
         self.closed = False  # The process ends: its successor goes on from the journal.
         self._timer: asyncio.TimerHandle | None = None
         self._unwritten: deque[msg.Step] = deque()
+        self._gathered: msg.Step | None = None
         self._has_caught_up = asyncio.Event()
         self._retry: asyncio.TimerHandle | None = None
 
@@ -137,8 +138,23 @@ class RunDriver:
 
     def record(self, input: msg.Reserve | msg.Charge) -> None:
         """Write spending to the journal at once, also while the process rests or ends."""
-        if (step := self.machine.record(input, self._clock())).events:
+        step = self.machine.record(input, self._clock())
+        if self._gathered is not None:
+            self._gathered.events.extend(step.events)
+        elif step.events:
             self.apply(step)
+
+    @contextmanager
+    def one_write(self) -> Iterator[None]:
+        """Write all that the block records together, at its end. The block submits nothing, and does not wait."""
+        self.flush()
+        step = self._gathered = msg.Step()
+        try:
+            yield
+        finally:
+            self._gathered = None
+            if step.events:
+                self.apply(step)
 
     def flush(self) -> None:
         """Handle the submitted inputs now."""

@@ -1,0 +1,182 @@
+"""Holds that wait for the room that other holds take (semantics R4″).
+
+    a hold does not fit, and                                 then
+    would not fit if nothing were reserved                   it is refused
+    another hold of that account can end without it          it waits
+    each of them belongs to a caller of a hold that waits    it is refused: they would wait for each other
+
+Holds wait in one line for each limit, and a new one joins the line even if it fits, so that small ones do not starve a large
+one. A hold whose caller has a hold goes first, since the caller's room returns only after it. Other circles, such as through a
+mailbox, end after `STALLED_S`.
+
+Nothing here is durable. A cell hears which of its holds are decided (`news`) and asks for them again; only then is one journaled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aip.errors import AIPError, ErrorRecord, to_record
+from aip.orchestration.budget import parent_of
+
+from ..clients.ledger import WAITS, Reserve, cell_of
+
+if TYPE_CHECKING:
+    from .budget import RunLedger
+
+WAITING_MAX = 200_000  # Twice the items of the largest `for_each`.
+STALLED_S = 900.0  # In which no hold has begun or ended. Longer than a model's answer takes.
+NEWS_S = 1.0  # Room that comes from a lease or a higher limit is noticed after it.
+
+Limit = tuple[str, str]  # An account and a unit.
+
+
+class HoldQueue:
+    def __init__(self, ledger: RunLedger, clock: Callable[[], float] = time.monotonic) -> None:
+        self._ledger = ledger
+        self._clock = clock
+        self._moved_at = clock()
+        self._lines: dict[Limit, OrderedDict[str, Reserve]] = {}
+        self._waiting: dict[str, Limit] = {}
+        self._granted: dict[str, Reserve] = {}
+        self._holders: Counter[str] = Counter()  # The turns and agents of those.
+        self._blocked: Counter[str] = Counter()  # The turns and callers of the holds that wait.
+        self._decided: dict[str, dict[str, ErrorRecord | None]] = {}  # By cell, until it asks again.
+        self._listeners: dict[str, asyncio.Event] = {}
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def ask(self, hold: Reserve) -> ErrorRecord | None:
+        """Grant a hold, or return its refusal or `WAITS`. A repetition keeps its place."""
+        if hold.name in self._waiting:
+            return WAITS
+        if hold.name in (decided := self._decided.get(cell_of(hold.name), {})):
+            return decided.pop(hold.name)
+        if hold.name in self._ledger.holds:
+            return None
+        may_wait = bool(hold.turn) and len(self._waiting) < WAITING_MAX
+        limit = next(self._lines_of(hold), None) if may_wait and not self._is_nested(hold) else None
+        if limit is None:
+            if (refusal := self._grant(hold)) is None or not may_wait:
+                return refusal
+            limit = _limit_of(refusal)
+        self._join(hold, limit)
+        self._advance(limit)
+        return self.ask(hold)
+
+    def ended(self, name: str) -> None:
+        """Forget a hold that is settled or given up, and pass its room on."""
+        self._decided.get(cell_of(name), {}).pop(name, None)
+        if name in self._waiting:
+            self._advance(self._leave(name))
+        elif (hold := self._granted.pop(name, None)) is not None:
+            self._moved_at = self._clock()
+            _uncount(self._holders, (hold.turn, hold.agent))
+            for limit in [*self._lines_of(hold)]:
+                self._advance(limit)
+
+    def drop_cells(self, is_there: Callable[[str], bool]) -> None:
+        """Free the holds of lost cells that have not heard of them."""
+        if gone := {cell for cell in self._decided if not is_there(cell)}:
+            for name in [name for name in self._waiting if cell_of(name) in gone]:
+                self._leave(name)
+            for name in [name for cell in gone for name in self._decided.pop(cell)]:
+                self._ledger.unhold(name, "", {})
+
+    async def news(self, cell: str) -> list[str]:
+        """The holds of a cell whose wait is over, as soon as there is one and after `NEWS_S` at the latest."""
+        if not self._decided.get(cell):
+            listener = self._listeners[cell] = asyncio.Event()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(listener.wait(), NEWS_S)
+            if self._listeners.pop(cell, None) and not listener.is_set():
+                self.look_again()
+        return [*self._decided.get(cell, ())]
+
+    def look_again(self) -> None:
+        for limit in [*self._lines]:
+            self._advance(limit)
+
+    def _advance(self, limit: Limit) -> None:
+        while line := self._lines.get(limit):
+            hold = next(iter(line.values()))
+            try:
+                refusal = self._grant(hold)
+            except AIPError as error:  # Its task has ended.
+                refusal = to_record(error)
+            else:
+                if refusal is not None and self._can_wait(hold, refusal):
+                    if _limit_of(refusal) == limit:
+                        return
+                    self._leave(hold.name)
+                    self._join(hold, _limit_of(refusal))
+                    continue
+            self._leave(hold.name)
+            self._decided[cell_of(hold.name)][hold.name] = refusal
+            if (listener := self._listeners.get(cell_of(hold.name))) is not None:
+                listener.set()
+
+    def _grant(self, hold: Reserve) -> ErrorRecord | None:
+        refusal = self._ledger.hold(hold.name, hold.account, hold.amounts)
+        if refusal is None:
+            self._granted[hold.name], self._moved_at = hold, self._clock()
+            self._holders.update((hold.turn, hold.agent))
+        return refusal
+
+    def _can_wait(self, hold: Reserve, refusal: ErrorRecord) -> bool:
+        said, (account, unit) = refusal.details, _limit_of(refusal)
+        if said["spent"] + said["wanted"] > said["limit"] or self._clock() - self._moved_at > STALLED_S:
+            return False
+        payer = self._ledger.payer_of(hold.account)
+        for name, other in reversed(self._ledger.holds.items()):
+            if (
+                other.ledger is payer
+                and other.amounts.get(unit)
+                and f"{other.account}/".startswith(f"{account}/")
+            ):
+                known = self._granted.get(name)  # The journal does not say whose a hold is.
+                if known is None or not (self._blocked[known.turn] or self._blocked[known.agent]):
+                    return True
+        return False
+
+    def _is_nested(self, hold: Reserve) -> bool:
+        return any(self._holders[one] for one in (hold.turn, *hold.callers))
+
+    def _lines_of(self, hold: Reserve) -> Iterator[Limit]:
+        """The limits on a hold's account and above it for which holds wait."""
+        account = hold.account if self._lines else ""
+        while account:
+            yield from ((account, unit) for unit in hold.amounts if (account, unit) in self._lines)
+            account = "" if self._ledger.has_own_budget(account) else parent_of(account)
+
+    def _join(self, hold: Reserve, limit: Limit) -> None:
+        line = self._lines.setdefault(limit, OrderedDict())
+        line[hold.name], self._waiting[hold.name] = hold, limit
+        line.move_to_end(hold.name, last=not self._is_nested(hold))
+        self._blocked.update((hold.turn, *hold.callers))
+        self._decided.setdefault(cell_of(hold.name), {})
+
+    def _leave(self, name: str) -> Limit:
+        limit = self._waiting.pop(name)
+        hold = self._lines[limit].pop(name)
+        if not self._lines[limit]:
+            del self._lines[limit]
+        _uncount(self._blocked, (hold.turn, *hold.callers))
+        return limit
+
+
+def _limit_of(refusal: ErrorRecord) -> Limit:
+    return refusal.details["account"], refusal.details["unit"]
+
+
+def _uncount(counts: Counter[str], keys: tuple[str, ...]) -> None:
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
