@@ -69,7 +69,7 @@ class _WithRuns(Process):
         self.task(_every(WAITING_EVERY_S, self._refresh_waiting))
 
     async def _refresh_waiting(self) -> None:
-        if runs := [run for run in self.runs.values() if run.calls_vendors]:
+        if runs := [run for run in self.runs.values() if run.may_wait]:
             with contextlib.suppress(AIPError):
                 waiting = await self.shared.orchestrator.waiting()
                 for run in runs:
@@ -123,6 +123,7 @@ class _WithRuns(Process):
         for state, count in Counter(run.machine.run.state for run in self.runs.values()).items():
             yield Measure("aip_runs", count, str(state))
         yield Measure("aip_attempts", self.counts()[3])
+        yield Measure("aip_budget_calls_waiting", sum(run.waiting_holds for run in self.runs.values()))
         spent = self._spent_by_ended.copy()
         for run in self.runs.values():
             spent.update(run.spent())

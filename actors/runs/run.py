@@ -38,6 +38,7 @@ from aip.errors import (
 )
 from aip.formats.amounts import unit_name
 from aip.governance.kill import ENDING, KillOrder
+from aip.governance.kill.check import refusal
 from aip.governance.kill.fence import Lineage
 from aip.governance.kill.orders import PLAN
 from aip.governance.policy.approval import refuse_unanswerable
@@ -52,7 +53,7 @@ from aip.orchestration.parse.plan_file import added_source
 from aip.orchestration.parse.problem import invalid
 from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
-from aip.orchestration.run_lifecycle import RunState
+from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_view import short_view, view
 from aip.results.runs import RunView, Waiting
@@ -88,7 +89,7 @@ from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .people import RunPeople
 from .room import across_full_disk
-from .service import NoCheckpoints, passed_labels, service_types
+from .service import NoCheckpoints, passed_labels, refuse_begun_before, service_types
 from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
@@ -303,10 +304,20 @@ class ActiveRun:
         return list(self._ledger.holds)
 
     @property
+    def may_wait(self) -> bool:
+        return self.calls_vendors or bool(self._waiting or self._ledger.queue)
+
+    @property
+    def waiting_holds(self) -> int:
+        return len(self._ledger.queue)
+
+    @property
     def calls_vendors(self) -> bool:
         return any(name.startswith(("models.", "tools.")) for name in self._spec.types)
 
     def show_waiting(self, waiting: list[Waiting]) -> None:
+        if calls := len(self._ledger.queue):
+            waiting = [*waiting, Waiting(name=self._plan.name, reason="budget", calls=calls)]
         if waiting != self._waiting and not self._driver.over:
             self._waiting = waiting
             self._wake_watchers()
@@ -369,10 +380,24 @@ class ActiveRun:
         """Submit a kill order on this run, if there is one.
 
         This is also checked before each failure: if an order stopped an agent of the run, the run must end as killed, not as
-        failed.
+        failed. A service is only paused, until the lift (K13).
         """
-        if not self._driver.over and (order := self._kill_order()) is not None:
+        if self._driver.over:
+            return
+        order, run = self._kill_order(), self.machine.run
+        if order is None:
+            if self._is_suspended:
+                self._driver.apply(self.machine.handle(msg.Resume(BY_KILL_ORDER, {}), time.time()))
+        elif not self._plan.serves or run.ending is not None or run.state not in RESTING:
             self._driver.submit(msg.Kill(order.by, f"{order.target}: {order.reason}"))
+        elif run.state is RunState.SERVING:
+            self._driver.apply(
+                self.machine.handle(msg.Pause(BY_KILL_ORDER, refusal(order).message), time.time())
+            )
+
+    @property
+    def _is_suspended(self) -> bool:
+        return self.machine.run.state is RunState.PAUSED and self.machine.run.moved_by == BY_KILL_ORDER
 
     def _kill_order(self) -> KillOrder | None:
         """The order in force that ends the whole run."""
@@ -434,6 +459,8 @@ class ActiveRun:
     def _has_waited(self) -> bool:
         """Whether the run has only waited for a person, a time or a call from outside, for `limits.idle_run_s`."""
         driver, idle_s = self._driver, self.site.limits.idle_run_s
+        if self._kill_order() is not None:  # Its agents, sandboxes and tool servers end with its rest.
+            idle_s = min(idle_s, LINGER_S)
         at_work = driver.attempts or driver.inbox or self.cell.host.turns or self._ledger.holds
         if (
             at_work
@@ -625,6 +652,10 @@ class ActiveRun:
 
     def passed_on(self, envelope: Envelope, agent: str) -> Envelope:
         """The message in the run's name. Raises `Unavailable` and `BudgetExceeded`."""
+        if (order := self._kill_order()) is not None:
+            raise refusal(order)
+        self._check_kill_order()
+        refuse_begun_before(envelope, self._spec)
         run, state = self.run, self.machine.run.state
         if state is not RunState.SERVING:
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
@@ -838,7 +869,12 @@ class ActiveRun:
             input = msg.Resume(by, dict(budget or {}))
         else:
             input = _STOPS[verb](by, reason)
-        step = self.machine.handle(input, time.time())
+        inputs: list[msg.Input] = [input]
+        if self._is_suspended and verb == "pause":  # A person's pause outlasts the lift.
+            inputs.insert(0, msg.Resume(by, {}))
+        elif self._is_suspended and verb == "resume" and (order := self._kill_order()) is not None:
+            raise refusal(order)
+        step = self.machine.handle_all(inputs, time.time())
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
             self._ledger.set_limits(input.budget)
         state = self.machine.run.state

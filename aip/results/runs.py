@@ -57,7 +57,10 @@ class Spend(TypedDict):
 
 
 class Waiting(TypedDict):
-    """Calls that wait for the model or tool server `name`. `reason` is `rate_limit`, `concurrency` or `capacity`."""
+    """Calls that wait for the model or tool server `name`. `reason` is `rate_limit`, `concurrency` or `capacity`.
+
+    With the reason `budget` they wait for what other calls of the plan `name` have reserved.
+    """
 
     name: str
     reason: str

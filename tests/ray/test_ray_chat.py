@@ -100,8 +100,7 @@ def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_kill
         finally:
             if any(run in order["target"] for order in platform.orders()):
                 platform.lift(f"run/{run}")
-            else:
-                platform.cancel(run)
+            platform.cancel(run)
 
 
 @pytest.mark.apart  # Ray Serve would stay for all later tests.
