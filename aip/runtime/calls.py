@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from itertools import takewhile
 
 from ..errors import AgentLost, AIPError, Cancelled, DeadlineExceeded, Deadlock, from_record
 from . import codec
@@ -64,7 +65,7 @@ class Call:
     envelope: Envelope
     future: asyncio.Future[bytes | None]
     started_at: float
-    is_swept: bool = False  # A sweep has seen it.
+    is_indexed: bool = False
     cell: str = ""  # The cell that it was sent to; "" while it waits to be sent.
     is_returned: bool = False  # That cell is ending, and has said that the call has not begun.
     has_waited: bool = False  # For a vendor.
@@ -97,7 +98,7 @@ class OpenCalls:
         self._send = send
         self._calls: dict[str, Call] = {}
         self._probes: list[tuple[float, str, str]] = []  # A heap: when, the call, and its sender.
-        self._probed: dict[str, dict[str, None]] = {}  # Calls by sender, also some that have ended.
+        self._by_sender: dict[str, dict[str, None]] = {}  # Calls by sender, also some that have ended.
         self._timer: asyncio.TimerHandle | None = None
         self.next_deadline = NEVER  # When the timer goes off.
 
@@ -227,23 +228,16 @@ class OpenCalls:
 
         A circle is found by the first probe of its youngest call. Later ones, in case that is lost, come ever more rarely.
         """
-        for call in reversed(self._calls.values()):
-            if call.is_swept:
-                break
-            call.is_swept = True
-            if call.envelope.chain:
-                heappush(
-                    self._probes, (call.started_at + PROBE_AFTER_S, call.envelope.id, call.envelope.sender)
-                )
+        self._index_new()
         while self._probes and self._probes[0][0] <= now:
             _, id, sender = heappop(self._probes)
-            probed = self._probed.setdefault(sender, {})
             if (waiting := self._calls.get(id)) is None:
-                probed.pop(id, None)
-                if not probed:
-                    del self._probed[sender]
+                made = self._by_sender.get(sender, {})
+                made.pop(id, None)
+                if not made:
+                    self._by_sender.pop(sender, None)
                 continue
-            probed[id], recipient = None, waiting.envelope.recipient
+            recipient = waiting.envelope.recipient
             heappush(self._probes, (now + max(PROBE_AFTER_S, now - waiting.started_at), id, sender))
             self._send_probe(waiting, Probe(id, self._cell, (sender, recipient), recipient))
 
@@ -257,8 +251,18 @@ class OpenCalls:
             elif len(probe.path) <= self._depth_max:
                 self._send_probe(call, Probe(probe.call_id, probe.origin, (*probe.path, target), target))
 
+    def _index_new(self) -> None:
+        """Note the calls that have opened since the last time. Most end before that."""
+        new = [*takewhile(lambda call: not call.is_indexed, reversed(self._calls.values()))]
+        for call in reversed(new):
+            call.is_indexed, envelope = True, call.envelope
+            if envelope.chain:
+                self._by_sender.setdefault(envelope.sender, {})[envelope.id] = None
+                heappush(self._probes, (call.started_at + PROBE_AFTER_S, envelope.id, envelope.sender))
+
     def _made_by(self, sender: str) -> list[Call]:
-        return [self._calls[one] for one in self._probed.get(sender, ()) if one in self._calls]
+        self._index_new()
+        return [self._calls[one] for one in self._by_sender.get(sender, ()) if one in self._calls]
 
     def _send_probe(self, call: Call, probe: Probe) -> None:
         """Send a message about a call to the cell that has it, or will get it once there is room."""
