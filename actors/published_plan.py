@@ -215,7 +215,7 @@ class PublishedPlan(Agent):
         """Ask the caller what a gate asks, and answer it. False if they may not, or do not want to."""
         person = ctx.principal
         may = {person.id, *(f"role:{role}" for role in person.roles)}
-        if gate["approvers"] and may.isdisjoint(gate["approvers"]):
+        if "doubt" in gate or (gate["approvers"] and may.isdisjoint(gate["approvers"])):
             return False
         of_agent = "schema" in gate
         if not gate["approvers"] and not of_agent and _role(ctx) is Role.USER:
@@ -267,6 +267,7 @@ def progress(view: RunView) -> tuple[float, str]:
         answer = " --answer …" if "schema" in gate else ""
         council = council_of(tuple(gate.get("approvers", ())))
         command = f"council show {council}" if council else f"approve {view['run']}/{gate['task']}{answer}"
+        command = f"effects resolve {gate['doubt']}" if "doubt" in gate else command
         text += f"; {gate['question']} (aip {command})"
     elif running:
         more = ", …" if len(running) > RUNNING_SHOWN_MAX else ""

@@ -277,10 +277,10 @@ class Sleeping(AIPError):
 
 
 class EffectInDoubt(AIPError):
-    """An effect began, and its outcome is unknown."""
+    """An effect began, and its outcome is unknown. Its work waits until a person resolves `details["doubt"]`."""
 
     code = "effect.in_doubt"
-    default_hint = "check the outside system, then resume with the effect's outcome or retry under a new key"
+    default_hint = "find it with `aip effects in-doubt`, check the outside system, then `aip effects resolve`"
 
 
 class Corrupt(AIPError):

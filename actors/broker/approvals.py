@@ -17,6 +17,7 @@ from aip.projects import ProjectStore
 from aip.results.messages import MessageDecision, MessageView, WaitingMessage
 from aip.runtime.approval import COMMENT_CHARS_MAX, Asked
 from aip.runtime.question import decode_answers, encode_answers
+from aip.runtime.restore_note import warned
 
 from ..base.process import only_clients
 from ..clients.broker import BrokerClient
@@ -71,6 +72,7 @@ class BrokerApprovals:
         found, awaited = views.waiting(message, progress), approvals.awaited(message, progress)
         for one in found:
             if asked := awaited.get(one["approval"]):
+                one["question"] = warned(self._broker.site.home, message.accepted_at, one["question"])
                 one["mine"] = bool(approvals.approver(asked, by, self._roles(message, asked, by, role)))
             else:
                 one["mine"] = one["kind"] == "question" and message.sender == sender_of(by)

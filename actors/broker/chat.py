@@ -29,7 +29,6 @@ from aip.runtime import codec
 from aip.runtime.chat_history import exchanges
 from aip.runtime.conversations import conversation_key
 from aip.runtime.question import decode_answers, encode_answers
-from aip.runtime.waits import not_a_decision
 
 from ..base.process import only_clients
 from ..clients.broker import Answer, BrokerClient, ChatNews, Who
@@ -62,7 +61,9 @@ class LiveTurns:
             "properties", {}
         ):
             return message.payload
-        return codec.encode({**codec.decode(message.payload), "history": self._chats.history(message.id)})
+        if "history" in (given := codec.decode(message.payload)):  # It continues the work of an earlier turn.
+            return message.payload
+        return codec.encode({**given, "history": self._chats.history(message.id)})
 
     async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
         """Log the parts of an attempt, and return its answer."""
@@ -258,6 +259,7 @@ class BrokerChat:
         found += [chat_views.event(*one) for one in behind or ()]
         at = found[-1]["cursor"] if found else str(cursor)
         interrupts: list[Interrupt] = []
+        doubt = _doubt_of(project, first)
         if first.state in OPEN and first.state != State.WORKING:
             progress = project.messages.get(first.id)[1]
             interrupts = self._interrupts(who, project, first) if first.state in WAITS else []
@@ -267,23 +269,31 @@ class BrokerChat:
                     found.append(
                         {"type": "interrupt", "cursor": at, "turn": first.id, "interrupts": interrupts}
                     )
+                elif doubt:
+                    found.append({"type": "doubt", "cursor": at, "error": doubt})
                 elif first is turn and progress.state is State.ACCEPTED and progress.error:
                     error = chat_views.error(progress.error)
                     found.append({"type": "retry", "cursor": at, "error": error, "due_at_s": progress.due_at})
         if turn.state not in OPEN or not (wait or is_at_work):
             outcome = chat_views.outcome(turn, project.turns.output(turn), interrupts)
             end: TurnEvent = {"type": "end", "cursor": at}
-            found.append({**end, **outcome})
+            found.append({**end, **outcome, "error": doubt or outcome["error"]})
         return found, told
 
     def _interrupts(self, who: Who, project: ProjectMessages, turn: Turn) -> list[Interrupt]:
         if turn.id not in project.messages.pending:
             return []
         waits = self._approvals.waits(*project.messages.get(turn.id), who.person, who.role)
-        return [one for wait in waits for one in chat_views.interrupts(wait, turn.output.events)]
+        return [
+            one
+            for wait in waits
+            if wait["kind"] != "doubt"
+            for one in chat_views.interrupts(wait, turn.output.events)
+        ]
 
     def _whole(self, who: Who, project: ProjectMessages, chat: Chat, turn: Turn) -> TurnView:
-        return chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
+        shown = chat_views.whole(chat, turn, project.turns.output(turn), self._interrupts(who, project, turn))
+        return {**shown, "error": _doubt_of(project, turn) or shown["error"]}
 
     @handles(BrokerClient.chat_resume)
     async def _resume(self, who: Who, conversation: str, answers: list[Answer]) -> TurnView:
@@ -299,8 +309,6 @@ class BrokerChat:
         for one in answers:
             if one.id not in waiting:
                 _check_repeated(project, turn, one)
-            elif waiting[one.id]["kind"] == "doubt":
-                raise not_a_decision(_name(one))
             elif not waiting[one.id]["mine"]:  # Refused before any other answer counts.
                 await self._decide(who, project, turn, one)
             elif (one.answer is not None) != (one.approve and waiting[one.id]["kind"] == "question"):
@@ -381,6 +389,12 @@ class BrokerChat:
         project.delivery.write(messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.journal.compact()
+
+
+def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:
+    """The error of an effect in doubt that holds a turn. It is no interrupt: no answer in the chat ends it."""
+    waits = project.messages.get(turn.id)[1].waits if turn.state == State.HELD else ()
+    return chat_views.error(next((one.error for one in waits if one.kind == "doubt"), None))
 
 
 def _check_next(chat: Chat, agent: str) -> None:

@@ -65,6 +65,7 @@ from aip.runtime.frame_auth import BROKER as CLIENT
 from aip.runtime.notifications import Delivery as Notifications
 from aip.runtime.notifications import NotDelivered, Notification, Send
 from aip.runtime.peer_identity import PEER, VISITOR, PeerIdentity
+from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.sessions import PLAN_SETTING
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.transcript_lifetime import FIRST_DUE
@@ -75,6 +76,7 @@ from aip.telemetry.metrics import Measure
 from ..base.process import Process
 from ..clients.broker import BrokerClient
 from ..clients.client_cell import ClientCell, OnDemandCell
+from ..clients.shard import ShardClient
 from ..clients.worker import WorkerClient
 from ..ipc.platform_keys import prover_of
 from ..ipc.request import handlers_of, handles
@@ -232,11 +234,19 @@ class Broker(Process):
                 if one.notifying.done():
                     one.notifying = self.task(one.notifications.run())
                 one.updates.forget_unwatched()
+            self.task(self._take_resolved())
             if any(one.messages.has_sleepers() for one in self.projects.values()):
                 self.task(self._stay())
             elif all(one.delivery.is_idle for one in self.projects.values()):
                 await self._cell.leave(LEAVE_AFTER_S)
             await asyncio.sleep(UPKEEP_EVERY_S)
+
+    @handles(BrokerClient.take_resolved)
+    async def _take_resolved(self) -> None:
+        for one in list(self.projects.values()):
+            if doubts := [doubt for _, doubt in one.delivery.doubts()]:
+                with contextlib.suppress(NotSent, CellLost):  # The next upkeep asks again.
+                    one.delivery.resolved(set(await ShardClient(self.peers).resolved.once(doubts)))
 
     async def _stay(self) -> None:
         """Keep the platform up, as a schedule does."""

@@ -7,10 +7,14 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
+from aip.messaging.chats import Turn
+from aip.messaging.messages import Message, Progress, State
 from aip.messaging.topics import Subscription
 from aip.results.messages import (
     MessagePage,
@@ -25,6 +29,7 @@ from aip.results.messages import (
 from aip.runtime import codec
 from aip.runtime.conversations import is_of
 from aip.runtime.question import encode_answers
+from aip.runtime.waits import DIVERGED
 
 from ..clients.broker import BrokerClient
 from ..clients.client_cell import sender_of
@@ -147,12 +152,41 @@ class BrokerRequests:
         return await self._show(id, tenant)
 
     @handles(BrokerClient.retry)
-    async def _retry(self, id: str, tenant: str | None = None, budget: str = "") -> MessageView:
-        again = self._find(id, tenant).messages.again(id, self._broker.clock(), self._broker.rng, budget)
+    async def _retry(
+        self, id: str, tenant: str | None = None, budget: str = "", fresh: bool = False
+    ) -> MessageView:
+        project = self._find(id, tenant)
+        again = project.messages.again(id, self._broker.clock(), self._broker.rng, budget)
+        error = project.messages.get(id)[1].error
+        if fresh:
+            again = msgspec.structs.replace(again, work="", key=f"{id}/fresh")
+        elif error is not None and error.code == DIVERGED:
+            again = await self._continued(project, id, again)
         (made,) = await self._broker.keep([again])
         if isinstance(made, AIPError):
             raise made
         return await self._show(made, tenant)
+
+    async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
+        """Accept the retry of work whose steps have diverged, with its decisions, and a turn's history."""
+        messages, types, written = project.messages, self._broker.types, []
+        await types.read([again.recipient])
+        message, before = self._find(id, None).messages.get(id)
+        if known := messages.with_key(again.key):
+            return messages.get(known)[0]
+        if id in messages.chats:
+            payload = project.turns.arguments(message, types.manifest(type_of(message.recipient)))
+            again, (chat, turn) = msgspec.structs.replace(again, payload=payload), messages.chats.turn(id)
+            written = messages.chats.send(
+                chat, again.recipient, Turn(again.id, turn.prompt, again.accepted_at)
+            )
+        progress = Progress(
+            State.ACCEPTED, again.accepted_at, answers=before.answers, approved=before.approved
+        )
+        project.delivery.write(*messages.accept(again), messages.continued(again.id, progress), *written)
+        await project.journal.durable()
+        project.delivery.serve(again.line)
+        return again
 
     @handles(BrokerClient.answer)
     async def _answer(

@@ -178,7 +178,9 @@ class BrokerClient(OnDemandClient):
     async def cancel(self, id: str, tenant: str | None = ..., sender: str = ...) -> MessageView: ...
 
     @idempotent
-    async def retry(self, id: str, tenant: str | None = ..., budget: str = ...) -> MessageView:
+    async def retry(
+        self, id: str, tenant: str | None = ..., budget: str = ..., fresh: bool = ...
+    ) -> MessageView:
         """Send an ended message again, as a new one, for which the person who does so pays."""
 
     @idempotent
@@ -245,6 +247,10 @@ class BrokerClient(OnDemandClient):
         self, id: str, webhook: str, tenant: str | None = ..., sender: str = ...
     ) -> WebhookView:
         """Raises `NotFound`."""
+
+    @idempotent
+    async def take_resolved(self) -> None:
+        """Go on with the messages whose effects are no longer in doubt."""
 
     @idempotent
     async def waiting(self, by: str, role: str = ..., tenant: str | None = ...) -> list[WaitingMessage]:

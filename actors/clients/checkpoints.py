@@ -8,6 +8,7 @@ from typing import cast
 from aip.errors import AIPError, from_record
 from aip.runtime.batcher import Batcher
 from aip.runtime.disk_space import with_room
+from aip.runtime.doubt import Doubt
 from aip.runtime.ports import Activated, EffectGrant
 
 from ..ipc.peers import Peers
@@ -23,7 +24,7 @@ class ShardCheckpoints:
         """With `soon`, records of effects are on disk soon after their answers, not before, and outcomes gather for a moment."""
         shard = ShardClient(peers)
         self._soon = soon
-        self._save, self._release = shard.save, shard.release
+        self._save, self._release, self._doubt = shard.save, shard.release, shard.doubt
         self._begin, self._end = (shard.begin_soon, shard.end_soon) if soon else (shard.begin, shard.end)
         self._activations = Batcher(shard.activate, lambda one: len(one[0]))
         self._begins = Batcher(self._begin_all, lambda one: len(one[0]) + len(one[2]))
@@ -55,6 +56,9 @@ class ShardCheckpoints:
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self.end(agent, key, result)
+
+    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
+        return await self._doubt(doubt, is_audited)
 
     def end(self, agent: str, key: str, result: bytes | None) -> asyncio.Future[None]:
         """Report the outcome of an effect; done when that is durable."""

@@ -23,6 +23,7 @@ import msgspec
 from aip.errors import (
     AIPError,
     ApprovalNeeded,
+    EffectInDoubt,
     InputNeeded,
     NotFound,
     PlatformUnavailable,
@@ -217,7 +218,7 @@ class ClientCell:
         except InputNeeded as needed:
             needed.details["idempotency_key"] = envelope.idempotency_key or envelope.id
             raise
-        except (ApprovalNeeded, Sleeping) as waits:
+        except (ApprovalNeeded, Sleeping, EffectInDoubt) as waits:
             return await self._hand_over(envelope, waits)
         return codec.decode(answer or b"\xc0")
 
@@ -262,7 +263,7 @@ class ClientCell:
                         count, chars = count + 1, chars + (len(value) if isinstance(value, str) else 0)
                         yield value
                 return
-            except (ApprovalNeeded, Sleeping) as waits:
+            except (ApprovalNeeded, Sleeping, EffectInDoubt) as waits:
                 from .waiting_calls import rest
 
                 for value in rest(await self._hand_over(envelope, waits), count, chars):

@@ -62,6 +62,10 @@ class EffectsClient(Client):
     async def describe(self, connector: str, request: Any) -> str: ...
 
     @idempotent
+    async def producer(self) -> str:
+        """The name of this generation in the audit log."""
+
+    @idempotent
     async def connectors(self) -> dict[str, dict[str, Any]]:
         """The configured connectors as in the file, with secrets by name."""
 

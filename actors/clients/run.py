@@ -62,6 +62,7 @@ class RunClient(Client):
         budget: Mapping[str, int] | None = ...,
         task: str = ...,
         all: bool = ...,
+        fresh: bool = ...,
         approve: bool = ...,
         comment: str = ...,
         answer: Any = ...,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from aip.errors import ErrorRecord
 from aip.runtime.ports import Activated, EffectGrant
@@ -12,6 +12,7 @@ from ..ipc.request import Client, at_most_once, idempotent
 
 if TYPE_CHECKING:
     from aip.results.registry import TrialView
+    from aip.runtime.doubt import Doubt
     from aip.runtime.succession import Upgrade
     from aip.runtime.trial import Tally
 
@@ -33,7 +34,11 @@ class Forgotten(TypedDict):
 
 class ShardClient(Client):
     process = "checkpoint-0"
-    late_types = {"Tally": "aip.runtime.trial", "Upgrade": "aip.runtime.succession"}
+    late_types = {
+        "Doubt": "aip.runtime.doubt",
+        "Tally": "aip.runtime.trial",
+        "Upgrade": "aip.runtime.succession",
+    }
 
     @idempotent
     async def writable(self) -> None:
@@ -62,6 +67,26 @@ class ShardClient(Client):
 
     @idempotent
     async def end_soon(self, outcomes: list[Outcome], /) -> None: ...
+
+    @idempotent
+    async def doubt(self, doubt: Doubt, is_audited: bool) -> str:
+        """As `Doubts.doubt_effect`."""
+
+    @idempotent
+    async def doubts(self, project: str | None = ..., id: str = ...) -> list[Doubt]:
+        """The oldest effects in doubt, of one project or of all; with an `id`, that one."""
+
+    @idempotent
+    async def resolved(self, ids: list[str]) -> list[str]:
+        """Those of these ids under which no effect is in doubt."""
+
+    @at_most_once
+    async def resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
+        """Record a person's word on an effect in doubt, durably. Raises `NotFound`."""
+
+    @idempotent
+    async def review_effects(self, ended: str) -> None:
+        """Look for effects that the process of this name has left open; "" for any process."""
 
     @idempotent
     async def forget(self, runs: Sequence[str] = ..., conversations: Sequence[str] = ...) -> Forgotten:

@@ -1,4 +1,4 @@
-"""Calls of a client that have to wait for an approval or a time. The broker takes each over as a message, and goes on with it.
+"""Calls of a client that have to wait for a person or a time. The broker takes each over as a message, and goes on with it.
 
 A call that is repeated under its idempotency key goes to the agent like any other. If it ends at the same place, the broker finds
 the message that it has, and the call gets the outcome of that.
@@ -18,6 +18,7 @@ from aip.errors import (
     ApprovalNeeded,
     Cancelled,
     DeadlineExceeded,
+    EffectInDoubt,
     ErrorRecord,
     NotFound,
     from_record,
@@ -26,6 +27,7 @@ from aip.errors import (
 from aip.ids import base_type
 from aip.runtime.envelope import Envelope
 from aip.runtime.new_message import NewMessage
+from aip.runtime.waits import doubt_in
 
 from .broker import BrokerClient
 
@@ -46,6 +48,8 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     waits.details["idempotency_key"] = work
     if isinstance(waits, ApprovalNeeded) and "approval" not in waits.details:
         raise waits  # An agent's own error, which names no approver.
+    if isinstance(waits, EffectInDoubt) and not doubt_in(waits):
+        raise waits
     # One key may be given to several calls, and stays the same across an upgrade.
     to = base_type(call.recipient), call.recipient.partition("/")[2]
     key = hashlib.sha256(msgspec.msgpack.encode((work, to, call.capability, call.payload))).hexdigest()
@@ -63,7 +67,11 @@ async def outcome(broker: BrokerClient, sender: str, call: Envelope, waits: AIPE
     )
     try:
         message = await broker.take_over(handed, to_record(waits), call.answers)
-    except NotFound:
+    except AIPError as refusal:
+        if isinstance(waits, EffectInDoubt):  # Any other error would invite a retry.
+            raise waits from refusal
+        if not isinstance(refusal, NotFound):
+            raise
         waits.hint = "only the work of a deployed agent can wait: this one lives in a program's own process"
         raise waits from None
     while message["state"] in UNDER_WAY and time.time() < call.deadline:
@@ -84,7 +92,9 @@ def _error_of(message: MessageView) -> AIPError:
     if state == "cancelled" or message["error"] is None:
         return Cancelled(f"the message {id} of this call is {state}", hint="call with a new idempotency key")
     error = from_record(ErrorRecord(**message["error"]))
-    if state in HINTS:
+    if state == "held" and doubt_in(error):
+        error.hint += f"; {AGAIN.format(id=id)}"
+    elif state in HINTS:
         error.hint = HINTS[state].format(
             id=id, digest=message["approval"] and message["approval"]["approval"]
         )

@@ -38,6 +38,7 @@ from aip.governance.effects.vault import Vault
 from aip.governance.kill import KillCheck
 from aip.ids import KEY, type_of
 from aip.orchestration.parse import parse
+from aip.runtime.doubt import Doubt
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import EffectGrant
@@ -76,6 +77,9 @@ class ShardLedger:
 
     def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> Awaitable[None]:
         return self._checkpoints.end(agent, key, result)
+
+    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
+        return await self._checkpoints.doubt_effect(doubt, is_audited)
 
 
 class RunGrants:
@@ -218,6 +222,10 @@ class EffectGateway(Process):
         if self._unreadable is not None:
             raise self._unreadable
         return await self.gateway.describe(connector, request)
+
+    @handles(EffectsClient.producer)
+    async def _producer(self) -> str:
+        return f"{self.name}#{self.generation}"
 
     @handles(EffectsClient.connectors)
     async def _connectors(self) -> dict[str, dict[str, Any]]:

@@ -178,6 +178,7 @@ class Orchestrator(Process):
         await self.readiness.look()
         self.task(self._keep_policy_active())
         await self._restore()
+        self.task(self._review_effects(""))  # Processes may have ended with the last orchestrator.
         self._set_up_runs()
         self._begin()
 
@@ -368,6 +369,12 @@ class Orchestrator(Process):
         if self.consensus is not None:
             self.consensus.child_changed(name, is_alive=living is not None)
         await self.pools.child_changed(name, living)
+        if living is None and (name == EFFECTS or name.startswith("cell-")):
+            self.task(self._review_effects(name))
+
+    async def _review_effects(self, ended: str) -> None:
+        with contextlib.suppress(AIPError):  # A shard that starts reviews them all.
+            await ShardClient(self.peers).review_effects(ended)
 
     async def _supervisor_gave_up(self, name: str, reason: str) -> None:
         """Replace a supervisor that gave up, after a pause. The rest of the tree is not affected."""

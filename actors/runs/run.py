@@ -67,6 +67,7 @@ from aip.runtime.drain import CellDrain, Step, Work
 from aip.runtime.envelope import WAITED_S_MAX, Envelope, Kind
 from aip.runtime.journal import DiskFull
 from aip.runtime.mailbox import PASSED_ON
+from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.question import encode_answers, questions_in
 from aip.runtime.router import Overtaken
 from aip.runtime.sessions import PLAN_SETTING, served_session
@@ -105,6 +106,7 @@ VIEW_PAUSE_TIMES = 20
 VIEW_PAUSE_S_MIN = 0.1  # A person reads no faster. The end of a run is shown at once.
 # Parts of a service's budget (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
 PARTS_KEPT_MAX = 10_000
+LOOK_AGAIN_FACTOR = 4  # Times the age of a doubt, for which a run rests.
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 _STOPS: dict[str, type[msg.Cancel | msg.Pause]] = {"cancel": msg.Cancel, "pause": msg.Pause}
 
@@ -331,13 +333,21 @@ class ActiveRun:
             self.task(self._rest())
 
     async def refresh(self, holds: list[str]) -> None:
-        """Charge those of `holds` whose cells are no members, and look for an update."""
-        with contextlib.suppress(AIPError):
+        """Charge those of `holds` whose cells are no members, and look for an update and resolved effects."""
+        with contextlib.suppress(AIPError, NotSent, CellLost):
             if holds:
                 self._accounts.charge_lost(holds, self.placement.membership.cells())
             if self._spec.serves and not self._driver.over:
                 await self._update()  # The orchestrator may have ended before it told of one.
+            await self._take_resolved()
         begin_new_log(log_path(self.site.home.runs, self.run))  # Lines of other nodes have no cell here.
+
+    async def _take_resolved(self) -> None:
+        """Go on with the work whose effects are no longer in doubt."""
+        if doubts := self.machine.run.doubts():
+            for id in await ShardClient(self.peers).resolved.once(list(doubts.values())):
+                if not self._driver.over:
+                    self._driver.submit(msg.Resolved(id))
 
     # Machine and journal
 
@@ -488,8 +498,10 @@ class ActiveRun:
             self._driver.over = self.cell.host.closing = False
             remove_file(self._view_path())
             return
-        due_s = 0.0 if self._driver.due_s == inf else self._driver.due_s
-        await self._report_end(str(self.machine.run.state), due_s)
+        run, due_s, now_s = self.machine.run, self._driver.due_s, time.time()
+        for gate in run.doubts():  # An outcome may come late, and by itself. The run looks ever more rarely.
+            due_s = min(due_s, now_s + LOOK_AGAIN_FACTOR * (now_s - (run.tasks[gate].started_at_s or now_s)))
+        await self._report_end(str(run.state), 0.0 if due_s == inf else due_s)
 
     def _view_path(self) -> Path:
         return folder(self.site.home, self.run) / VIEW_FILE
@@ -845,6 +857,7 @@ class ActiveRun:
         budget: Mapping[str, int] | None = None,
         task: str = "",
         all: bool = False,
+        fresh: bool = False,
         approve: bool = True,
         comment: str = "",
         answer: Any = None,
@@ -863,8 +876,10 @@ class ActiveRun:
             input = msg.Decide(
                 task, "approve" if approve else "deny", by, comment, answer=answer, roles=roles
             )
+        elif verb == "resolved":  # Work that is told so wrongly finds its effect in doubt again.
+            input = msg.Resolved(self.machine.run.doubts().get(task, ""))
         elif verb == "retry":
-            input = msg.RetryFrom(task, by, only_failed=not all)
+            input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh)
         elif verb == "resume":
             input = msg.Resume(by, dict(budget or {}))
         else:
@@ -883,7 +898,7 @@ class ActiveRun:
             remove_file(self._view_path())
         self._driver.apply(step)
         # An answer to an agent may be personal, and the log keeps what it has.
-        details = {"reason": reason, "budget": budget, "task": task, "all": all}
+        details = {"reason": reason, "budget": budget, "task": task, "all": all, "fresh": fresh}
         details |= {"approve": verb == "decide" and approve, "comment": comment}
         detail = {"by": by, **{name: value for name, value in details.items() if value}}
         if step.refusals:

@@ -38,6 +38,7 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.run import run_process
 from ..clients.shard import Activation, Forgotten, Granted, Intent, Outcome, ShardClient
 from ..ipc.request import handlers_of, handles
+from .doubts import ShardDoubts
 from .step_store import StepStore
 from .trial_watch import TrialWatch
 
@@ -77,7 +78,9 @@ class CheckpointShard(Process):
         self.task(self._retire())
         self.task(with_room(self._make_final))
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
-        self.methods |= handlers_of(self._steps, self._trials)
+        self._doubts = ShardDoubts(self, self._table, self._keep, self._journal.durable, self._members)
+        self.methods |= handlers_of(self._steps, self._trials, self._doubts)
+        self.task(self._doubts.keep_reviewing())
         self.task(self._trials.keep())
 
     def counts(self) -> tuple[int, int, int, int]:
@@ -155,6 +158,7 @@ class CheckpointShard(Process):
                 continue
             if record is not None:
                 pending[agent, key] = record
+                self._doubts.recorded(key)
             answers.append((grant, None))
             answer_bytes += len(grant.result or b"")
         self._keep(*pending.values())
@@ -167,6 +171,7 @@ class CheckpointShard(Process):
             self._keep_before(agent, key, pending)
             if (record := self._table.decide_end(agent, key, result)) is not None:
                 pending[agent, key] = record
+                self._doubts.recorded(key)
         self._keep(*pending.values())
 
     def _keep_before(self, agent: str, key: str, pending: dict[tuple[str, str], Record]) -> None:

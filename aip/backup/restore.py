@@ -34,6 +34,7 @@ from ..governance.audit.log_writer import LogWriter
 from ..governance.audit.segments import is_log, log_path
 from ..governance.session_labels import SessionLabels
 from ..runtime.journal import DiskFull
+from ..runtime.restore_note import record_path
 from ..settings import GROUP_RECORD, Home
 from ..system import sync_file
 from ..system.private_file import sync_folder, write_private
@@ -222,6 +223,10 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
         warnings.append(
             f"bring the keys and secrets that {home.root / TO_BRING} lists before the first start"
         )
+    taken_at_s = found.contents.taken_at_s
+    times = {"taken_at_s": taken_at_s, "restored_at_s": max(taken_at_s, time.time())}
+    if staged.state.is_dir():
+        write_private(record_path(staged), json.dumps(times).encode(), replace=True)
     problems = audit_problems(staged)
     if not problems and is_log(log_path(staged.audit)):
         warnings += _enter_restore(home, staged, found, by)

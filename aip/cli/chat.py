@@ -17,14 +17,12 @@ import click
 from ..errors import (
     AIPError,
     ApprovalNeeded,
-    EffectInDoubt,
     InputNeeded,
     InvalidPayload,
     NotFound,
     Sleeping,
     UsageError,
 )
-from ..runtime.waits import how_to_resolve
 from .chat_view import TurnView, show_prompt, show_turn
 from .framework import text
 from .framework.command import Command
@@ -256,14 +254,10 @@ class Talk:
         again = f"aip chat --conversation {self._conversation}"
         details = {"conversation": self._conversation, "interrupts": end["interrupts"]}
         if not end["interrupts"]:
-            return Sleeping(
+            return error_of(end) or Sleeping(
                 "the turn is sleeping, or is queued behind a sleeping turn", hint=f"later: {again}", **details
             )
         first = end["interrupts"][0]
-        if first["kind"] == "doubt":
-            return EffectInDoubt(
-                first["question"], hint=how_to_resolve(first["id"].partition("/")[2]), **details
-            )
         hint = f"on a terminal: {again}; or aip approve {first['id']}"
         if first["kind"] == "question":
             return InputNeeded(
@@ -277,9 +271,6 @@ class Talk:
         view.note(f"  ? {text.line(interrupt['question'], text.BLOCK_CHARS_MAX)}", "bold yellow")
         if call := _call_of(interrupt):
             view.note(f"    {call}", "yellow")
-        if interrupt["kind"] == "doubt":
-            view.note(f"  waiting for an operator: {how_to_resolve(interrupt['id'].partition('/')[2])}")
-            return False
         if not interrupt["mine"]:
             view.note(
                 f"  waiting for {text.line(', '.join(interrupt['approvers']))}: aip approve {interrupt['id']}"

@@ -31,10 +31,13 @@ class TurnView:
                 self.note(f"  > {text.line(event['name'])} {arguments}")
             case "tool_result":
                 self.note(f"  < {text.line(event['name'])}: {text.line(event['result'], DETAIL_CHARS_MAX)}")
-            case "retry":
+            case "retry" | "doubt":
                 error = event["error"]
                 said = "; ".join(text.line(error[part]) for part in ("message", "hint") if error.get(part))
-                self.note(f"  failed, and will be retried: {said}")
+                what = (
+                    "failed, and will be retried" if event["type"] == "retry" else "waiting for an operator"
+                )
+                self.note(f"  {what}: {said}")
             case "reset":
                 self._has_text = False
                 self.note("  the answer begins again")

@@ -41,9 +41,10 @@ CONNECTOR_COLUMNS = (
     Column("KEPT", lambda row: ": ".join(filter(None, (str(row["kept"] or ""), row["away"])))),
 )
 IN_DOUBT_COLUMNS = (
+    Column("ID", lambda row: row.get("id", "")),
     Column("SINCE", lambda row: text.moment(row["at"])),
     Column("AGENT", lambda row: row["agent"]),
-    Column("CONNECTOR", lambda row: row["effect"]),
+    Column("EFFECT", lambda row: row["effect"]),
     Column("KEY", lambda row: row["key"]),
     Column("RUN", lambda row: row["run"]),
 )
@@ -61,7 +62,7 @@ IN_DOUBT_COLUMNS = (
     """,
 )
 def effects() -> None:
-    """Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt."""
+    """Inspect what agents can do outside the platform: list, describe, check, reload, in-doubt, resolve."""
 
 
 @effects.command(
@@ -164,13 +165,62 @@ def check(session: Session, path: Path | None) -> None:
 def list_in_doubt(session: Session) -> None:
     """List effects that started and whose outcome is unknown. Check them in the system that they act on.
 
-    Reads the audit log, so no platform is needed. Effects that are running now are listed too.
+    Without a running platform this reads the audit log, and shows no IDs. `aip approve` lists them too, with their arguments.
     """
     from ..governance.audit.lookup import open_effects
     from ..governance.audit.segments import log_path
 
-    rows = open_effects(log_path(session.home.audit))
+    with session.platform_if_any() as platform:
+        if platform is None:
+            rows = open_effects(log_path(session.home.audit))
+        else:
+            names = ("id", "agent", "effect", "key", "run", "at", "why")
+            rows = [
+                {name: getattr(one, name) for name in names} for one in platform.get(platform.shard.doubts())
+            ]
     show_rows(session, rows, IN_DOUBT_COLUMNS, nothing="the outcome of every effect is known")
+
+
+@effects.command(
+    "resolve",
+    examples="""
+    aip effects resolve e-5f0c41d1b7a2e9c8 --happened --result '{"refund": "re_81"}'
+    aip effects resolve e-5f0c41d1b7a2e9c8 --not-happened --comment "not on the statement"
+    """,
+)
+@click.argument("id")
+@click.option(
+    "--happened", is_flag=True, help="It took place. It is not done again, and the work gets the result."
+)
+@click.option(
+    "--not-happened", is_flag=True, help="It did not take place. Work that waits for it does it now."
+)
+@click.option("--result", metavar="JSON", help="What the effect would have returned; by default null.")
+@click.option("--comment", default="", metavar="TEXT", help="A comment, for the audit log.")
+def resolve(
+    session: Session, id: str, happened: bool, not_happened: bool, result: str | None, comment: str
+) -> None:
+    """Record the outcome of an effect in doubt, so that its work continues. This cannot be taken back.
+
+    ID is from `aip approve` or `aip effects in-doubt`. Check the outside system first.
+    """
+    import msgspec
+
+    if happened == not_happened:
+        raise UsageError(
+            "the outcome is missing or ambiguous", hint="give either --happened or --not-happened"
+        )
+    try:
+        value = None if result is None else msgspec.json.decode(result)
+    except (ValueError, msgspec.DecodeError, RecursionError) as error:
+        raise UsageError(
+            f"invalid --result: {error}", hint="a text needs quotes: --result '\"paid\"'"
+        ) from None
+    with session.platform() as platform:
+        done = platform.resolve_effect(id, happened, value, comment=comment)
+    follows = f"{', '.join(done['continues'])} continues" if done["continues"] else "no work waits for it"
+    line = f"{id} {'happened' if happened else 'did not happen'}; {follows}"
+    show_value(session, done, lambda: session.say(text.line(line)))
 
 
 # Connectors -----------------------------------------------------------------------------------------------------------

@@ -161,10 +161,11 @@ def cancel(session: Session, message: str) -> None:
 
 @messages.command("retry", examples="aip messages retry m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
-def retry(session: Session, message: str) -> None:
+@click.option("--fresh", is_flag=True, help="Start it as new work, which repeats its effects.")
+def retry(session: Session, message: str, fresh: bool) -> None:
     """Resend a message that ended without an answer, and print the new message's id."""
     with session.platform() as platform:
-        shown = platform.retry_message(message)
+        shown = platform.retry_message(message, fresh=fresh)
     show_value(session, shown, lambda: session.write(shown["message"]))
 
 

@@ -6,6 +6,7 @@
     question   RUN/TASK               the run
                MESSAGE/QUESTION       the broker
     budget     RUN                    `resume`, with a larger budget
+    doubt      e-…                    `resolve`, at the checkpoint shard
 
 An id names one approval, never the next of the same work, so a late or repeated decision changes nothing. The run and the broker
 check the person's role when they decide; `mine` in the list follows the same rule.
@@ -13,17 +14,23 @@ check the person's role when they decide; `mine` in the list follows the same ru
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
-from ..errors import Denied, NotFound, UsageError
+from ..errors import AIPError, Denied, NotFound, UsageError
+from ..ids import name_in_plan, plain_type
+from ..runtime.restore_note import warned
+from ..runtime.waits import DOUBT, not_a_decision
 from ..settings import Home
 
 if TYPE_CHECKING:
-    from ..results.approvals import ApprovalRow, Asked, BudgetRow, Decided
+    from ..results.approvals import ApprovalRow, Asked, BudgetRow, Decided, DoubtRow, Resolved
     from ..results.messages import WaitingMessage
     from ..results.runs import RunRow
+    from ..runtime.doubt import Doubt
     from .local import Platform
 
 Members = Mapping[str, Sequence[str]]
@@ -36,13 +43,52 @@ def is_of_message(id: str) -> bool:
 
 
 def waiting(
-    home: Home, runs: Sequence[RunRow], messages: Sequence[WaitingMessage], by: str, role: str = ""
+    home: Home,
+    runs: Sequence[RunRow],
+    messages: Sequence[WaitingMessage],
+    by: str,
+    role: str = "",
+    doubts: Sequence[Doubt] = (),
 ) -> list[ApprovalRow]:
     """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
     is_approver = _approver_check(home, by, role)
     found = [row for run in runs for row in _of_run(run, is_approver)]
+    for row in found:
+        if row["kind"] == "approval":
+            row["question"] = warned(home, row["since_s"], row["question"])
     found += (row for one in messages for row in _of_message(one))
+    work = {row["id"].rpartition("/")[2]: row for row in found if row["kind"] == "doubt"}
+    found = [row for row in found if row["kind"] != "doubt"]
+    found += (_of_doubt(one, work.get(one.id, {}), _may_resolve(one, role, is_approver)) for one in doubts)
     return sorted(found, key=lambda row: (not row["mine"], row["since_s"] or 0.0))
+
+
+def _may_resolve(doubt: Doubt, role: str, is_approver: Callable[[str, Sequence[str], bool], bool]) -> bool:
+    """The owner and admins may. An operator must be among its approvers, if any: "it did not happen" has it done again."""
+    return role in ("", "admin") or (role == "operator" and is_approver(doubt.project, doubt.approvers, True))
+
+
+def _of_doubt(doubt: Doubt, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
+    """`work` is the row of a run or message that waits for it."""
+    arguments: Any = doubt.says or None
+    with suppress(ValueError, RecursionError):  # Else it is a connector's description, or was cut.
+        arguments = json.loads(doubt.says)
+    question = f"Did {doubt.effect} happen? Its outcome is not known: {doubt.why}"
+    return {
+        **_asked(doubt.id, "doubt", {**work, "question": question}),
+        "agent": name_in_plan(doubt.agent) or f"{plain_type(doubt.agent)}/{doubt.agent.partition('/')[2]}",
+        "capability": doubt.effect,
+        "arguments": arguments,
+        "schema": doubt.gives,
+        "approvers": list(doubt.approvers),
+        "run": work.get("run") or doubt.run,
+        "expires_at_s": None,
+        "project": doubt.project,
+        "requested_by": doubt.person or work.get("requested_by", ""),
+        "since_s": doubt.at,
+        "mine": is_mine,
+        "key": doubt.key,
+    }
 
 
 def _of_run(run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool]) -> Iterator[ApprovalRow]:
@@ -69,6 +115,8 @@ def _of_run(run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool]
 
 def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:
     """The part of a row that a gate of a run's view has."""
+    if "doubt" in gate:
+        return _asked(gate["doubt"], "doubt", {**gate, "run": run})
     return _asked(
         f"{run}/{gate['task']}", "question" if "schema" in gate else "approval", {**gate, "run": run}
     )
@@ -163,6 +211,8 @@ def decide(
 ) -> Decided:
     """Decide the approval, or answer the question, with this id. With a `project`, messages of others are not found."""
     of, _, name = id.partition("/")
+    if (doubt := name if is_of_message(of) else of).startswith(DOUBT):
+        raise not_a_decision(doubt)
     if not name:
         raise UsageError(
             f"{id[:80]!r} is not the id of an approval", hint="take its whole id from `aip approve`"
@@ -186,6 +236,42 @@ def decide(
     else:
         raise Denied(f"{by} may not answer the question of message {of}", hint="its sender answers it")
     return _decided(id, approve, answer)
+
+
+def resolve(
+    platform: Platform,
+    id: str,
+    happened: bool,
+    result: Any,
+    *,
+    comment: str,
+    by: str,
+    role: str = "",
+    project: str | None = None,
+) -> Resolved:
+    """Record the outcome of an effect in doubt, and let its work go on. With a `project`, those of others are not found."""
+    from ..runtime import codec
+    from ..runtime.doubt import not_in_doubt
+
+    if type(happened) is not bool:
+        raise UsageError(f"`happened` must be True or False, not {happened!r:.80}")
+    if not id or not (found := platform.get(platform.shard.doubts(project, id))):
+        raise not_in_doubt(id)
+    if not _may_resolve(found[0], role, _approver_check(platform.home, by, role)):
+        whom = ", ".join(found[0].approvers) or "an operator"
+        raise Denied(f"{by} may not resolve {id}", hint=f"ask an admin, or {whom}")
+    messages = [
+        one["message"] for one in platform.waiting_messages(by, role, project) if one["approval"] == id
+    ]
+    runs = platform._run_list.unfinished()
+    gates = [(run["run"], gate["task"]) for run in runs for gate in run["gates"] if gate.get("doubt") == id]
+    platform.get(platform.shard.resolve(id, happened, codec.decode(codec.encode(result)), by, comment))
+    with suppress(AIPError):  # The broker and runs also find out by themselves, later.
+        if messages:
+            platform.get(platform.broker.take_resolved())
+        for run, gate in gates:
+            platform._runs.act(run, "resolved", by, task=gate)
+    return {"id": id, "happened": happened, "continues": [*messages, *dict(gates)]}
 
 
 def not_waiting(id: str) -> NotFound:

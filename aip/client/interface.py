@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from ..governance.kill.reset import SignedReset
     from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided
+    from ..results.approvals import ApprovalRow, Decided, Resolved
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
@@ -180,15 +180,27 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
     def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
         """This person's open approvals and questions, and with `all` those of others (docs/guides/approvals.md)."""
 
+    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
+        """Say of an effect in doubt that it `happened`, with this `result`, or did not. Work that waits for it goes on."""
+
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
     ) -> Decided:
         """Approve or deny what waits under an id of `approvals`, or give the `answer` to its question."""
 
     def retry(
-        self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
+        self,
+        run_id: str,
+        task: str,
+        by: str = "",
+        *,
+        all: bool = False,
+        current_code: bool = False,
+        fresh: bool = False,
     ) -> None:
         """Run a task again, and all tasks that depend on it; `current_code` as in `resume`.
+
+        Work that has failed with `steps.diverged` continues under its keys, unless it is to start `fresh`.
 
         In a `for_each` task, only unfinished items run again. With `all`, or if all have finished, every item does.
         """
@@ -274,7 +286,7 @@ class PlatformAPI(RunWatcher, TaskReader, Protocol):
 
     def cancel_message(self, id: str) -> MessageView: ...
 
-    def retry_message(self, id: str) -> MessageView:
+    def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
         """Resend a message that ended without an answer, as a new message."""
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:

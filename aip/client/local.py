@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..results.agents import AgentView, BreakerView
-    from ..results.approvals import ApprovalRow, Decided
+    from ..results.approvals import ApprovalRow, Decided, Resolved
     from ..results.bank import Receipt, Statement
     from ..results.deployment import PublishedRow, UpgradeRow
     from ..results.identity import CouncilRow, SignedCard
@@ -501,8 +501,14 @@ class Platform(PlatformAPI):
     def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
         from . import approvals
 
-        found = approvals.waiting(self.home, self._run_list.unfinished(), self.waiting_messages(), whoami())
+        runs, doubts = self._run_list.unfinished(), self.get(self.shard.doubts())
+        found = approvals.waiting(self.home, runs, self.waiting_messages(), whoami(), doubts=doubts)
         return [row for row in found if all or row["mine"]]
+
+    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
+        from . import approvals
+
+        return approvals.resolve(self, id, happened, result, comment=comment, by=whoami())
 
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
@@ -512,9 +518,18 @@ class Platform(PlatformAPI):
         return approvals.decide(self, id, approve, comment=comment, answer=answer, by=whoami())
 
     def retry(
-        self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
+        self,
+        run_id: str,
+        task: str,
+        by: str = "",
+        *,
+        all: bool = False,
+        current_code: bool = False,
+        fresh: bool = False,
     ) -> None:
-        self._runs.act(run_id, "retry", by or whoami(), current_code=current_code, task=task, all=all)
+        self._runs.act(
+            run_id, "retry", by or whoami(), current_code=current_code, task=task, all=all, fresh=fresh
+        )
 
     # Schedules ------------------------------------------------------------------------------------------------------
 
@@ -648,8 +663,8 @@ class Platform(PlatformAPI):
     def cancel_message(self, id: str) -> MessageView:
         return self.get(self.broker.cancel(id))
 
-    def retry_message(self, id: str) -> MessageView:
-        return self.get(self.broker.retry(id))
+    def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
+        return self.get(self.broker.retry(id, fresh=fresh))
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         return self.get(self.broker.answer(id, answers))

@@ -100,6 +100,7 @@ class _Details(TypedDict, total=False):
     budget: Mapping[str, int]
     task: str
     all: bool
+    fresh: bool
     approve: bool
     comment: str
     answer: Any

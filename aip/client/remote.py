@@ -35,7 +35,7 @@ from .remote_chat import RemoteChat
 
 if TYPE_CHECKING:
     from ..results.agents import AgentView
-    from ..results.approvals import ApprovalRow, Decided
+    from ..results.approvals import ApprovalRow, Decided, Resolved
     from ..results.bank import Statement
     from ..results.identity import CouncilRow, IssuedKey, SignedCard
     from ..results.kill import KillReport, KillStatus, OrderView, ResetView
@@ -293,8 +293,8 @@ class RemotePlatform(PlatformAPI):
     def cancel_message(self, id: str) -> MessageView:
         return self._post(f"/messages/{_part(id)}/cancel", {})
 
-    def retry_message(self, id: str) -> MessageView:
-        return self._post(f"/messages/{_part(id)}/retry", {})
+    def retry_message(self, id: str, *, fresh: bool = False) -> MessageView:
+        return self._post(f"/messages/{_part(id)}/retry", {"fresh": True} if fresh else {})
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> MessageView:
         return self._post(f"/messages/{_part(id)}/answers", {"answers": answers})
@@ -423,6 +423,11 @@ class RemotePlatform(PlatformAPI):
     def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
         return self._get("/approvals", all=all)
 
+    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
+        return self._post(
+            f"/effects/{_part(id)}/resolve", {"happened": happened, "result": result, "comment": comment}
+        )
+
     def decide_approval(
         self, id: str, approve: bool = True, *, comment: str = "", answer: Any = None
     ) -> Decided:
@@ -431,11 +436,20 @@ class RemotePlatform(PlatformAPI):
         return self._post(f"/approvals/{_part(work)}/{_part(name)}", body)
 
     def retry(
-        self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
+        self,
+        run_id: str,
+        task: str,
+        by: str = "",
+        *,
+        all: bool = False,
+        current_code: bool = False,
+        fresh: bool = False,
     ) -> None:
         _refuse_code(current_code)
-        # `all` is sent only if it is set: an older gateway refuses it.
-        self._act(run_id, "retry", task=task, **({"all": True} if all else {}))
+        # Flags are sent only if they are set: an older gateway refuses them.
+        self._act(
+            run_id, "retry", task=task, **{name: True for name, on in (("all", all), ("fresh", fresh)) if on}
+        )
 
     def _act(self, run_id: str, verb: str, **details: Any) -> None:
         self._post(f"/runs/{run_id}/{verb}", details)

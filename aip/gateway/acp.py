@@ -16,6 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from ..errors import (
     AIPError,
     ApprovalNeeded,
+    EffectInDoubt,
     InputNeeded,
     InvalidPayload,
     NotFound,
@@ -91,7 +92,7 @@ class CallersRuns(CallersMessages):
         except InputNeeded:  # A message that waits for the answer goes on with the work, under the same key.
             return await self.exchange(Draft(recipient, message), wait=True, id=id)
         except AIPError as error:
-            if isinstance(error, ApprovalNeeded | Sleeping) and "message_id" in error.details:
+            if isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) and "message_id" in error.details:
                 waits = await self.show(error.details["message_id"])  # The broker has taken the call over.
                 return {**waits, "conversation": message["conversation"]}
             if isinstance(error, Refused | UserError):

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, StrictBool
 from starlette.requests import Request
 from starlette.responses import Response
 
-from ..client.approvals import is_of_message, not_waiting, waiting
+from ..client.approvals import is_of_message, not_waiting, resolve, waiting
 from ..projects import Role
 from ..runtime.conversations import is_of
 from .openapi import Operation, Parameter
@@ -31,6 +31,12 @@ class Decision(RequestBody):
     approve: bool  # Without a default, so that an empty body approves nothing.
     comment: Annotated[str, Field(max_length=10_000)] = ""
     answer: Any = None  # To a question of an agent.
+
+
+class Resolution(RequestBody):
+    happened: StrictBool
+    result: Any = None
+    comment: Annotated[str, Field(max_length=10_000)] = ""
 
 
 async def approvals(request: Request) -> Response:
@@ -58,6 +64,14 @@ async def decide(request: Request) -> Response:
     return json_response(await service.decide(caller, id, body.approve, body.comment, body.answer))
 
 
+async def resolve_effect(request: Request) -> Response:
+    caller, body = caller_of(request, "agents", Role.OPERATOR), await read_body(request, Resolution)
+    said = service_of(request).platform, request.path_params["doubt"], body.happened, body.result
+    by, role, project = caller.person, str(caller.role), caller.project.tenant
+    done = await asyncio.to_thread(resolve, *said, comment=body.comment, by=by, role=role, project=project)
+    return json_response(done)
+
+
 async def _of_end_user(request: Request) -> Sequence[Mapping[str, Any]]:
     """The approvals and questions that wait in the caller's own conversations."""
     service, caller = service_of(request), caller_of(request, "agents", Role.USER)
@@ -70,7 +84,7 @@ APPROVAL_ROUTES = [
     Operation(
         "/approvals",
         approvals,
-        "Approvals and questions that wait for you, in runs and messages, the oldest first",
+        "Approvals, questions and effects in doubt that wait for you, the oldest first",
         parameters=[
             Parameter("all", "`true`: after them those of others that you may read", "boolean"),
             LIMIT,
@@ -82,5 +96,12 @@ APPROVAL_ROUTES = [
         "Approve or deny what waits under this id, or answer its question",
         body=Decision,
         problems=["refused", "refused.turn"],
+    ),
+    Operation(
+        "/effects/{doubt}/resolve",
+        resolve_effect,
+        "Say that an effect in doubt happened, with its result, or that it did not",
+        body=Resolution,
+        problems=["refused"],
     ),
 ]

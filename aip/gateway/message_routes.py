@@ -38,6 +38,10 @@ class MessageBody(RequestBody):
     capability: Annotated[str, Field(max_length=300)] = ""
 
 
+class MessageRetry(RequestBody):
+    fresh: bool = False  # As new work, which repeats its effects.
+
+
 class MessageAnswers(RequestBody):
     answers: dict[str, Any]
 
@@ -81,8 +85,8 @@ async def cancel(request: Request) -> Response:
 
 
 async def retry(request: Request) -> Response:
-    found, _ = _messages(request), await read_body(request, NoDetails)
-    return json_response(await found.retry(request.path_params["message"]))
+    found, body = _messages(request), await read_body(request, MessageRetry)
+    return json_response(await found.retry(request.path_params["message"], body.fresh))
 
 
 async def answer(request: Request) -> Response:
@@ -157,7 +161,7 @@ MESSAGE_ROUTES = [
         Operation(f"/messages/{{message}}/{path}", handler, summary, body=kind)
         for path, handler, kind, summary in (
             ("cancel", cancel, NoDetails, "Cancel a message"),
-            ("retry", retry, NoDetails, "Send a message that ended without an answer again, as a new one"),
+            ("retry", retry, MessageRetry, "Send a message that ended without an answer again, as a new one"),
             ("answers", answer, MessageAnswers, "Answer the questions of a message's agent"),
         )
     ),

@@ -100,9 +100,9 @@ class CallersMessages:
             self._seen(await self._broker.message(id, self._tenant))
         return self._seen(await self._broker.cancel(id, self._tenant, self._sender))
 
-    async def retry(self, id: str) -> MessageView:
+    async def retry(self, id: str, fresh: bool = False) -> MessageView:
         await self._service.check_stored(self._caller)
-        return await self._broker.retry(await self._readable(id), self._tenant, payer(self._caller))
+        return await self._broker.retry(await self._readable(id), self._tenant, payer(self._caller), fresh)
 
     async def answer(
         self, id: str, answers: Mapping[str, Any], said: Sequence[Any] = (), *, wait: bool = False

@@ -31,7 +31,15 @@ def reads_message(caller: Caller, message: Mapping[str, Any]) -> bool:
 
 
 def without_content(message: MessageView) -> MessageView:
-    return {**message, "arguments": None, "said": [], "answer": None, "error": None}
+    return {
+        **message,
+        "arguments": None,
+        "said": [],
+        "answer": None,
+        "error": None,
+        "approval": None,
+        "waits": [],
+    }
 
 
 def reads_line(caller: Caller, line: Mapping[str, Any]) -> bool:

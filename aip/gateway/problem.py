@@ -14,7 +14,16 @@ from http import HTTPStatus
 import msgspec
 from starlette.responses import Response
 
-from ..errors import AIPError, ApprovalNeeded, InvalidPayload, Refused, Sleeping, UsageError, to_record
+from ..errors import (
+    AIPError,
+    ApprovalNeeded,
+    EffectInDoubt,
+    InvalidPayload,
+    Refused,
+    Sleeping,
+    UsageError,
+    to_record,
+)
 from ..runtime.disk_space import typed
 
 STATUS = {
@@ -56,7 +65,8 @@ STATUS = {
     "state.corrupt": 500,
 }
 
-WAITS = (ApprovalNeeded.code, Sleeping.code)  # Work that goes on as a message, which has the outcome.
+# Work that goes on as a message, which has the outcome.
+WAITS = (ApprovalNeeded.code, Sleeping.code, EffectInDoubt.code)
 DATE_S_MAX = 2**32  # An agent can raise any error, with any details.
 
 _MESSAGE_ID = re.compile(r"m-[0-9a-z]+")

@@ -87,9 +87,10 @@ class Resume(RunAction):
 class Retry(RunAction):
     task: str
     all: bool = False  # Of a `for_each`: finished items as well.
+    fresh: bool = False  # Also work whose steps have diverged starts anew.
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        platform.retry(run, self.task, by=caller.person, all=self.all)
+        platform.retry(run, self.task, by=caller.person, all=self.all, fresh=self.fresh)
 
 
 class Approve(RunAction):

@@ -445,8 +445,15 @@ class Service:
         held: list[WaitingMessage] = []
         if "agents" in scopes:
             held = await self._in_thread(self.platform.waiting_messages, caller.person, role, tenant)
-        seen = [one for one in held if (may_decide and one["mine"]) or privacy.reads_message(caller, one)]
-        found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role)
+        seen = [
+            one
+            for one in held
+            if (may_decide and (one["mine"] or one["kind"] == "doubt")) or privacy.reads_message(caller, one)
+        ]
+        doubts = []
+        if may_decide and "agents" in scopes:
+            doubts = await self._in_thread(lambda: self.platform.get(self.platform.shard.doubts(tenant)))
+        found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role, doubts)
         return found if may_decide else [{**row, "mine": False} for row in found]
 
     async def decide(

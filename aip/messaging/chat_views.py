@@ -72,7 +72,7 @@ def error(record: ErrorRecord | None) -> dict[str, Any] | None:
 
 
 def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interrupt]:
-    """An approval, an effect in doubt or the questions of a message that waits."""
+    """An approval or the questions of a message that waits."""
 
     def interrupt(name: str, question: str, schema: dict[str, Any] | None) -> Interrupt:
         return {

@@ -93,7 +93,7 @@ from ..errors import (
 from ..formats.amounts import figure, unit_name
 from ..runtime import codec
 from ..runtime.approval import Asked, label
-from ..runtime.waits import not_a_decision, records
+from ..runtime.waits import DIVERGED, not_a_decision, records
 from ..settings import DEFAULT_LIMITS, Limits
 from . import run_events as ev
 from . import run_messages as msg
@@ -559,7 +559,9 @@ class RunMachine:
         for one in again:  # Before the event, since it renames tasks that were added.
             self.progress.pop(one.name, None)
         only_failed = act.only_failed and self.run.can_keep_items(act.task)
-        self._emit(ev.RunRetried(self._now_s, act.task, act.by, only_failed))
+        diverged = (one for one in again if one.error and one.error.code == DIVERGED and not one.spec.plan)
+        continued = () if act.fresh else tuple(one.name for one in diverged)
+        self._emit(ev.RunRetried(self._now_s, act.task, act.by, only_failed, continued))
         self._queue.remove_gone()
         self._unneeded.update(held)
         for one in again:

@@ -106,6 +106,8 @@ class RunRetried(Event, frozen=True, array_like=True, tag="run_retried"):
     task: str
     by: str
     only_failed: bool = False
+    # These tasks stay in their generation, with its keys, approvals and answers: their steps had diverged.
+    continued: tuple[str, ...] = ()
 
 
 class BudgetRaised(Event, frozen=True, array_like=True, tag="budget_raised"):

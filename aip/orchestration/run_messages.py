@@ -117,6 +117,7 @@ class RetryFrom(msgspec.Struct, frozen=True):
     task: str
     by: str
     only_failed: bool = False
+    fresh: bool = False  # Also work whose steps have diverged starts anew.
 
 
 class AddTasks(msgspec.Struct, frozen=True):

@@ -123,6 +123,7 @@ class Run:
         self.replica_loads: dict[str, list[int]] = {}  # By agent: attempts in flight at each replica.
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
         self.repeats: dict[tuple[int, int], Repeat] = {}  # By task and unit.
+        self.replicas_last: dict[tuple[int, int], int] = {}  # Of units whose last attempt has no result.
         self.approvals: dict[int, Approval] = {}  # By the number of the gate that asks.
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
         self.promised_credits = 0  # To the winners of auctions whose attempts are in flight.
@@ -226,6 +227,8 @@ class Run:
         if before is not None:
             # The replica may still be working on it, and it alone has the record of effects that were begun.
             return before.replica
+        if (last := self.replicas_last.get((task.number, unit))) is not None and last < spec.replicas_max:
+            return last  # So it is for a retry: another replica would repeat the effects.
         if task.spec.vote is not None:
             voters, voter = task.spec.vote.voters, task.spec.voter_of(unit)
             siblings = voters.count(agent)
@@ -434,7 +437,13 @@ class Run:
         ]
 
     def _run_retried(self, event: ev.RunRetried) -> None:
-        again = self.again_from(event.task)
+        kept = {
+            one.number
+            for name in event.continued
+            for one in self.tasks[name].added
+            if one.spec.role is Role.APPROVAL
+        }
+        again = [one for one in self.again_from(event.task) if one.number not in kept]
         self._remove_last_phases()
         self.generation += 1
         numbers = {task.number for task in again}
@@ -448,6 +457,7 @@ class Run:
                     self._hold_ref(value)
             else:
                 task.begin_generation()
+            task.generation -= task.name in event.continued
         for task in [one for one in again if one.adder is not None and one.adder.number in numbers]:
             self._withdraw(task)
         self.successes = [number for number in self.successes if number not in numbers]
@@ -791,6 +801,10 @@ class Run:
     ) -> Attempt:
         attempt = self.in_flight[event.lease]
         task = attempt.task
+        if isinstance(event, ev.AttemptSucceeded):
+            self.replicas_last.pop((task.number, attempt.unit), None)
+        else:
+            self.replicas_last[task.number, attempt.unit] = attempt.replica
         task.worked_s += event.at_s - attempt.started_at_s
         if task.charged_ahead:
             ahead, reported = Counter(task.charged_ahead), Counter(spent)

@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 
 
 class Asked(TypedDict):
-    """`kind` is `approval`, `question` (with the `schema` of its answer) or `budget`."""
+    """`kind` is `approval`, `question` (with the `schema` of its answer), `budget` or `doubt`."""
 
     id: str
     kind: str
@@ -35,6 +35,20 @@ class ApprovalRow(Asked):
 class BudgetRow(ApprovalRow):
     usd_micro: int
     usd_micro_max: int | None
+
+
+class DoubtRow(ApprovalRow):
+    """An effect in doubt: `capability` is its name, and `schema` that of its result, where that is known."""
+
+    key: str
+
+
+class Resolved(TypedDict):
+    """`continues` has the runs and messages that have waited for it."""
+
+    id: str
+    happened: bool
+    continues: list[str]
 
 
 class Decided(TypedDict):

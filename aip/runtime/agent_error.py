@@ -21,6 +21,7 @@ from typing import TypeVar
 
 from ..errors import AgentFailed, AIPError, plain
 from . import codec
+from .unknown_outcome import UNKNOWN, leaves_unknown
 from .waits import WAITS, combined
 
 V = TypeVar("V", list[object], dict[str, object])
@@ -48,7 +49,7 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
     main = first if len(causes) == 1 else error
     kind = type(main)
     lines = traceback.format_exception(kind, main, main.__traceback__)
-    return AgentFailed(
+    failed = AgentFailed(
         sendable(_message(error, causes, code_root)),
         hint=sendable(_hint(first, code_root)),
         type=f"{kind.__module__}.{kind.__qualname__}",
@@ -56,6 +57,9 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
         location=sendable(_location(first, code_root)),
         traceback=sendable("".join(lines[-FRAMES_MAX:])),
     )
+    if leaves_unknown(error):
+        failed.details[UNKNOWN] = True
+    return failed
 
 
 def sendable(text: str) -> str:

@@ -13,6 +13,7 @@ told is what a restarted shard knows.
 
     effect     unknown → begun → done (result kept);   begun → failed (as if unknown)
                begun again while begun: `doubt`, or begun anew where its author calls it idempotent
+               one in doubt is listed for people (`doubt.py`) until its next record
 
 An upgrade (`succession.py`) is one record, which moves no state: it names the successor of older versions, and the rest follows
 when agents are activated.
@@ -44,13 +45,14 @@ import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..errors import Corrupt, Fenced, NotFound, UsageError
 from ..ids import base_type, lineage, type_of
 from .agent_store import AgentStore, StoredAgent
+from .doubt import DOUBTS_MAX, Doubt, not_in_doubt
 from .journal_format import Form, Lift
 from .journal_format import Record as JournalRecord
 from .ports import Activated, EffectGrant
@@ -144,6 +146,13 @@ class ForgetRecord(msgspec.Struct, frozen=True, array_like=True, tag="x"):
     agents: list[str]
 
 
+class DoubtRecord(msgspec.Struct, frozen=True, array_like=True, tag="q"):
+    """This effect is in doubt, or no longer."""
+
+    doubt: Doubt
+    is_open: bool = True
+
+
 Record = (
     ActivationRecord
     | StateRecord
@@ -155,6 +164,7 @@ Record = (
     | FinalRecord
     | WatchRecord
     | ForgetRecord
+    | DoubtRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -192,6 +202,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     upgrades: dict[str, Upgrade] = {}
     forgotten: _Forgotten = msgspec.field(default_factory=_Forgotten)
     sleepers: Directory | None = None
+    doubts: list[Doubt] = []
 
 
 class CheckpointTable:
@@ -201,6 +212,8 @@ class CheckpointTable:
         self._agents = AgentStore(pages)
         self._succession = Succession()
         self._forgotten = _Forgotten()
+        self.doubts: dict[str, Doubt] = {}  # By id, the oldest first.
+        self._doubted: dict[str, set[str]] = {}  # Their ids, by the keys of their effects.
 
     @property
     def store(self) -> AgentStore:
@@ -267,8 +280,7 @@ class CheckpointTable:
 
     def decide_end(self, agent: str, key: str, result: bytes | None) -> EffectRecord | None:
         """Accepted from a fenced incarnation too: its effect did happen, and the newer one must know."""
-        if agent not in self._agents:
-            agent = self._succession.successor(agent) or agent
+        agent = self._keeper(agent)
         known = self._agents.get(agent)
         if known is None or known.effects.get(key, ("", None))[0] != "begun":
             return None
@@ -301,6 +313,60 @@ class CheckpointTable:
         if known.state is None and self._predecessors(agent):
             raise Fenced(f"{agent} continues with what its older version left", current=incarnation)
         return known
+
+    # Effects in doubt -----------------------------------------------------------------------------------------------
+
+    def effect(self, agent: str, key: str) -> tuple[str, bytes | None]:
+        """Status and result of an effect that this agent has begun. The status is "" if its record may have been dropped."""
+        known = self._agents.get(self._keeper(agent))
+        if known is None:
+            return "", None
+        return known.effects.get(key, ("failed" if len(known.effects) < EFFECTS_KEPT_MAX - 1 else "", None))
+
+    def _keeper(self, agent: str) -> str:
+        """The version of an agent that has its effects by now."""
+        return agent if agent in self._agents else self._succession.successor(agent) or agent
+
+    def doubt_of(self, agent: str, key: str) -> Doubt | None:
+        found = (self.doubts[id] for id in self._doubted.get(key, ()))
+        return next((one for one in found if self._keeper(one.agent) == self._keeper(agent)), None)
+
+    def decide_doubt(self, doubt: Doubt) -> tuple[str, DoubtRecord | None]:
+        """As `Doubts.doubt_effect`. A later report adds what the first did not know."""
+        if known := self.doubt_of(doubt.agent, doubt.key):
+            more = msgspec.structs.replace(doubt, id=known.id, agent=known.agent, at=known.at, why=known.why)
+            return known.id, DoubtRecord(more) if doubt.says and not known.says else None
+        status, begun_by = self.effect(doubt.agent, doubt.key)
+        if status in ("done", "failed"):
+            return doubt.id, None
+        if len(self.doubts) >= DOUBTS_MAX:
+            return "", None
+        return doubt.id, DoubtRecord(
+            msgspec.structs.replace(doubt, agent=begun_by.decode()) if begun_by else doubt
+        )
+
+    def decide_resolve(self, id: str, happened: bool, result: Any) -> EffectRecord | DoubtRecord:
+        """A person's word on an effect in doubt. Raises `NotFound`, `UsageError` and `InvalidPayload`."""
+        if (doubt := self.doubts.get(id)) is None:
+            raise not_in_doubt(id)
+        return self.decide_end(doubt.agent, doubt.key, doubt.outcome(happened, result)) or DoubtRecord(
+            doubt, False
+        )
+
+    def _list(self, doubt: Doubt) -> None:
+        self.doubts[doubt.id] = doubt
+        self._doubted.setdefault(doubt.key, set()).add(doubt.id)
+
+    def _unlist(self, doubt: Doubt) -> None:
+        del self.doubts[doubt.id]
+        self._doubted[doubt.key].remove(doubt.id)
+        if not self._doubted[doubt.key]:
+            del self._doubted[doubt.key]
+
+    def _blank_doubts(self, is_meant: Callable[[str], bool]) -> None:
+        """Drop what may be personal from the doubts of these agents. They stay listed."""
+        for one in [one for one in self.doubts.values() if is_meant(one.agent)]:
+            self._list(msgspec.structs.replace(one, why="its details were erased", says="", person=""))
 
     # Upgrades -------------------------------------------------------------------------------------------------------
 
@@ -535,7 +601,17 @@ class CheckpointTable:
         if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
             self._apply_upgrade(record)
             return
+        if isinstance(record, DoubtRecord):
+            (self._list if record.is_open else self._unlist)(record.doubt)
+            return
+        if (
+            self.doubts
+            and isinstance(record, EffectRecord)
+            and (doubt := self.doubt_of(record.agent, record.key))
+        ):
+            self._unlist(doubt)
         if isinstance(record, ForgetRecord):
+            self._blank_doubts(set(record.agents).__contains__)
             for agent, incarnation in self._agents.forget(record.runs, record.agents):
                 self._forgotten.add(agent, incarnation)
             self._succession.forget(set(record.runs))
@@ -592,6 +668,7 @@ class CheckpointTable:
 
         One that a cell holds saves nothing more, and is `outdated` until it has stopped. Its effects stay done.
         """
+        self._blank_doubts(is_meant)
         erased = self._agents.take_from_disk(is_meant, containing)
         for agent in erased:
             known = self._agents[agent]
@@ -619,7 +696,14 @@ class CheckpointTable:
         awake, sleepers = self._agents.contents()
         versions = self._succession
         return _encoder.encode(
-            _Snapshot(awake, versions.successors, versions.upgrades, self._forgotten, sleepers)
+            _Snapshot(
+                awake,
+                versions.successors,
+                versions.upgrades,
+                self._forgotten,
+                sleepers,
+                list(self.doubts.values()),
+            )
         )
 
     @classmethod
@@ -628,6 +712,8 @@ class CheckpointTable:
         found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
         table._agents = AgentStore(pages, found.agents, found.sleepers)
         table._succession, table._forgotten = Succession(found.successors, found.upgrades), found.forgotten
+        for doubt in found.doubts:
+            table._list(doubt)
         return table
 
 
@@ -639,7 +725,8 @@ def _with_successors(state: bytes) -> bytes:
 
 # Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
 # Version 4 has forgotten agents, and sleeping ones in pages.
-FORM = Form((Lift(state=_with_successors), Lift(), Lift()))
+# Version 5 lists effects in doubt.
+FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift()))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:
@@ -719,3 +806,8 @@ class MemoryCheckpoints:
 
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         self._apply(self.table.decide_end(agent, key, result))
+
+    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
+        id, record = self.table.decide_doubt(doubt)
+        self._apply(record)
+        return id

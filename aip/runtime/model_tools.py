@@ -53,6 +53,7 @@ from ..errors import (
     UsageError,
 )
 from ..formats.spelling import normal_name
+from .doubt import doubt_id
 
 TOOLS_MAX = 128  # The limit of OpenAI's endpoint; models choose badly among far fewer.
 NAME_CHARS_MAX = 64  # The limit of OpenAI's endpoint for a function's name.
@@ -112,7 +113,9 @@ class Tool:
         """The error that a failed call counts as. A model that read of an effect's time-out would call it under a new key."""
         if self.is_effect and isinstance(error, DeadlineExceeded):
             return EffectInDoubt(
-                f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}"
+                f"{self.agent}.{self.capability} was cut off, and its outcome is not known: {error.message}",
+                # Nothing is listed under this id, so the work is sent again, once, and asks the effect's own record.
+                doubt=doubt_id(f"{self.agent}.{self.capability}"),
             )
         return error
 

@@ -28,6 +28,7 @@ from ..errors import (
 
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.
+DIVERGED = "steps.diverged"  # Work that has failed so waits for other code: a person's retry continues it.
 
 
 def combined(errors: Sequence[AIPError]) -> AIPError:

@@ -38,7 +38,7 @@ from typing import Any, NamedTuple
 Json = Mapping[str, Any]
 
 # An attempt that ends so is made again, and has not failed.
-WAITS = ("refused.approval", "input.needed", "work.sleeping")
+WAITS = ("refused.approval", "input.needed", "work.sleeping", "effect.in_doubt")
 
 OPEN = "open"
 NODES_MAX = 200_000  # No screen or tracing backend takes more; nodes beyond it are only counted.

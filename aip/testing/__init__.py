@@ -65,6 +65,7 @@ from ..runtime.cell import Cell
 from ..runtime.checkpoint import MemoryCheckpoints
 from ..runtime.context_propagation import contain
 from ..runtime.credential import Credentials
+from ..runtime.doubt import Doubt
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of
 from ..runtime.guard import Check, Guard, Permit
@@ -332,6 +333,9 @@ class EffectLedger:
     async def end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
         await self._checkpoints.end_effect(agent, incarnation, key, result)
 
+    async def doubt_effect(self, doubt: Doubt, is_audited: bool) -> str:
+        return await self._checkpoints.doubt_effect(doubt, is_audited)
+
 
 class AllowAll:
     """Grants and allows every effect."""
@@ -542,6 +546,11 @@ class TestPlatform:
     def lift(self, target: str) -> None:
         order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", lifted=True)
         self._orders.write(order)
+
+    def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
+        """Record the outcome of the effect whose `EffectInDoubt` has this `details["doubt"]`. Then repeat the call."""
+        table = self.checkpoints.table
+        table.apply(table.decide_resolve(id, happened, result))
 
     @property
     def spent(self) -> Mapping[str, int]:

@@ -263,9 +263,18 @@ class Double:
         }
 
     def retry(
-        self, run_id: str, task: str, by: str = "", *, all: bool = False, current_code: bool = False
+        self,
+        run_id: str,
+        task: str,
+        by: str = "",
+        *,
+        all: bool = False,
+        current_code: bool = False,
+        fresh: bool = False,
     ) -> None:
-        self.acts.append(("retry", run_id, task, *["all"] * all, *["current code"] * current_code))
+        self.acts.append(
+            ("retry", run_id, task, *["all"] * all, *["fresh"] * fresh, *["current code"] * current_code)
+        )
 
     def agents(self, run: str | None = None) -> list[Json]:
         found = [
@@ -348,8 +357,8 @@ class Double:
     def cancel_message(self, id: str) -> Json:
         return self._change_message("cancel", id)
 
-    def retry_message(self, id: str) -> Json:
-        return self._change_message("retry", id)
+    def retry_message(self, id: str, *, fresh: bool = False) -> Json:
+        return self._change_message("retry", id, *["fresh"] * fresh)
 
     def answer_message(self, id: str, answers: Mapping[str, Any]) -> Json:
         return self._change_message("answer", id, answers)

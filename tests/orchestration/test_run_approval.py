@@ -261,3 +261,18 @@ def test_gates_of_one_attempt_open_together_and_are_decided_in_any_order(seed: i
             decide(world, gate, rng.choice(["approve", "deny"]))
     assert (world.state, world.refusals) == ("succeeded", [])
     assert world.replayed().run.snapshot() == world.machine.run.snapshot()
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_retry_continues_work_whose_steps_have_diverged(fresh: bool) -> None:
+    world = World(plan(task("send"), task("after", "send")))
+    world.fail("send", wanted())
+    decide(world, "send.approval-1")
+    first = world.asked("send")
+    world.fail("send", ErrorRecord("steps.diverged", "other steps"))
+    world.tell(inp.RetryFrom("send", "user:ada", fresh=fresh))
+    world.crash()
+    for name in ("attempt", "idempotency_key", "approved"):
+        assert (getattr(world.asked("send"), name) != getattr(first, name)) == fresh
+    world.run_through()
+    assert world.state == "succeeded"

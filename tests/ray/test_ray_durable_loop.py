@@ -17,6 +17,8 @@ from typing import Any
 
 import pytest
 
+from aip.errors import NotFound
+
 sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
 from ray_kit import kill9, pids, until
 from rewording_model import MODEL_CALLS, TOOLS, rewording, step_of
@@ -138,6 +140,11 @@ def prove(target: Target, server: Server, folder: Path, agent: str, kills: dict[
             killed.set()
         view = target.platform.run(run)
         for gate in view["gates"]:
+            if "doubt" in gate:
+                assert kills.get("refund") in ("cell", "run", "ray"), gate
+                with suppress(NotFound):  # It may have ended by itself.
+                    target.platform.resolve_effect(gate["doubt"], True, "refunded")
+                continue
             if victim := outside.kills.pop("approval", None):
                 target.kill(victim, run)
             target.platform.decide(run, gate["task"], True)
@@ -154,11 +161,8 @@ def prove(target: Target, server: Server, folder: Path, agent: str, kills: dict[
     (refund,) = [request for step, request in outside.steps if step == "refund"]
     (question,) = approved
     assert f'"{refund["why"]}"' in question
-    if view["state"] == "failed":
-        assert kills.get("refund") in ("cell", "run", "ray"), view["error"]
-        assert view["tasks"]["help"]["error"]["code"] == "effect.in_doubt"
-    else:
-        assert view["outputs"]["answer"].endswith(": refunded")
+    assert view["state"] == "succeeded", view["error"]
+    assert view["outputs"]["answer"].endswith(": refunded")
 
     counts = Counter(step for step, _ in outside.steps)
     for step, count in counts.items():

@@ -161,8 +161,9 @@ def test_an_effect_whose_server_was_killed_is_in_doubt_and_not_made_again(platfo
     (first,) = until(lambda: lines(path))
     kill9(int(first))
     view = last(platform.watch(run))
-    assert (view["state"], view["error"]["code"]) == ("failed", "effect.in_doubt")
-    assert "whether it did its work is not known" in view["error"]["message"]
+    assert view["state"] == "held"
+    platform.resolve_effect(view["gates"][0]["doubt"], True, "marked")
+    assert last(platform.watch(run))["state"] == "succeeded"
     assert lines(path) == [first]
 
 

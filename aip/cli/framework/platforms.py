@@ -39,6 +39,7 @@ THROUGH_GATEWAY = frozenset(
         "cancel",
         "pause",
         "resume",
+        "effects resolve",
         "retry",
         "console",
         "chat",

@@ -9,6 +9,7 @@ import click
 
 from ...client.approvals import is_of_message, not_waiting, of_gate
 from ...errors import UsageError
+from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
 from ..framework import text
 from ..framework.arguments import RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -68,7 +69,7 @@ def _list(session: Session, rows: Sequence[Json]) -> None:
         show_rows(session, rows, (), nothing="you have no pending approvals")
         return
     session.write("\n\n".join("\n".join(_lines(row)) for row in rows))
-    if any(row["kind"] != "budget" for row in rows):
+    if any(row["kind"] not in ("budget", "doubt") for row in rows):
         session.say("\nnext  aip approve ID   or   aip approve ID --deny --comment TEXT")
 
 
@@ -78,7 +79,9 @@ def _lines(row: Json) -> Iterator[str]:
     fields = (
         ("asks", text.line(row["question"], text.BLOCK_CHARS_MAX)),
         ("call", text.line(call)),
-        ("arguments", text.exact_json(row["arguments"]) if call else ""),
+        ("arguments", text.exact_json(row["arguments"]) if call and row["arguments"] is not None else ""),
+        ("key", text.line(row.get("key", ""))),
+        ("holds up", (row["message"] or (row["task"] and row["run"])) if row["kind"] == "doubt" else ""),
         ("plan", text.line(row["plan"])),
         ("from", text.line(row.get("requested_by", ""))),
         ("project", text.line(row.get("project", ""))),
@@ -88,6 +91,7 @@ def _lines(row: Json) -> Iterator[str]:
         ),
         ("expires", text.moment(row["expires_at_s"])),
         ("next", f"aip resume {row['run']} --budget UNIT=AMOUNT" if row["kind"] == "budget" else ""),
+        ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )
     yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)
 
@@ -95,7 +99,11 @@ def _lines(row: Json) -> Iterator[str]:
 def _decide(
     session: Session, platform: PlatformAPI, address: RunAddress, deny: bool, typed: str | None, comment: str
 ) -> None:
+    if address.run.startswith(DOUBT):
+        raise not_a_decision(address.run)
     row = _find(session, platform, address)
+    if row["kind"] == "doubt":
+        raise not_a_decision(row["id"])
     name, takes_answer = row["task"] or row["id"], row["kind"] == "question" and not deny
     if typed is not None and not takes_answer:
         raise UsageError(f"{name} asks for a decision", hint="leave out --answer")

@@ -106,8 +106,13 @@ def resume(address: RunAddress, budget: tuple[tuple[str, int], ...], code: str) 
 )
 @click.argument("address", metavar="RUN/TASK", type=TASK)
 @click.option("--all", "each", is_flag=True, help="Run every item of a for_each again, finished items too.")
+@click.option(
+    "--fresh",
+    is_flag=True,
+    help="After steps.diverged: start anew and repeat effects, instead of continuing.",
+)
 @CODE
-def retry(address: RunAddress, each: bool, code: str) -> None:
+def retry(address: RunAddress, each: bool, fresh: bool, code: str) -> None:
     """Run a task again, and all tasks that depend on it.
 
     In a for_each task, only unfinished items run again; if all have finished, every item does.
@@ -115,7 +120,7 @@ def retry(address: RunAddress, each: bool, code: str) -> None:
 
     def action(platform: PlatformAPI, run_id: str) -> str:
         task = check_task(platform.run(run_id), address.task or "")
-        platform.retry(run_id, task, all=each, current_code=code == CURRENT)
+        platform.retry(run_id, task, all=each, current_code=code == CURRENT, fresh=fresh)
         items = platform.run(run_id)["tasks"][task].get("items") or {}
         kept = f", except {text.count(items['kept'], 'finished item')}" if items.get("kept") else ""
         return f"{task} and the tasks that depend on it run again{kept}. Next: aip logs -f {run_id}"

@@ -178,8 +178,8 @@ def explain(session: Session, runs: RunReader, view: RunView) -> None:
         session.say(f"failed: {text.line(view.cause.get('message', ''))}")
     elif view.state == "held":
         for gate in view.gates:
-            session.say(f"awaiting approval: {text.line(gate.question)}")
-            if gate.council:
+            session.say(f"{'in doubt' if gate.doubt else 'awaiting approval'}: {text.line(gate.question)}")
+            if gate.council or gate.doubt:
                 session.say(f"  next  {gate.command(run_id)}")
                 continue
             more = " --answer …" if gate.takes_answer else ""

@@ -57,6 +57,7 @@ class GateView:
     question: str
     approvers: tuple[str, ...] = ()
     takes_answer: bool = False  # It is the question of an agent.
+    doubt: str = ""  # It waits for the outcome of this effect.
 
     @property
     def council(self) -> str:
@@ -64,6 +65,10 @@ class GateView:
 
     def command(self, run_id: str) -> str:
         """The command with which a person goes on."""
+        if self.doubt:
+            from ...runtime.waits import how_to_resolve
+
+            return how_to_resolve(self.doubt)
         return f"aip council show {self.council}" if self.council else f"aip approve {run_id}/{self.task}"
 
 
@@ -250,4 +255,5 @@ def _gate(gate: Json) -> GateView:
         str(gate.get("question", "")),
         tuple(map(str, gate.get("approvers") or ())),
         "schema" in gate,
+        text.line(str(gate.get("doubt", ""))),
     )

@@ -78,9 +78,21 @@ const app = {
       await post(`/approvals/${work}/${encodeURIComponent(name)}`, {approve: true, ...body})
       then()
     }
+    const doubt = gate.kind === 'doubt' ? gate.id : gate.doubt
+    const resolve = happened => app.ask({
+      title: happened ? 'It happened' : 'It did not happen', button: 'Record', bad: !happened,
+      told: `${happened ? 'It is not done again, and the work continues with this result.' : 'Work that waits for it does it now.'}
+        Check the outside system first: this cannot be taken back.`,
+      fields: [...(happened ? [{name: 'result', label: 'Result, as JSON: "paid" or {"id": 7}'}] : []), {name: 'comment', label: 'Comment'}],
+      act: async ({result, comment}) => {
+        await post(`/effects/${encodeURIComponent(doubt)}/resolve`, {happened, result: result ? JSON.parse(result) : null, comment})
+        then()
+      },
+    })
     const isNamed = gate.approvers.some(one => one === me?.person || one.startsWith('role:'))
     return {
       mine: gate.mine ?? (app.may('operator') && (isNamed || !gate.approvers.length)),
+      resolve: doubt && resolve,
       decide: yes => yes ? app.perform(() => answer({}))
         : app.ask({title: gate.question, fields: [{name: 'comment', label: 'Comment'}], button: gate.schema ? 'Decline' : 'Deny',
           act: ({comment}) => answer({approve: false, comment})}),

@@ -63,7 +63,7 @@ export function runsPage(app) {
     const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
     if (one.kind === 'budget') return app.outOfBudget(one.run, one.usd_micro, one.usd_micro_max, html`${link}${text(one.question)}`, reading.now)
     const facts = [
-      text(one.task), one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
+      text(one.task), one.key && `${text(one.agent)}, key ${text(one.key)}`, one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
       one.expires_at_s && `until ${moment(one.expires_at_s)}`,
     ]
     return question(one, html`${link}${facts.filter(Boolean).join(' · ')}`, app.answering(one.run, one, reading.now))

@@ -11,6 +11,7 @@ const TOLD = {
   sending: 'Sending…', accepted: 'Waiting…', working: 'Working…', scheduled: 'Continues later', cancelled: 'Stopped',
   held: 'Waits for an approval', asking: 'Waits for an answer',
 }
+const IN_DOUBT = 'Waits until an operator has checked whether an action took place'
 
 export const isOpen = turn => !ENDED.includes(turn.state)
 export const isAtWork = turn => ['accepted', 'working'].includes(turn.state)
@@ -79,7 +80,7 @@ function interrupt(app, one, resume) {
 /** `shown`: the transcript that is open, as `{turn, transcript}`. `toggle` opens or closes one; without it there is no button. */
 export function turnView(app, turn, {resume, shown, toggle}) {
   const error = turn.state !== 'cancelled' && !isOpen(turn) && turn.error
-  const status = turn.retry ? `Trying again: ${turn.retry.message}` : TOLD[turn.state]
+  const status = turn.retry ? `Trying again: ${turn.retry.message}` : turn.state === 'held' && !turn.interrupts.length ? IN_DOUBT : TOLD[turn.state]
   const isShown = shown?.turn === turn.turn
   return html`<li class="turn"><h2 class="sr">You</h2>${words('prompt', turn.prompt)}<h2 class="sr">The agent</h2>
     ${partsOf(turn).map(one => (one.type === 'text' ? words('answer', one.text) : tool(one, turn)))}

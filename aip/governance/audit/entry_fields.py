@@ -172,20 +172,26 @@ def effects_in_doubt(entries: Iterable[Mapping[str, Any]]) -> list[dict[str, Any
     An effect is entered before it begins, and again when it is done, failed or refused. A kill order may have cut it off between
     the two: then a person has to look at the outside system (docs/reference/semantics.md, E3).
     """
-    found: dict[tuple[str, str], dict[str, Any]] = {}
+    return [
+        {
+            "agent": entry["subject"],
+            **{name: (entry.get("detail") or {}).get(name, "") for name in ("effect", "key", "run")},
+            "at": entry["at"],
+        }
+        for entry in unended_effects(entries)
+    ]
+
+
+def unended_effects(entries: Iterable[Entry]) -> list[Entry]:
+    """The entries `effect.begun` that no outcome follows."""
+    found: dict[tuple[str, str], Entry] = {}
     for entry in entries:
         kind, detail = entry["kind"], entry.get("detail") or {}
         name = entry["subject"], detail.get("key", "")
         if kind in EFFECT_ENDED:
             found.pop(name, None)
         elif kind == EFFECT_BEGUN:
-            found[name] = {
-                "agent": entry["subject"],
-                "effect": detail.get("effect", ""),
-                "key": detail.get("key", ""),
-                "run": detail.get("run", ""),
-                "at": entry["at"],
-            }
+            found[name] = entry
             if len(found) > EFFECTS_OPEN_MAX:
                 del found[next(iter(found))]
     return list(found.values())

@@ -34,7 +34,13 @@ def lines_of_kinds(path: Path, kinds: Sequence[str]) -> Iterator[bytes]:
 
 def open_effects(path: Path) -> list[dict[str, Any]]:
     """`effects_in_doubt` of the whole log."""
-    return effects_in_doubt(_decoded(path, _narrowed(path, lambda index: index.begun())))
+    return effects_in_doubt(about_effects(path))
+
+
+def about_effects(path: Path) -> Iterator[dict[str, Any]]:
+    """Entries in order, among which are all that tell which effects are open."""
+    found = _narrowed(path, lambda index: index.begun())
+    return _decoded(path, (line for line in found if b'"effect.' in line))
 
 
 def _narrowed(path: Path, look_up: Callable[[AuditIndex], Found]) -> Iterator[bytes]:

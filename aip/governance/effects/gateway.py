@@ -29,9 +29,9 @@ wait for exactly that with `commit_barrier.py`; `aip kill` does, so that nothing
 
 **At most once** for each key of an agent. A key with a known outcome is answered with it, without the connector. The same key
 with another request is refused. A key with an unknown outcome is `EffectInDoubt`, unless its connector declares that the
-outside recognises repeats (`repeat_in_doubt`).
+outside recognises repeats (`repeat_in_doubt`). A person can record its outcome (`runtime/doubt.py`).
 
-Not guaranteed: that the outcome of an effect in doubt is ever found out, or anything for a process that bypasses this gateway.
+Not guaranteed: anything for a process that bypasses this gateway.
 
 Sources: Gray, Reuter, "Transaction Processing" (1993), 11.3 "real" actions, for record before effect; Kleppmann, "How to do
 distributed locking" (2016), for the token that the resource itself checks.
@@ -60,8 +60,10 @@ from ...errors import (
     from_record,
     to_record,
 )
+from ...ids import project_of
 from ...runtime.backoff import ASKED_S_MAX, asked_in, retry_after_s
 from ...runtime.credential import person_of
+from ...runtime.doubt import SAYS_CHARS_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
 from ...runtime.envelope import Envelope
 from ...runtime.ports import EffectGrant
 from .connector import (
@@ -188,6 +190,7 @@ class _Effect:
     revision: int = 0
     begun_by: str = ""  # The older version of the agent that began it, before an upgrade.
     time: asyncio.Timeout | None = None
+    why_unknown: str = "it was cancelled"
 
     @property
     def ledger_key(self) -> str:
@@ -200,7 +203,7 @@ class _Effect:
 
 
 class _Done(msgspec.Struct, frozen=True, array_like=True):
-    """The ledger's record of a known outcome: the digest of the request, and the result."""
+    """The ledger's record of a known outcome: the digest of the request (none from a person), and the result."""
 
     request: bytes
     result: Any
@@ -273,7 +276,14 @@ class Gateway:
     async def perform(self, stamp: Stamp, request: bytes) -> Any:
         """The effect's result, a plain value; or one typed error of the table above."""
         effect = _Effect(stamp, request, stamp.as_envelope())
-        return await self._counted(self._perform(effect))
+        try:
+            return await self._counted(self._perform(effect))
+        except EffectInDoubt:
+            raise self._redacted(await self._report(effect)) from None
+        except asyncio.CancelledError:
+            if effect.committed and effect.step is not Step.RECORD:
+                await asyncio.shield(self._report(effect))
+            raise
 
     async def send_kept(self, kept: KeptEffect, credential: str) -> None:
         """Send an effect that was kept, once more or for the first time. Fence, policy and connector are asked again.
@@ -606,13 +616,30 @@ class Gateway:
 
     @staticmethod
     def _doubt(effect: _Effect, why: str) -> EffectInDoubt:
-        key = effect.ledger_key
-        return EffectInDoubt(f"effect {key!r} was begun and its outcome is not known: {why}", key=key)
+        effect.why_unknown = why
+        return EffectInDoubt(f"effect {effect.ledger_key!r} was begun and its outcome is not known: {why}")
+
+    async def _report(self, effect: _Effect) -> EffectInDoubt:
+        stamp = effect.stamp
+        doubt = Doubt(
+            doubt_id(f"{stamp.cell} {stamp.generation} {stamp.nonce} {stamp.at}"),
+            stamp.agent,
+            effect.ledger_key,
+            stamp.connector,
+            stamp.at,
+            str(self._vault.redact(effect.why_unknown))[:WHY_CHARS_MAX],
+            stamp.run,
+            effect.envelope.tenant or project_of(stamp.agent),
+            person_of(stamp.credential),
+            is_of_connector=True,
+            says=effect.description[:SAYS_CHARS_MAX],
+        )
+        return await report(self._ledger, doubt, is_audited=effect.committed)
 
     def _recorded_result(self, effect: _Effect, kept: bytes) -> Any:
         """The recorded result, if it is of the same request."""
         done = _done.decode(kept)
-        if done.request != request_digest(effect.request):
+        if done.request and done.request != request_digest(effect.request):
             raise key_reused(effect.stamp)
         return done.result
 

@@ -22,6 +22,7 @@ from pydantic.alias_generators import to_camel
 from ...errors import AIPError, UsageError
 from .ag_ui_messages import Messages, call_id, place_of, turn_named
 from .host import (
+    IN_DOUBT,
     INSTRUCTING,
     MESSAGES_MAX,
     OPEN,
@@ -165,7 +166,7 @@ async def _resume(host: Host, turn: Json, entries: Sequence[ResumeEntry]) -> Non
     conversation, answers = turn["conversation"], []
     by_id = {entry.interrupt_id: entry for entry in entries}
     waits = {_interrupt_id(turn, one): one for one in turn["interrupts"]}
-    if turn["state"] == "scheduled":
+    if turn["state"] == "scheduled" or (turn["state"] == "held" and not waits):
         waits[_interrupt_id(turn, None)] = {"mine": False, "kind": "sleep"}
     for id, asked in waits.items():
         if (entry := by_id.get(id)) is None:
@@ -212,6 +213,8 @@ async def events(host: Host, given: RunInput, turns: Sequence[Json]) -> AsyncGen
     finished: dict[str, Any] = {"type": "RUN_FINISHED", **ids, "outcome": {"type": "success"}}
     if event["state"] in OPEN:
         asked = [_interrupt(turn, one) for one in event["interrupts"] or [None]]
+        if event["error"] and not event["interrupts"]:
+            asked = [{**asked[0], "message": f"{IN_DOUBT} Resume to see whether it has ended."}]
         finished["outcome"] = {"type": "interrupt", "interrupts": asked}
     elif event["state"] == "cancelled":
         finished["outcome"] = {"type": "cancelled"}

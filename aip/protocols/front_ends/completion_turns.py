@@ -24,6 +24,7 @@ from ...message import text_message
 from ..questions import answers_in
 from .completions import Request, unknown_model
 from .host import (
+    IN_DOUBT,
     OPEN,
     Host,
     Json,
@@ -191,7 +192,9 @@ def _short(question: Json) -> str:
 def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
     """The last paragraphs of an answer whose turn has not ended."""
     asked, question = next(iter(end["interrupts"]), None), ""
-    if asked is None:
+    if asked is None and end["error"]:
+        words = f"{IN_DOUBT} Write again later for the outcome."
+    elif asked is None:
         words = "This work waits, and continues by itself. Write again later for the outcome."
     elif asked["kind"] == "question":
         words, question = asked["question"], _short(asked)
@@ -204,5 +207,4 @@ def _waiting(turn: Json, end: Json, shown_chars: int) -> str:
 
 
 def _held(asked: Json) -> str:
-    how = f"{BREAK}An approver decides in the console, or with `aip approve {asked['id']}`."
-    return approval_in_words(asked) + (how if asked["kind"] == "approval" else "")
+    return f"{approval_in_words(asked)}{BREAK}An approver decides in the console, or with `aip approve {asked['id']}`."

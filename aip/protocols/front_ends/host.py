@@ -22,6 +22,7 @@ M = TypeVar("M", bound=BaseModel)
 MESSAGES_MAX = 10_000  # Of one request, which is read in the gateway's event loop.
 RECENT_TURNS = 50  # More than can wait in a conversation.
 INSTRUCTING = ("system", "developer")
+IN_DOUBT = "This waits until an operator has checked whether an action took place."
 OPEN = ("accepted", "working", "asking", "held", "scheduled")
 
 
@@ -118,7 +119,5 @@ def in_words(error: AIPError) -> str:
 
 
 def approval_in_words(asked: Json) -> str:
-    if asked["kind"] == "doubt":
-        return f"This waits until an operator has checked whether an action took place. {asked['question']}"
     call = f" {asked['capability']} {as_text(asked['arguments'])}" if asked["capability"] else ""
     return f"This waits for the approval of {' or '.join(asked['approvers'])}. {asked['question']}{call}"

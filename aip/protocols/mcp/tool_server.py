@@ -35,10 +35,11 @@ from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
 from ...agent import Agent, Context
-from ...errors import AgentFailed, DeadlineExceeded, EffectInDoubt, InputNeeded, InvalidPayload
+from ...errors import AgentFailed, AIPError, InputNeeded, InvalidPayload
 from ...runtime.backoff import Backoff
 from ...runtime.model_tools import digest
 from ...runtime.terms import Terms
+from ...runtime.unknown_outcome import UNKNOWN
 from ...secret import resolve
 from .config import ServerConfig
 from .connection import Connection, ToolServerLost, ToolServerUnasked
@@ -153,7 +154,12 @@ class ToolServer(Agent):
                 result = await self._follow(connection, tool, arguments, ctx, None)
         name, bytes_max = self.config.name, self.config.result_bytes_max
         if isinstance(result, CallToolResult):
-            return plain_result(tool, name, result, bytes_max, connection.redaction)
+            try:
+                return plain_result(tool, name, result, bytes_max, connection.redaction)
+            except AIPError as error:
+                if not result.is_error:  # The tool has done its work.
+                    error.details[UNKNOWN] = True
+                raise
         return plain_reading(tool, name, result, bytes_max)
 
     async def _follow(
@@ -182,11 +188,9 @@ class ToolServer(Agent):
         async def once() -> Any:
             try:
                 return await self._call_tool(connection, tool, arguments, ctx)
-            except ToolServerUnasked:
+            except ToolServerUnasked as unasked:
+                unasked.details[UNKNOWN] = False  # Any other lost server leaves the effect in doubt (E4).
                 raise
-            except (ToolServerLost, DeadlineExceeded) as error:
-                # The server was asked, and its outcome is unknown. Raised as it is, the error would mean "nothing happened" (E4).
-                raise EffectInDoubt(f"{error.message}; whether it did its work is not known") from error
 
         return ctx.effect(f"{self.config.name}.{tool.name}", once)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...errors import AIPError, ApprovalNeeded, InvalidPayload, Sleeping
+from ...errors import AIPError, ApprovalNeeded, EffectInDoubt, InvalidPayload, Sleeping
 
 ARGUMENT = "wait_for_call"
 KEY_CHARS_MAX = 1_000  # As at `/v1`.
@@ -41,7 +41,7 @@ def split(arguments: Mapping[str, Any], takes: Mapping[str, Any]) -> tuple[Mappi
 def still_waiting(error: AIPError) -> str:
     """The text for the client if this error says that the work goes on, else ""."""
     id, key = error.details.get("message_id"), error.details.get("idempotency_key")
-    if not isinstance(error, ApprovalNeeded | Sleeping) or not id or not key:
+    if not isinstance(error, ApprovalNeeded | Sleeping | EffectInDoubt) or not id or not key:
         return ""
     return (
         f"no result yet: {error.message}\n"

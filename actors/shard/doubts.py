@@ -1,0 +1,197 @@
+"""The shard's list of effects in doubt (`aip.runtime.doubt`), and its review of the effects of dead processes.
+
+A process that dies reports nothing, and its last audit entries die with it. So the shard then compares the effects that the audit
+log has as begun with its own records. One with an outcome gets its missing entry (E5), and any other is in doubt. Effects pay
+nothing for this while their processes live.
+
+    resolve     `effect.resolved` in the audit log, synced → the outcome in the journal, synced → its usual audit entry
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from aip.errors import AIPError
+from aip.governance.audit.entry_fields import unended_effects
+from aip.governance.audit.lookup import about_effects
+from aip.governance.audit.segments import log_path
+from aip.ids import project_of
+from aip.runtime import codec
+from aip.runtime.approval import COMMENT_CHARS_MAX
+from aip.runtime.checkpoint import CheckpointTable, Record
+from aip.runtime.doubt import SAYS_CHARS_MAX, Doubt, doubt_id
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER
+from aip.runtime.placement import Membership
+from aip.runtime.ports import CellLost, NotSent
+
+from ..base.process import Process, only_clients
+from ..clients.effects import EffectsClient
+from ..clients.shard import ShardClient
+from ..ipc.request import handles
+
+LISTED_MAX = 1_000  # They fit one answer.
+SETTLE_S = 0.3  # Before a review, for entries that are on their way to the log.
+REVIEW_SHARE_MAX = 0.05  # Of the time: each review reads the log's newest segment.
+AGAIN_S = 2.0
+_KEPT = codec.encode({"kept": True})  # Ends the record of a queued effect, which the broker sends again.
+
+
+class ShardDoubts:
+    def __init__(
+        self,
+        process: Process,
+        table: CheckpointTable,
+        keep: Callable[[Record | None], None],
+        durable: Callable[[], Awaitable[None]],
+        members: Callable[[], Awaitable[Membership]],
+    ) -> None:
+        self._process = process
+        self._table = table
+        self._keep = keep
+        self._durable = durable
+        self._members = members
+        self._resolving = asyncio.Lock()  # Of two people at once, only the one that counts is logged.
+        self._acting: set[str] = set()  # The processes that have begun effects.
+        self._touched: set[str] | None = (
+            None  # Keys with a new record during a review, of which the log may not know yet.
+        )
+        self._wanted = asyncio.Event()
+        if len(table):
+            self._wanted.set()
+
+    def recorded(self, key: str) -> None:
+        """Take note that the present peer has begun or ended an effect."""
+        if (peer := PEER.get()) is not None:
+            self._acting.add(peer.name)
+        if self._touched is not None:
+            self._touched.add(key)
+
+    @handles(ShardClient.doubt)
+    async def _doubt(self, doubt: Doubt, is_audited: bool) -> str:
+        peer = PEER.get()
+        if (
+            peer is not None
+            and peer.name not in self._acting
+            and peer.name not in (self._table.holder(doubt.agent), EffectsClient.process)
+        ):
+            raise SenderNotAllowed(f"{peer} does not hold {doubt.agent}")
+        id = self._list(doubt, is_audited)
+        await self._durable()
+        return id
+
+    def _list(self, doubt: Doubt, is_audited: bool) -> str:
+        id, record = self._table.decide_doubt(doubt)
+        is_new = id not in self._table.doubts
+        self._keep(record)
+        if record is not None and is_new and not is_audited:
+            self._process.feed.note(
+                "effect.unknown", record.doubt.agent, doubt.audited() | {"why": doubt.why}
+            )
+        return id
+
+    @handles(ShardClient.doubts)
+    async def _doubts(self, project: str | None = None, id: str = "") -> list[Doubt]:
+        only_clients("list effects in doubt")
+        found = (
+            one
+            for one in self._table.doubts.values()
+            if project in (None, one.project) and id in ("", one.id)
+        )
+        return list(islice(found, LISTED_MAX))
+
+    @handles(ShardClient.resolved)
+    async def _resolved(self, ids: list[str]) -> list[str]:
+        found = [id for id in ids if id not in self._table.doubts]
+        await self._durable()
+        return found
+
+    @handles(ShardClient.resolve)
+    async def _resolve(self, id: str, happened: bool, result: Any, by: str, comment: str) -> None:
+        only_clients("resolve an effect")
+        table, feed = self._table, self._process.feed
+        async with self._resolving:
+            table.decide_resolve(id, happened, result)
+            doubt = table.doubts[id]
+            detail = doubt.audited() | {"by": by}
+            said = {"happened": happened, "comment": comment[:COMMENT_CHARS_MAX]}
+            said["result_sha256"] = hashlib.sha256(codec.encode(result)).hexdigest()
+            await feed.record("effect.resolved", doubt.agent, detail | said)
+            try:  # Its real outcome may have come meanwhile.
+                self._keep(table.decide_resolve(id, happened, result))
+            except AIPError as error:
+                feed.note("effect.resolution_void", doubt.agent, detail | {"error": error.message})
+                raise
+            self.recorded(doubt.key)
+            await self._durable()
+            await feed.record("effect.done" if happened else "effect.failed", doubt.agent, detail)
+
+    @handles(ShardClient.review_effects)
+    async def _review_effects(self, ended: str) -> None:
+        if ended in self._acting or (not ended and self._acting):
+            self._acting.discard(ended)
+            self._wanted.set()
+
+    async def keep_reviewing(self) -> None:
+        while True:
+            await self._wanted.wait()
+            self._touched = set()
+            await asyncio.sleep(SETTLE_S)
+            self._wanted.clear()
+            began_s, pause_s = time.process_time(), 0.0
+            try:
+                await self._review(self._touched)
+            except (AIPError, NotSent, CellLost, OSError):  # The orchestrator restarts, or the disk is full.
+                self._wanted.set()
+                pause_s = AGAIN_S
+            self._touched = None
+            await asyncio.sleep(pause_s + (time.process_time() - began_s) / REVIEW_SHARE_MAX)
+
+    async def _review(self, touched: set[str]) -> None:
+        path = log_path(self._process.site.home.audit)
+        entries = await asyncio.to_thread(lambda: unended_effects(about_effects(path)))
+        if not entries:
+            return
+        living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
+        with suppress(NotSent):
+            living.add(await EffectsClient(self._process.peers).producer.once())
+        await self._durable()
+        for entry in entries:
+            name = entry["producer"].partition("#")[0]
+            if entry["producer"] in living:
+                self._acting.add(name)
+            elif entry["detail"].get("key") in touched:
+                self._wanted.set()
+            elif name == EffectsClient.process or name.startswith("cell-"):
+                self._left_open(entry, is_of_connector=name == EffectsClient.process)
+        await self._process.feed.flush()
+
+    def _left_open(self, entry: Mapping[str, Any], is_of_connector: bool) -> None:
+        agent, detail = entry["subject"], entry["detail"]
+        about = {name: detail.get(name, "") for name in ("effect", "key", "run")}
+        status, result = self._table.effect(agent, about["key"])
+        if is_of_connector and result and result.endswith(_KEPT):
+            return
+        if status in ("done", "failed"):
+            self._process.feed.note(f"effect.{status}", agent, about | {"recovered": True})
+            return
+        doubt = Doubt(
+            id=doubt_id(entry["hash"]),
+            agent=agent,
+            at=entry["at"],
+            why="its process has ended",
+            project=project_of(agent),
+            person=detail.get("person", ""),
+            is_of_connector=is_of_connector,
+            says=detail.get("says", "")[:SAYS_CHARS_MAX],
+            approvers=tuple(detail.get("approvers", ())),
+            **about,
+        )
+        if self._table.doubt_of(agent, doubt.key) is None:
+            self._list(doubt, is_audited=False)

@@ -1,0 +1,127 @@
+"""Effects in doubt are listed, never repeated, and ended by a person's word (E3, E4)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import aip
+from aip.errors import AgentFailed, EffectInDoubt, InvalidPayload, NotFound
+from aip.runtime.checkpoint import CheckpointTable
+from aip.testing import TestPlatform, platform
+
+outcomes: list[Any] = []  # Of the next payments.
+
+
+def pay(request: Any = None) -> Any:
+    if isinstance(outcome := outcomes.pop(0), Exception):
+        raise outcome
+    return outcome
+
+
+async def pay_async() -> Any:
+    return pay()
+
+
+class Till(aip.Agent):
+    @aip.capability(effect=True)
+    def whole(self) -> str:
+        return pay()
+
+    @aip.capability
+    async def function(self, ctx: aip.Context, idempotent: bool = False) -> Any:
+        return await ctx.effect("pay", pay, idempotent=idempotent)
+
+    @aip.capability(durable=True)
+    async def durable(self, ctx: aip.Context) -> Any:
+        return await ctx.effect("pay", pay_async)
+
+    @aip.capability
+    async def connector(self, ctx: aip.Context) -> Any:
+        return await ctx.effect("bank", {"usd": 80})
+
+    @aip.capability
+    async def fall_back(self, ctx: aip.Context) -> Any:
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            return await ctx.effect("pay", pay_async)
+
+    @aip.capability
+    async def give_up(self, ctx: aip.Context) -> None:
+        async def hang() -> None:
+            time.reschedule(0)
+            await asyncio.Event().wait()
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as time:
+                await ctx.effect("pay", hang)
+
+
+@pytest.fixture
+async def p() -> AsyncIterator[TestPlatform]:
+    async with platform(Till, effects={"bank": pay}) as made:
+        yield made
+
+
+async def call(p: TestPlatform, name: str, **arguments: Any) -> Any:
+    return await p.call("till/a", name, fields={"idempotency_key": "k"}, **arguments)
+
+
+async def doubt(p: TestPlatform, name: str) -> str:
+    with pytest.raises(EffectInDoubt) as raised:
+        await call(p, name)
+    assert list(p.checkpoints.table.doubts) == [raised.value.details["doubt"]]
+    return raised.value.details["doubt"]
+
+
+@pytest.mark.parametrize("name", ["whole", "function", "durable", "connector"])
+async def test_a_person_ends_each_try_that_is_in_doubt(p: TestPlatform, name: str) -> None:
+    outcomes[:] = [TimeoutError(), ConnectionResetError(), "a third"]
+    first = await doubt(p, name)
+    p.checkpoints.table = CheckpointTable.restore(p.checkpoints.table.snapshot())
+    assert (await doubt(p, name), len(outcomes)) == (first, 2)
+    p.resolve_effect(first, False)
+    second = await doubt(p, name)
+    with pytest.raises(NotFound):
+        p.resolve_effect(first, False)
+    p.resolve_effect(second, True, "receipt 7")
+    assert (await call(p, name), outcomes, p.checkpoints.table.doubts) == ("receipt 7", ["a third"], {})
+
+
+@pytest.mark.parametrize("name", ["whole", "function", "durable"])
+async def test_a_result_that_cannot_be_kept_is_a_doubt(p: TestPlatform, name: str) -> None:
+    outcomes[:] = [object()]
+    assert await doubt(p, name) == await doubt(p, name)
+
+
+async def test_a_given_result_must_fit_its_capability(p: TestPlatform) -> None:
+    outcomes[:] = [TimeoutError()]
+    id = await doubt(p, "whole")
+    with pytest.raises(InvalidPayload):
+        p.resolve_effect(id, True, 7)
+    assert await doubt(p, "whole") == id
+
+
+async def test_a_decline_after_another_time_out_is_a_failure(p: TestPlatform) -> None:
+    outcomes[:] = [ValueError("declined"), "paid"]
+    with pytest.raises(AgentFailed):
+        await call(p, "fall_back")
+    assert await call(p, "fall_back") == "paid"
+
+
+async def test_an_idempotent_effect_is_retried_and_then_no_longer_listed(p: TestPlatform) -> None:
+    outcomes[:] = [TimeoutError(), "paid"]
+    with pytest.raises(AgentFailed):
+        await call(p, "function", idempotent=True)
+    assert (await call(p, "function", idempotent=True), p.checkpoints.table.doubts) == ("paid", {})
+
+
+async def test_an_effect_that_its_work_gives_up_is_listed(p: TestPlatform) -> None:
+    await call(p, "give_up")
+    await asyncio.sleep(0)
+    assert [one.key for one in p.checkpoints.table.doubts.values()] == ["pay:k"]
