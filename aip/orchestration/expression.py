@@ -26,6 +26,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -55,6 +56,7 @@ from .cel import engine as cel
 if TYPE_CHECKING:
     from cel import Program
 
+MEASURE_STEPS = 10  # The estimate walks each value in Python, which is so much slower than the library.
 EXPRESSIONS_CACHED_MAX = 16_384  # Enough for one large plan; an entry takes about 2 KB.
 
 TASK_FIELDS = ("output", "outputs", "status", "added")
@@ -75,6 +77,15 @@ class Reference:
     path: FieldPath
     at: int
     tested: bool = False
+
+
+class Effort(threading.local):
+    """The steps of all evaluations in a thread so far. A run measures its own steps by it, without a clock."""
+
+    steps = 0
+
+
+EFFORT = Effort()
 
 
 class Expression:
@@ -161,6 +172,7 @@ class Expression:
     def _check_cost(self, tree: Node, seen: dict[str, Any]) -> None:
         cost = Cost(self.text)
         cost.add(tree, {}, seen)
+        EFFORT.steps += int(min(cost.work + MEASURE_STEPS * cost.largest, WORK_MAX))
         if cost.work > WORK_MAX or cost.largest > SIZE_MAX:
             what = (
                 f"up to {cost.work:.1g} steps; the limit is {WORK_MAX}"

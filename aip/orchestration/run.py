@@ -109,6 +109,7 @@ from .decision import (
     needed_of_people,
     withdrawn_gates,
 )
+from .expression import EFFORT
 from .plan import CREDITS, OnExceeded, Plan, Role
 from .ready_queue import Release, release
 from .result_expiry import ResultExpiry
@@ -119,6 +120,9 @@ from .run_tasks import Attempt, TaskRun
 from .run_values import Load, Scopes, check_result
 from .unit_queue import UnitQueue
 
+STEP_EFFORT_MAX = (
+    250_000  # In steps of expressions, about 50 ms. Then the other runs of the process have their turn.
+)
 CANCEL_GRACE_S = 10.0  # Long enough for agents to clean up, short enough for a person to wait.
 PROGRESS_CHARS_MAX = 500  # One line on a screen.
 
@@ -158,6 +162,7 @@ class RunMachine:
         self._gates: list[TaskRun] = []  # Gates that are ready to open.
         self._unneeded: set[ArtifactRef] = set()  # Released in this step; its end may need them again.
         self._now_s = 0.0
+        self._effort_max = 0
         self._step = msg.Step()
 
     # What the shell calls
@@ -285,6 +290,11 @@ class RunMachine:
         self._now_s = max(self._now_s, now_s)
         self._step = msg.Step()
         self._unneeded.clear()
+        self._effort_max = EFFORT.steps + STEP_EFFORT_MAX
+
+    @property
+    def _is_long(self) -> bool:
+        return EFFORT.steps > self._effort_max
 
     def _emit(self, event: ev.AnyEvent) -> None:
         self.run.apply(event)
@@ -294,11 +304,14 @@ class RunMachine:
         self._step.commands.append(command)
 
     def _end_step(self) -> msg.Step:
-        """Draw all consequences of the state, until nothing more follows."""
+        """Draw all consequences of the state, until nothing more follows. A long step leaves the rest to a Tick."""
         while True:
-            while self._changed:
+            while self._changed and not self._is_long:
                 self._advance(self._changed.popleft())
             self._start_ready()
+            if self._is_long:
+                self._alarms.want(self._now_s)
+                break
             if not self._changed:
                 self._advance_run()
                 if not self._changed:
@@ -901,10 +914,17 @@ class RunMachine:
             return
         gates, self._gates = self._gates, []
         for task in gates:
-            if task.state is TaskState.READY and task.gate is None:
+            if self._is_long:
+                self._gates.append(task)
+            elif task.state is TaskState.READY and task.gate is None:
                 self._open_gate(task)
         slots = self.plan.limits.concurrency
-        while len(self.run.in_flight) < slots and self._may_start and (found := self._queue.next()):
+        while (
+            len(self.run.in_flight) < slots
+            and self._may_start
+            and not self._is_long
+            and (found := self._queue.next())
+        ):
             self._start(*found)
 
     def _start(self, task: TaskRun, unit: int) -> None:

@@ -34,7 +34,7 @@ the withdrawn task stays in the order as skipped, under a name that frees its ow
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from math import inf
@@ -50,6 +50,7 @@ from .artifact import ArtifactRef
 from .budget import AMOUNT_MAX, UNITS_MAX, Ledger, account_of, add, positive
 from .parse.plan_file import added_entries, parse_added
 from .plan import Plan, Role, TaskSpec
+from .replica_loads import ReplicaLoads
 from .run_lifecycle import RUN_TRANSITIONS, TASK_TRANSITIONS, RunState, TaskState
 from .run_tasks import (
     BIDS_SUFFIX,
@@ -120,7 +121,7 @@ class Run:
         self.spent: dict[str, int] = {}
         self.calls_in_flight: dict[str, ev.BudgetReserved] = {}  # By reservation.
         self.refs: dict[ArtifactRef, int] = {}  # Needed artifacts, and how many values refer to each.
-        self.replica_loads: dict[str, list[int]] = {}  # By agent: attempts in flight at each replica.
+        self.replica_loads: defaultdict[str, ReplicaLoads] = defaultdict(ReplicaLoads)  # By agent.
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
         self.repeats: dict[tuple[int, int], Repeat] = {}  # By task and unit.
         self.replicas_last: dict[tuple[int, int], int] = {}  # Of units whose last attempt has no result.
@@ -235,11 +236,8 @@ class Run:
             if siblings > 1 or task.spec.for_each is None:
                 # Consecutive replicas, as many as the agent has votes: no two votes on one item meet at the same replica.
                 return (task.spec.item_of(unit) * siblings + voters[:voter].count(agent)) % spec.replicas_max
-        loads = self.replica_loads.get(agent, [])
-        free = loads.index(min(loads)) if loads else 0
-        if loads and loads[free] and len(loads) < spec.replicas_max:
-            return len(loads)
-        return free
+        loads = self.replica_loads.get(agent)
+        return 0 if loads is None else loads.least_busy(spec.replicas_max)
 
     def grants(self, task: TaskRun, unit: int) -> list[Grant]:
         """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
@@ -746,10 +744,7 @@ class Run:
         self.promised_credits += attempt.price
         agent = attempt.agent
         if agent is not None:
-            loads = self.replica_loads.setdefault(agent, [])
-            while len(loads) <= event.replica:
-                loads.append(0)
-            loads[event.replica] += 1
+            self.replica_loads[agent].add(event.replica, 1)
         for label in task.limited_by:
             self.label_loads[label] += 1
 
@@ -820,7 +815,7 @@ class Run:
         self.promised_credits -= attempt.price
         agent = attempt.agent
         if agent is not None:
-            self.replica_loads[agent][attempt.replica] -= 1
+            self.replica_loads[agent].add(attempt.replica, -1)
         for label in attempt.task.limited_by:
             self.label_loads[label] -= 1
 

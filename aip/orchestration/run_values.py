@@ -33,7 +33,7 @@ from ..runtime import codec
 from ..settings import Limits
 from . import vote
 from .artifact import ArtifactRef
-from .expression import Template
+from .expression import EFFORT, Template
 from .plan import OutputRule, Role, Vote
 from .run_events import Value
 from .run_lifecycle import TaskState
@@ -44,6 +44,7 @@ from .run_tasks import TaskRun
 IDEMPOTENCY_KEY_CHARS_MAX = 512
 # One part of a path, so that no file leaves its folder.
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_. +-]{0,199}\Z")
+START_STEPS, STEP_BYTES = 100, 16  # The cost of an attempt and of its arguments, in steps of an expression.
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -174,6 +175,7 @@ class Scopes:
             data = encoded_arguments(arguments)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             raise InvalidPayload(f"arguments of task {task.name} cannot be serialised: {error}") from None
+        EFFORT.steps += START_STEPS + len(data) // STEP_BYTES
         if len(data) > self._limits.payload_bytes_max:
             raise InvalidPayload(
                 f"arguments of task {task.name} take {len(data)} bytes; the limit is {self._limits.payload_bytes_max}",
