@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import inspect
 import json
 import logging
@@ -60,6 +61,8 @@ from .clock import clock_of
 from .metrics import MetricsReporter
 
 ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of that node.
+# At Python's 700 new objects, a process with thousands of calls in flight spends a fifth of its time in collections.
+GC_THRESHOLDS = 20_000, 2, 10
 BEAT_S = 0.1
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
@@ -142,6 +145,7 @@ class Process:
             if self.site.is_replicated and self.site.is_control:
                 self.replicas = Replicas(self.peers.flush_replicas)
                 use_replicas(self.replicas)
+            gc.set_threshold(*GC_THRESHOLDS)
             await self.opened()
             self.endpoint = await self._listen(self.name, self.methods)
             self.begin()

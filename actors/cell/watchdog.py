@@ -22,6 +22,7 @@ import time
 import traceback
 from collections.abc import Callable
 
+from aip.runtime.host import Host
 from aip.runtime.turn import CellTurn
 
 from ..records.health import HealthPage
@@ -70,7 +71,7 @@ class Watchdog:
         self._leaving = True
 
     def _watch(self) -> None:
-        hold, named = Hold(), ""
+        hold, named, touched = Hold(), "", float("-inf")
         runner: threading.Thread | None = None
         while not self._leaving:
             time.sleep(LOOK_EVERY_S)
@@ -87,6 +88,9 @@ class Watchdog:
                 continue
             agent, where = self._blocking_agent()
             held_s = hold.seen(agent, now, self._beat)
+            if not held_s and now - max(self._beat, touched) > self._fatal_s / 2:
+                touched = now
+                self._page.touch()  # Else the node agent would end a cell that is only overloaded.
             if held_s >= self._warn_s and agent != named:
                 named = agent
                 text = f"{agent} blocks its cell's loop at {where}"
@@ -107,13 +111,17 @@ class Watchdog:
             self._loop.run_forever()
 
     def _blocking_agent(self) -> tuple[str, str]:
-        """The agent whose turn is on the loop's stack, and its current line."""
+        """The agent whose turn or start is on the loop's stack, and its current line."""
         frame = sys._current_frames().get(self._loop_thread)
         innermost = frame
         while frame is not None:
-            turn = frame.f_locals.get("self")
-            if frame.f_code is CellTurn.perform.__code__ and isinstance(turn, CellTurn):
-                return turn.agent, self._line(innermost, turn.activation.kind.code_root)
+            activation = None
+            if frame.f_code is CellTurn.perform.__code__:
+                activation = getattr(frame.f_locals.get("self"), "activation", None)
+            elif frame.f_code is Host._start.__code__:
+                activation = frame.f_locals.get("activation")
+            if activation is not None:
+                return activation.address, self._line(innermost, activation.kind.code_root)
             frame = frame.f_back
         return "something that is no agent", self._line(innermost, "")
 

@@ -85,6 +85,10 @@ class HealthPage:
         _COUNTS.pack_into(self._page, 8, now_ns, pid, generation, agents, turns, waiting, calls)
         self._words[0] = self._sequence
 
+    def touch(self) -> None:
+        """Renew the heartbeat of a loop that is busy, and not blocked. Called by the watchdog's thread."""
+        self._words[1] = time.monotonic_ns()
+
     def blocked(self, text: str) -> None:
         """Record the agent that blocks the loop; "" once it is free again. Called by the watchdog's thread."""
         data = text.encode()[: _TEXT_BYTES - 1]

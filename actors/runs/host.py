@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -41,7 +40,6 @@ from .shared import Shared
 REFRESH_EVERY_S = 2.0
 WAITING_EVERY_S = 1.0
 FILES_OF_RUN = 16  # Its journal, its socket, and connections to a few cells and clients.
-YOUNG_OBJECTS_MAX = 20_000  # Between garbage collections. At Python's 700, each small run causes several.
 RUNS_MAX = 4_000  # Of a host, which looks at each ten times a second.
 
 
@@ -166,7 +164,6 @@ class RunHost(_WithRuns):
 
     async def opened(self) -> None:
         await super().opened()
-        gc.set_threshold(YOUNG_OBJECTS_MAX, 2, 10)
         self._hosted: dict[str, _Hosted] = {}
         self._endpoints: dict[str, Endpoint] = {}  # By the name of their run's process.
         files_max = open_files_max(os.getpid()) or RUNS_MAX * FILES_OF_RUN

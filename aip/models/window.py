@@ -121,8 +121,7 @@ class Window:
 
     def fit(self, bytes_max: int) -> bool:
         """Have old turns and results leave if the messages are larger than this. Returns whether any have left."""
-        size = self.size_bytes()
-        if not bytes_max or size <= bytes_max:
+        if not bytes_max or (size := self.size_bytes()) <= bytes_max:
             return False
         needed = size - bytes_max + bytes_max // FREED_PART
         freed = _free(self._drop_turns(), needed)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from aip.actors.cell.watchdog import Hold
+import threading
+from itertools import count
+from types import SimpleNamespace
+
+from aip.actors.cell.watchdog import Hold, Watchdog
 
 
 def test_who_is_found_on_a_silent_loop_has_held_it_since_the_last_beat() -> None:
@@ -20,3 +24,15 @@ def test_a_loop_that_came_round_begins_anew() -> None:
     hold.seen("x/1", 40.0, 10.0)
     hold.let_go()
     assert hold.seen("x/1", 50.5, 50.0) == 0.5
+
+
+async def test_a_loop_that_passes_from_agent_to_agent_keeps_its_heartbeat(monkeypatch):
+    touched, agents = threading.Event(), count()
+    monkeypatch.setattr(Watchdog, "_blocking_agent", lambda self: (f"worker/{next(agents)}", "agents.py:1"))
+    page = SimpleNamespace(touch=touched.set, blocked=lambda text: None)
+    watchdog = Watchdog(page, 0.1, 1_000.0, lambda *_: None)
+    watchdog._beat -= 600
+    try:
+        assert touched.wait(60)
+    finally:
+        watchdog.leave()
