@@ -161,6 +161,9 @@ class Scene:
     def task(self, run: str, task: str, unit: int | None = None) -> TaskDetail:
         return self._stored.task(run, task, unit)
 
+    def _doubts(self, project: str | None = None) -> list[Any]:
+        return []
+
     def waiting_messages(self, by: str = "", role: str = "", project: str | None = None) -> list[Json]:
         return []
 

@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from ..results.runs import LogLine, RunEvent, RunRow, RunView, TaskDetail
     from ..results.status import Status
     from ..results.transcripts import TranscriptPage, TranscriptView
+    from ..runtime.doubt import Doubt
     from ..stored_runs.listing import RunList
     from ..telemetry.metrics import Measure
     from .chat import ChatAPI
@@ -501,9 +502,12 @@ class Platform(PlatformAPI):
     def approvals(self, *, all: bool = False) -> list[ApprovalRow]:
         from . import approvals
 
-        runs, doubts = self._run_list.unfinished(), self.get(self.shard.doubts())
+        runs, doubts = self._run_list.unfinished(), self._doubts()
         found = approvals.waiting(self.home, runs, self.waiting_messages(), whoami(), doubts=doubts)
         return [row for row in found if all or row["mine"]]
+
+    def _doubts(self, project: str | None = None) -> list[Doubt]:
+        return self.get(self.shard.doubts(project))
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Resolved:
         from . import approvals

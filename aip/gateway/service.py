@@ -452,7 +452,7 @@ class Service:
         ]
         doubts = []
         if may_decide and "agents" in scopes:
-            doubts = await self._in_thread(lambda: self.platform.get(self.platform.shard.doubts(tenant)))
+            doubts = await self._in_thread(self.platform._doubts, tenant)
         found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role, doubts)
         return found if may_decide else [{**row, "mine": False} for row in found]
 
