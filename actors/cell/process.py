@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Iterable, Mapping
 from functools import partial
 from itertools import islice
@@ -31,6 +32,7 @@ from aip.runtime.peer_identity import PeerIdentity
 from aip.runtime.placement import Membership, Placement
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.trial import Tally
+from aip.system import runnable_s
 from aip.telemetry.metrics import Measure
 
 from ..base.metrics import cell_measures
@@ -38,7 +40,7 @@ from ..base.process import Process
 from ..base.run_log import capture
 from ..base.waker import Waker
 from ..clients.cell import CellClient, PeerTransport
-from ..clients.checkpoints import ShardCheckpoints
+from ..clients.checkpoints import NodeCellCheckpoints, ShardCheckpoints
 from ..clients.effects import StampedEffects
 from ..clients.ledger import LedgerClient
 from ..clients.node import NodeClient
@@ -53,7 +55,7 @@ from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.request import handles
 from ..records.membership import adopt
-from ..records.pool import PoolSpec, is_sandboxed
+from ..records.pool import PoolSpec, is_sandboxed, node_of_cell
 from .watchdog import Watchdog
 
 REPORT_EVERY_S = 1.0
@@ -104,7 +106,8 @@ class CellProcess(Process):
         if self._code_root and self._code_root not in sys.path:
             sys.path.insert(0, self._code_root)
         limits = self.site.limits
-        self.placement = Placement(Membership(epoch=0))
+        is_node_cell = bool(node_of_cell(self.name))
+        self.placement = Placement(Membership(epoch=0), self.site.node)
         self.peers.where = self.placement.node
         self.ledger = LedgerClient(self.peers, f"{self.name}#{self.generation}")
         self.waker = Waker(self, lambda: self.cell)
@@ -122,7 +125,7 @@ class CellProcess(Process):
         guard, self.breakers = guard_of(self, self.policy, self.ledger)
         self.quota = (
             AgentQuota(self.peers, self.name, lambda: self.cell.host.agents)
-            if project_of_pool(self.pool.pool)
+            if project_of_pool(self.pool.pool) and not is_node_cell
             else None
         )
         resolver = RegistryResolver(self.peers, self.rng)
@@ -132,7 +135,7 @@ class CellProcess(Process):
             types=await self._made(self.pool.types, self.pool.configs),
             locator=self.placement,
             transport=PeerTransport(self.peers),
-            checkpoints=ShardCheckpoints(self.peers),
+            checkpoints=(NodeCellCheckpoints if is_node_cell else ShardCheckpoints)(self.peers),
             audit=self.feed,
             guard=guard,
             clock=self.clock,
@@ -161,6 +164,10 @@ class CellProcess(Process):
             gates=partial(OrchestratorClient(self.peers).vendor_shares.once, self.name),
             limits=limits,
         )
+        if is_node_cell:
+            self.cell.services.keep_at_control = partial(
+                OrchestratorClient(self.peers).keep_at_control, self.name
+            )
         loop = asyncio.get_running_loop()
         # Of `asyncio.to_thread`, whose calls may be given up as well.
         loop.set_default_executor(executor_of(limits))
@@ -220,7 +227,10 @@ class CellProcess(Process):
         registry, orchestrator = RegistryClient(self.peers), OrchestratorClient(self.peers)
         known: set[str] = set()
         reputation = 0  # The revision of the reputations that the policy uses.
+        at, used_s = time.monotonic(), runnable_s()
         while True:
+            before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
+            busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
             live = set(self.cell.host.agents)
             started, stopped = sorted(live - known)[:LISTED_MAX], sorted(known - live)[:LISTED_MAX]
             try:
@@ -231,7 +241,7 @@ class CellProcess(Process):
                 if bounds is not None:
                     reputation = bounds.revision
                     self.placement.rate(bounds.table)
-                epoch = await orchestrator.load.once(self.name, len(live), len(self.cell.host.turns))
+                epoch = await orchestrator.load.once(self.name, len(live), len(self.cell.host.turns), busy)
                 if epoch > self.placement.epoch:
                     self._adopt(await orchestrator.membership.once())
             except (AIPError, NotSent, CellLost):

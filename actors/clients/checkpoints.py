@@ -70,3 +70,13 @@ class ShardCheckpoints:
         if self._soon:
             await asyncio.sleep(OUTCOMES_GATHER_S)
         return [None] * len(outcomes)
+
+
+class NodeCellCheckpoints(ShardCheckpoints):
+    """Agents of a node cell are active on several nodes at once. They hold nothing at the shard, and store nothing."""
+
+    async def activate(self, agent: str, cell: str, epoch: int, force: bool) -> Activated:
+        return Activated(1)  # Never newer than the activation on the control node.
+
+    async def release(self, agent: str, incarnation: int) -> None:
+        """It was never held."""

@@ -139,8 +139,20 @@ class OrchestratorClient(Client):
         """Start a cell for an agent that has messages and whose pool has none; for one of a service, the process of its run."""
 
     @idempotent
-    async def load(self, cell: str, agents: int, turns: int = ...) -> int:
+    async def load(self, cell: str, agents: int, turns: int = ..., busy: float = ...) -> int:
         """Take a cell's heartbeat. The answer is the epoch, so that the cell notices a membership that it missed."""
+
+    @idempotent
+    async def start_cells(self, run: str) -> None:
+        """Start the cells for all agents that a run has from its beginning, and wait for those that can come."""
+
+    @idempotent
+    async def keep_at_control(self, cell: str, kind: str) -> None:
+        """Send all calls of a tool server to the control node: a node cell has found that it keeps sessions."""
+
+    @idempotent
+    async def may_read(self, cell: str, secret: str) -> bool:
+        """Whether a cell on another node may have a secret."""
 
     @idempotent
     async def vendor_shares(self, cell: str, reports: list[Report]) -> list[Share]:

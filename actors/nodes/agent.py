@@ -142,7 +142,8 @@ class NodeAgent(Process):
         if self.name == CONTROL:
             self.fence.lease.waive()  # Its fence needs no lease.
             self.methods |= handlers_of(NodeSyncServer(self.site.home))
-            self.methods |= ControlClient.secret.by(partial(secrets.answer, self.site.home))
+            may_read = OrchestratorClient(self.peers).may_read
+            self.methods |= ControlClient.secret.by(partial(secrets.answer, self.site.home, may_read))
             self.methods[RELAY] = partial(relay, self.peers, self.label_sync)
             self.task(self._report_node())
         else:

@@ -1,7 +1,7 @@
 """Secrets for agents on other nodes: these have no AIP_HOME, so a cell asks the control node for each secret by name.
 
 The answer is sealed for the process that asks (`admission.py`), and is stored nowhere. Only cells are answered, and only a node
-that was admitted can be one.
+that was admitted can be one. The key of a model goes only to the cells of that model (`root/node_cells.py`).
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -66,9 +67,16 @@ class ControlSecrets(ControlClient):
         )
 
 
-async def answer(home: Home, name: str, public: bytes) -> bytes:
+async def answer(
+    home: Home, may_read: Callable[[str, str], Awaitable[bool]], name: str, public: bytes
+) -> bytes:
     peer = PEER.get()
     if peer is None or not peer.name.startswith("cell-"):
         raise Denied(f"{peer} gets no secrets", hint="`aip.secret.resolve` reads them on the control node")
+    if not await may_read(peer.name, name):
+        raise Denied(
+            f"the secret {name} is the key of a model, which agents on other nodes do not get",
+            hint="call the model with ctx.model, or store a key for the agent under another name",
+        )
     value = await asyncio.to_thread(secret.resolve, f"{secret.PREFIX}{name}", home)
     return seal_for_node(public, value.encode())

@@ -6,6 +6,7 @@
     shared      cell-POOL-NUMBER   those that placement puts there; as many cells as the agents need at the pool's density
     dedicated   cell-POOL-pDIGEST  one agent, pinned to it (`isolation: process`). The name follows from the agent's address, so
                                    that a restarted orchestrator finds the same cell
+    node        cell-POOL-nNODE    models and remote tool servers, for the callers on its node (`root/node_cells.py`)
 
 Shared cells start as soon as agents need them, and end slowly. A cell that has been superfluous for a minute is *drained*: it
 stays a member without slots, and its agents finish their turns, checkpoint, and move to the other cells (semantics A4). It ends
@@ -38,6 +39,7 @@ SPARE_S = 60.0  # A cell is superfluous for this long before it is drained: more
 # An update has replaced a pool's code: its cells end after this long without agents. Their heartbeats take a second.
 REPLACED_IDLE_S = 2.0
 SPARE_SHARE = 0.8  # Draining must leave the other cells at most this full.
+SPARE_BUSY = 0.5  # And at most this busy.
 
 
 # Names of one type: more than a plan has. The oldest are dropped, which are those of ended runs.
@@ -143,6 +145,11 @@ class Pool:
         self.wanted: set[str] = set()
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
+        self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
+        self.waiting = 0  # Calls of its runs at vendor gates. Their agents need no further cell.
+        self.node_cells: dict[str, float] = {}  # Wanted ones -> when each was last there, or first wanted
+        self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
+        self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
         self.pins: dict[str, str] = {}  # address -> its dedicated cell
         self.runs: set[str] = set()  # Runs that need the pool, even if none of their agents is running.
         self.expected: dict[str, int] = {}  # run -> its agents that run from the beginning, in shared cells
@@ -172,26 +179,27 @@ class Pool:
         self.pins |= own
         if self.spec.isolation == "process":
             self.wanted.update(cell for address, cell in own.items() if address in warm)
-        elif not self.wanted and not self.spec.run:
+        elif self.wanted <= self.node_cells.keys() and not self.spec.run:
             self.wanted.add(self._shared_cell(0))
 
     def adopt(self, cells: Iterable[str], now: float) -> None:
         """Adopt cells that survived the last orchestrator. Messages may wait for those that are still starting."""
         if found := set(cells):
             self.wanted |= found
+            self.node_cells |= {cell: now for cell in found if node_of_cell(cell)}
             self._messages_at = now
 
     def coming(self, cells_max: int) -> int:
         """How many more shared cells will be wanted once all expected agents are there."""
         needed = -(-sum(self.expected.values()) // self.density)
-        return max(0, min(needed, cells_max) - len(self._serving()))
+        return max(0, min(needed, cells_max) - len(self.serving()))
 
     def wake(self, address: str, now: float) -> bool:
         """Want a cell for an agent that has messages. True if it is a new one."""
         self.idle_since = now
         if run_of(address) not in self.runs:
             self._messages_at = self._awaited_at = now
-        cell = self.pins.get(address) or min(self._serving(), default=self._shared_cell(0))
+        cell = self.pins.get(address) or min(self.serving(), default=self._shared_cell(0))
         is_new = cell not in self.wanted
         self.wanted.add(cell)
         return is_new
@@ -201,7 +209,7 @@ class Pool:
 
         True if the wanted cells have changed.
         """
-        agents = sum(self.load.values())
+        agents = sum(load for cell, load in self.load.items() if not node_of_cell(cell))
         if self._is_awaited(now):
             self._awaited_at = now
         if not self.is_idle(now):
@@ -213,11 +221,11 @@ class Pool:
             self.draining.clear()
             self.successors.clear()
             return True
-        serving = self._serving()
-        needed = min(-(-agents // self.density), cells_max)
+        serving = self.serving()
+        needed = min(-(-(agents - (0 if self.spec.density else self.waiting)) // self.density), cells_max)
         if serving and needed > len(serving):
             self._spare_since = None
-            self._grow(needed - len(serving))
+            self.grow(needed - len(serving))
             return True
         # A cell that is drained from now on ends after the next membership is published.
         ended = self._end_drained()
@@ -236,10 +244,10 @@ class Pool:
         """End the cells at the next `resize`, if the pool is still idle then."""
         self.idle_since = -math.inf
 
-    def _serving(self) -> set[str]:
-        return self.wanted.difference(self.pins.values(), self.successors) - self.draining
+    def serving(self) -> set[str]:
+        return self.wanted.difference(self.pins.values(), self.successors, self.node_cells) - self.draining
 
-    def _grow(self, count: int) -> None:
+    def grow(self, count: int) -> None:
         """Keep draining cells first, then add cells under the lowest free numbers."""
         for cell in sorted(self.draining - self._on_leaving_nodes)[:count]:
             self.draining.discard(cell)
@@ -254,7 +262,11 @@ class Pool:
 
     def _drain_spare(self, serving: set[str], agents: int, now: float) -> None:
         others = len(serving) - 1
-        if others < 1 or agents > others * self.density * SPARE_SHARE:
+        if (
+            others < 1
+            or sum(self.busy.values()) > others * SPARE_BUSY
+            or agents > others * self.density * SPARE_SHARE
+        ):
             self._spare_since = None
         elif self._spare_since is None:
             self._spare_since = now
@@ -294,14 +306,14 @@ class Pool:
         return self.wanted != before
 
     def _succeed_shared(self) -> None:
-        serving = self._serving()
+        serving = self.serving()
         leaving = serving & self._on_leaving_nodes
         if not leaving:
             return
         staying = serving - leaving
         needed = max(-(-sum(self.load.values()) // self.density), bool(self.runs))
         if len(staying) < min(needed, len(serving)):
-            self._grow(min(needed, len(serving)) - len(staying))
+            self.grow(min(needed, len(serving)) - len(staying))
         elif staying <= self.members.keys():
             self.draining |= leaving
 
@@ -350,6 +362,7 @@ class Pool:
 
     def left(self, cell: str, is_active: Callable[[str], bool]) -> None:
         self.members.pop(cell, None)
+        self.busy.pop(cell, None)
         self.load.pop(cell, None)  # A drained cell that has ended is empty.
         self._unpin(cell, is_active)
 
@@ -366,6 +379,9 @@ class Pool:
     def _shared_cell(self, number: int) -> str:
         return f"cell-{self.spec.pool}-{number}"
 
+    def node_cell(self, node: str) -> str:
+        return f"cell-{self.spec.pool}-n{node.removeprefix('node-')}"
+
     def _own_cell(self, address: str, after: str = "") -> str:
         """The name of an agent's dedicated cell. A moving agent has two names in turn, since both cells run for a while."""
         names = [
@@ -375,6 +391,12 @@ class Pool:
         return next(
             (name for name in names if name in self.wanted and name != after), names[names[0] == after]
         )
+
+
+def node_of_cell(cell: str) -> str:
+    """The node of a node cell; "" for other cells."""
+    which = cell.rpartition("-")[2]
+    return f"node-{which[1:]}" if which.startswith("n") else ""
 
 
 def _number(cell: str) -> int:

@@ -3,6 +3,7 @@
 A cell that waits for a slot is a demand that Ray sees. Only the orchestrator knows these:
 
     a plan whose replicas fill more cells than there are    its second cell is wanted only once the first one is full
+    a pool whose cells are busy (`spreading.py`)            its next cell needs a node with a free processor
     the next run in the queue for slots (`run_queue.py`)   it has no cell before its turn; for a long queue, twice the current
                                                             slots are requested first
 

@@ -18,7 +18,7 @@ from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
 from ..ipc.peers import Peers
 from ..ipc.request import handles
-from ..records.pool import Pool
+from ..records.pool import Pool, node_of_cell
 
 CLIENT_LEASE_S = 15.0
 PUSH_TIMEOUT_S = 5.0
@@ -120,10 +120,13 @@ def membership(
 ) -> Membership:
     """The membership of these pools. Dedicated cells form a pool of their own, so that only pinned agents are placed there."""
     members: dict[str, tuple[CellRecord, ...]] = {}
+    local: dict[str, dict[str, str]] = {}
     for name, pool in pools.items():
+        for node, cells in pool.local.items():
+            local.setdefault(node, {}).update(cells)
         dedicated, emptying = set(pool.pins.values()), pool.emptying
         members[name] = tuple(
-            msgspec.structs.replace(r, slots=0) if r.cell_id in emptying else r
+            msgspec.structs.replace(r, slots=0) if r.cell_id in emptying or node_of_cell(r.cell_id) else r
             for r in pool.members.values()
             if r.cell_id not in dedicated
         )
@@ -137,6 +140,7 @@ def membership(
     return Membership(
         epoch=epoch,
         pools=members,
+        local=local,
         types={kind: name for name, pool in pools.items() for kind in pool.spec.types},
         pins={address: cell for pool in pools.values() for address, cell in pool.pins.items()},
         contained=frozenset(

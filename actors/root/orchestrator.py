@@ -422,8 +422,7 @@ class Orchestrator(Process):
             if isinstance(back, BaseException):
                 self.feed.note("cell.not_adopted", name, {"error": f"{type(back).__name__}: {back}"[:500]})
         self.membership.adopt_clients()
-        self.membership.is_complete.set()
-        await self.membership.publish()
+        await self.pools.adopted()
 
     # Requests that span its parts
 
@@ -460,7 +459,7 @@ class Orchestrator(Process):
                 self.task(self.runs.queue.start_fitting())
             nodes = len(self.cluster.living)
             self.membership.end_leases(now)
-            await self.pools.resize(now)
+            await self.pools.resize(now, self.vendors.waiting_by_run())
             self.runs.wake_due()
             self.run_supervisors.end_idle_hosts(now)
             agents = any(sum(pool.load.values()) for pool in self._pools.values())
@@ -484,7 +483,11 @@ class Orchestrator(Process):
         os._exit(1)
 
     def _slots_needed(self) -> dict[str, int]:
-        return needs(self._pools.values(), self.pools.cells_max(), self.runs.queue.short)
+        return needs(
+            self._pools.values(),
+            self.pools.cells_max(),
+            {**self.runs.queue.short, **self.pools.spreading.short},
+        )
 
     def _nodes_with_cells(self) -> set[str]:
         return {record.node for pool in self._pools.values() for record in pool.members.values()}

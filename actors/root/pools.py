@@ -8,40 +8,47 @@ import os
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import msgspec
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from aip.errors import AIPError, NotFound, UsageError
+from aip.errors import AIPError, NotFound, PlatformUnavailable, UsageError
 from aip.governance.kill import ENDING, LEVEL_RULES, KillCheck, KillOrder, Treatment
 from aip.governance.kill.check import refusal
 from aip.governance.kill.orders import PLAN
-from aip.ids import is_well_known, project_of
+from aip.ids import is_well_known, pool_of, project_of, project_of_pool
 from aip.runtime.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.supervision import CHILDREN_MAX, ChildSpec, Strategy
 from aip.runtime.supervisor_runner import Living
 
-from ..base.process import Process
+from ..base.process import Process, check_sender
 from ..base.supervisor import Branch, Child
 from ..cell.process import CellProcess
 from ..clients.cell import CellClient
 from ..clients.orchestrator import OrchestratorClient
 from ..clients.registry import RegistryClient
 from ..clients.run import run_process
-from ..ipc.request import handles
+from ..ipc.request import TIMEOUT_S, handles
 from ..nodes.cluster import ClusterNodes, slots_of
 from ..records.declarations import Declarations, Kind
-from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room
+from ..records.pool import CELL_START_S, Pool, PoolSpec, make_room, node_of_cell
 from ..records.run_spec import PoolUse, RunSpec
 from ..retention.code import CodeRemover
 from ..runs.service import refuse_taken
 from ..runs.service_update import older_types
+from .capacity import slots_in_reach
 from .colocation import Colocation
 from .membership import MembershipPublisher
+from .node_cells import follow_callers, may_read
 from .project_quotas import ProjectQuotas
+from .spreading import Spreading
 from .well_known import well_known_manifests, well_known_pool
+
+CELLS_WITHIN_S = 120.0  # A run waits so long for all its cells. A cloud takes about that for a machine.
+LOOK_EVERY_S = 0.1
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -70,6 +77,10 @@ class Pools:
     naming: asyncio.Lock = field(default_factory=asyncio.Lock)  # Held while names are compared and declared.
     _well_known: set[str] = field(default_factory=set)  # Such types that this process has declared.
 
+    @cached_property
+    def spreading(self) -> Spreading:
+        return Spreading(self.by_name.values())
+
     # Declarations
 
     @handles(OrchestratorClient.declare_pool)
@@ -95,6 +106,7 @@ class Pools:
         self.colocation.begin(spec.run, spec.pools)
         older = older_types(spec)
         await asyncio.gather(*(self._add(use, older, spec.run) for use in spec.pools))
+        self._follow_callers()
 
     async def _add(self, use: PoolUse, predecessors: Mapping[str, Sequence[str]], run: str = "") -> None:
         """Register the types of some code, and keep one cell of it warm."""
@@ -110,8 +122,7 @@ class Pools:
             self.write(Kind.POOL, _encode(merged))
             pool.spec = merged
             # The process of a service has its types from its specification.
-            for cell in () if merged.run else pool.members:
-                await self._send_types(cell, pool)
+            await asyncio.gather(*(self._send_types(cell, pool) for cell in pool.members if not merged.run))
         for successor in declared.types.keys() & predecessors.keys():
             known = self.declarations.predecessors.get(successor, ())
             older = tuple(dict.fromkeys([*predecessors[successor], *known]))
@@ -133,7 +144,15 @@ class Pools:
         return self.by_name[spec.pool]
 
     async def _send_types(self, cell: str, pool: Pool) -> None:
-        await CellClient(self.process.peers, cell).types(pool.spec.types, pool.spec.configs)
+        """Try until the cell has them, or has ended: its successor gets them at its start."""
+        client, until = CellClient(self.process.peers, cell, timeout_s=1.0), time.monotonic() + TIMEOUT_S
+        while cell in pool.members:
+            try:
+                return await client.types(pool.spec.types, pool.spec.configs)
+            except PlatformUnavailable:
+                if time.monotonic() > until:
+                    raise
+        return None
 
     async def _deploy_well_known(self, project: str) -> None:
         """Deploy the agents with well-known addresses in a project. Raises `NotFound` if there is no such project.
@@ -229,15 +248,97 @@ class Pools:
                     (pool.spec,),
                     _ray_options(pool.spec, pool.slots(name)),
                     self.cluster.admit_cell,
-                    partial(self._place, pool.spec) if pool.spec.together else None,
+                    partial(self._place, pool, name),
                 )
                 for name in sorted(pool.wanted)
             }
         )
 
-    async def _place(self, spec: PoolSpec) -> Mapping[str, Any]:
-        await self.membership.is_complete.wait()  # Until then the nodes of the other cells are not known.
-        return await self.colocation.where(spec)
+    async def _place(self, pool: Pool, cell: str) -> Mapping[str, Any]:
+        if pool.spec.together:
+            await self.membership.is_complete.wait()  # Until then the nodes of the other cells are not known.
+            return await self.colocation.where(pool.spec)
+        if own := node_of_cell(cell):
+            await self.cluster.now()
+            if own not in self.cluster.living:
+                raise PlatformUnavailable(f"{own} was lost")
+            return {
+                "scheduling_strategy": NodeAffinitySchedulingStrategy(
+                    self.cluster.living[own]["NodeID"], soft=False
+                )
+            }
+        nodes = self._staying()
+        # Ray packs single cells, so that nodes become empty.
+        if (
+            len(nodes) < 2
+            or pool.spec.at_control
+            or len(pool.serving()) < 2
+            or not (node := self.spreading.choose(pool, cell, nodes))
+        ):
+            return {}
+        near = NodeAffinitySchedulingStrategy(nodes[node]["NodeID"], soft=True, _spill_on_unavailable=True)
+        return {"scheduling_strategy": near}
+
+    def _follow_callers(self) -> bool:
+        """Start and end node cells. True if the membership has changed."""
+        pools, cluster, has_changed = self.by_name.values(), self.cluster, False
+        for pool in pools if cluster.living else ():
+            if pool.node_cells or (pool.spec.at_control and pool.runs and len(cluster.living) > 1):
+                wanted, local = pool.wanted, pool.local
+                if self.membership.is_complete.is_set():
+                    follow_callers(pool, pools, cluster.living, cluster.leaving, time.monotonic())
+                has_changed |= local != pool.local
+                if wanted != pool.wanted:
+                    self._reconcile(pool)
+        return has_changed
+
+    async def adopted(self) -> None:
+        """Complete the first membership. Without their node cells in it, calls under way would be cut off."""
+        if any(pool.node_cells for pool in self.by_name.values()):
+            await self.cluster.now()
+        self.membership.is_complete.set()
+        self._follow_callers()
+        await self.membership.publish()
+
+    @handles(OrchestratorClient.keep_at_control)
+    async def _keep_at_control(self, cell: str, kind: str) -> None:
+        check_sender(cell)
+        pool = self.by_name[pool_of(cell)]
+        pool.with_sessions = (pool.with_sessions | {kind}) & pool.spec.types.keys()
+        self._follow_callers()
+        await self.membership.publish()
+
+    @handles(OrchestratorClient.may_read)
+    async def _may_read(self, cell: str, secret: str) -> bool:
+        specs = {name: pool.spec for name, pool in self.by_name.items()}
+        return may_read(secret, specs.get(pool_of(cell)), specs.values())
+
+    @handles(OrchestratorClient.start_cells)
+    async def _start_cells(self, run: str) -> None:
+        until = time.monotonic() + CELLS_WITHIN_S
+        for pool in [
+            pool for pool in self.by_name.values() if run in pool.expected and not pool.spec.at_control
+        ]:
+            kind = pool.spec.node
+            reach = await asyncio.to_thread(
+                slots_in_reach, self.process.site.home, self.staying_nodes(), kind
+            )
+            while run in pool.runs and time.monotonic() < until and not pool.spec.together:
+                nodes, starting = self._staying(), pool.serving() - pool.members.keys()
+                coming, room = pool.coming(self.cells_max()), self.spreading.cells_with_room(pool, nodes)
+                to_come = max(
+                    0, reach - int(sum(one["Resources"].get(slots_of(kind), 0) for one in nodes.values()))
+                )
+                fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
+                # A hint for more than the autoscaler may start has no effect. Cells that wait for a node have.
+                is_hinted = coming <= fit and not kind
+                if more := min(coming, fit if to_come and not is_hinted else 0 if starting else room):
+                    pool.grow(more)
+                    self._reconcile(pool)
+                elif not (starting and (to_come or room)) and not (to_come and coming and fit):
+                    break
+                await asyncio.sleep(LOOK_EVERY_S)
+        await self.membership.publish()
 
     async def child_changed(self, name: str, living: Living | None) -> None:
         """Make a new membership, if the child that has started or ended is a cell or the process of a service."""
@@ -248,6 +349,7 @@ class Pools:
                     pool.left(name, self.declarations.active.__contains__)
                 else:
                     pool.joined(name, living.info["node"], living.info["generation"])
+                self._follow_callers()
                 if living is not None and not serves:
                     # Types may have been declared while the cell started. If it has ended again, its successor gets them.
                     with contextlib.suppress(AIPError):
@@ -274,11 +376,12 @@ class Pools:
         return ""
 
     @handles(OrchestratorClient.load)
-    async def _load(self, cell: str, agents: int, turns: int = 0) -> int:
+    async def _load(self, cell: str, agents: int, turns: int = 0, busy: float = 0.0) -> int:
         for pool in self.by_name.values():
             if cell in pool.members:
                 # A long turn goes on after its agent has moved, and its cell must not end for being empty.
                 pool.load[cell] = agents or min(turns, 1)
+                pool.busy[cell] = busy
                 if turns:
                     self.mark_used()
         return self.membership.epoch
@@ -298,15 +401,44 @@ class Pools:
 
     # Sizes
 
-    async def resize(self, now: float) -> None:
-        """Start and end cells as the agents need them, and replace those on nodes that leave."""
+    async def resize(self, now: float, waiting: Mapping[str, int]) -> None:
+        """Start and end cells as the agents need them, and replace those on nodes that leave.
+
+        `waiting` has the calls at vendor gates, by run.
+        """
         draining = self._draining()
         self._make_room(now)
+        self._grow_busy(now)
         for pool in list(self.by_name.values()):
+            pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
             if pool.resize(now, self.cells_max()) | pool.replace_cells_on(self.cluster.leaving, now):
                 self._reconcile(pool)
-        if self._draining() != draining:
+        if self._follow_callers() or self._draining() != draining:
             await self.membership.publish()
+
+    def _grow_busy(self, now: float) -> None:
+        nodes = self._staying()
+        if self.cluster.has_room_here and len(nodes) < 2:
+            return
+        # Slots under a quota or for a price were granted for the agents' number.
+        pools = [
+            pool
+            for name, pool in self.by_name.items()
+            if pool.busy
+            and not (pool.spec.at_control or pool.spec.node or pool.spec.together)
+            and len(pool.wanted) < self.cells_max()
+            and not self.quotas.limits_slots(project_of_pool(name))
+        ]
+        for pool in self.spreading.grow_busy(pools, nodes, now):
+            self._reconcile(pool)
+        if (
+            self.spreading.free_slots("", nodes) < 0
+        ):  # Other work waits for slots, and gets those of spare cells.
+            for pool in self.by_name.values():
+                pool.busy.clear()
+
+    def _staying(self) -> dict[str, Mapping[str, Any]]:
+        return {name: node for name, node in self.cluster.living.items() if name not in self.cluster.leaving}
 
     def _draining(self) -> frozenset[str]:
         return frozenset(cell for pool in self.by_name.values() for cell in pool.emptying)
@@ -321,7 +453,7 @@ class Pools:
             make_room([pool for pool in elsewhere if pool.spec.node == kind], room, now)
 
     def staying_nodes(self) -> list[Mapping[str, Any]]:
-        return [node for name, node in self.cluster.living.items() if name not in self.cluster.leaving]
+        return list(self._staying().values())
 
     def cells_max(self) -> int:
         """A few cells share the cores of an embedded platform; more would only add processes."""

@@ -247,6 +247,13 @@ class ProjectQuotas:
         if cell in pool.members:
             pool.load[cell] = self._agents_by_run[cell].total()
 
+    def limits_slots(self, tenant: str) -> bool:
+        """Whether a project has a quota of slots. One that cannot be read may have."""
+        try:
+            return bool(tenant) and self._project(tenant).quota.slots is not None
+        except (AIPError, OSError):
+            return True
+
     async def check_cell(self, pool: Pool, address: str) -> None:
         """Check whether the project may have another cell for this agent's messages. Raises `QuotaExceeded`."""
         tenant = project_of_pool(pool.spec.pool)

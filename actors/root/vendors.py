@@ -35,6 +35,12 @@ class Vendors:
             found.setdefault(run, []).append({"name": name, "reason": reason, "calls": calls})
         return found
 
+    def waiting_by_run(self) -> Counter[str]:
+        found: Counter[str] = Counter()
+        for (run, _, _), calls in self.gates.waiting().items():
+            found[run] += calls
+        return found
+
     def measures(self) -> Iterator[Measure]:
         reasons: Counter[str] = Counter()
         for (_, _, reason), calls in self.gates.waiting().items():

@@ -140,6 +140,7 @@ class ActiveRun:
         self._sequence = generation << 32
         self._changed = asyncio.Event()
         self._stopped = asyncio.Event()  # Set while the run has ended, or waits for people or calls.
+        self._has_cells = asyncio.Event()
         self._is_leaving = False
         self._version = 0
         self._journaled: tuple[int, RunView] | None = None  # The view of the journal up to a record.
@@ -265,8 +266,20 @@ class ActiveRun:
             with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
                 self._journal_update(self._spec, self._plan)
 
+    @property
+    def _needs_cells(self) -> bool:
+        """Whether its agents fill several cells, which are not there yet. A turn would stay in the first one."""
+        density = self.site.limits.density
+        return not self._has_cells.is_set() and any(
+            len(use.warm) > (use.spec.density or density) for use in self._spec.pools
+        )
+
     async def _start_replicas(self) -> None:
         """Start the replicas that run from the beginning."""
+        if self._needs_cells:
+            with contextlib.suppress(AIPError):  # Then they start as the first one fills.
+                await self._orchestrator.start_cells(self.run)
+        self._has_cells.set()
         warm = [address for pool in self._spec.pools for address in pool.warm]
         await asyncio.gather(*(self._start_replica(address) for address in warm))
 
@@ -520,6 +533,12 @@ class ActiveRun:
     async def _call_agent(self, dispatch: msg.Dispatch) -> None:
         lease, name = dispatch.lease, dispatch.attempt
         try:
+            if self._needs_cells and self.machine.run.tasks[dispatch.task].spec.heartbeat_s is None:
+                with contextlib.suppress(TimeoutError):  # It takes only a tenth of a time limit.
+                    async with asyncio.timeout(
+                        dispatch.deadline_s and (dispatch.deadline_s - time.time()) / 10
+                    ):
+                        await self._has_cells.wait()
             await self._gate.until_open()
             value = await self._stored(await across_full_disk(self._gate, lambda: self._send(dispatch)))
         except asyncio.CancelledError:

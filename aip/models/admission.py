@@ -30,6 +30,7 @@ OWN_SERVERS = ("", "ollama")  # Providers whose servers may queue requests until
 WINDOW_OWN, WINDOW_HOSTED = 8, 64
 ACCOUNT_HEADERS = ("openai-organization", "openai-project")
 WAIT_S_MAX = 900.0
+UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
 PAUSES_MAX = 3  # Of the gate for one call: a request that never fits must not stop the others.
@@ -63,6 +64,16 @@ class Admission:
         self._refusals = 0
 
     async def __aenter__(self) -> None:
+        await self._enter()
+        self._has_slot = True
+        self._unused = asyncio.get_running_loop().call_later(UNUSED_S_MAX, self._give_back)
+
+    def _give_back(self) -> None:
+        """Leave the slot to other runs while this call waits for its budget."""
+        self._has_slot = False
+        self._call.give_back()
+
+    async def _enter(self) -> None:
         call, queue = self._call, self._queue
         if self._alone_s:
             with call.waiting():
@@ -80,9 +91,15 @@ class Admission:
         raise RateLimited(f"{self._config.model} is at its rate limit", after_s=queue.pause_s or None)
 
     async def __aexit__(self, *raised: object) -> None:
-        self._queue.leave()
+        self._unused.cancel()
+        if self._has_slot:
+            self._queue.leave()
 
-    def sending(self) -> None:
+    async def sending(self) -> None:
+        self._unused.cancel()
+        if not self._has_slot:
+            await self._call.enter()
+            self._has_slot = True
         self._call.check_orders()
         self._sent_at, self._strain = self._now(), None
         queue = self._queue

@@ -404,6 +404,28 @@ class EventStream(ABC):
         """The answer, now that the bytes have ended. Raises `CutOff` where they ended too early."""
 
 
+class _TextDelta(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    content: str
+    role: str | None = None
+
+
+class _TextChoice(msgspec.Struct, gc=False):
+    delta: _TextDelta
+    finish_reason: None = None
+    error: None = None
+
+
+class _TextChunk(msgspec.Struct, gc=False):
+    """A chunk with nothing but text, as nearly all are. It is read without a dictionary."""
+
+    choices: tuple[_TextChoice]
+    usage: None = None
+    error: None = None
+
+
+_text_chunk = msgspec.json.Decoder(_TextChunk).decode
+
+
 class StreamedAnswer(EventStream):
     """A streamed chat completion."""
 
@@ -419,6 +441,16 @@ class StreamedAnswer(EventStream):
         self._checks = 0
 
     def _event(self, data: bytes) -> Iterator[str]:
+        try:
+            text = _text_chunk(data).choices[0].delta.content
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            text = ""
+        if not text:
+            return self._other_event(data)
+        self._text.append(text)
+        return iter((text,))
+
+    def _other_event(self, data: bytes) -> Iterator[str]:
         if data == b"[DONE]":
             self.done = True
             return

@@ -66,6 +66,7 @@ class ModelConfig(BaseModel):
     retries: int = Field(default=3, ge=0, le=RETRIES_MAX)
     # Requests at the same time, in all runs. None: as many as the vendor takes (`admission.py`).
     concurrency: int | None = Field(default=None, ge=1, le=CONCURRENCY_MAX)
+    calls_from: Literal["caller", "control"] | None = None  # The node; None: the caller's, where that works.
     # How much the model thinks: an effort in the vendor's words (`none`, `low`, `high`), or a number of tokens.
     reasoning: str | int | None = None
     seed: int | None = Field(default=None, ge=0, le=SEED_MAX)

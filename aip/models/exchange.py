@@ -28,7 +28,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from ..errors import AIPError, DeadlineExceeded, Refused
+from ..errors import DeadlineExceeded, Refused
 from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
 from ..runtime.backoff import Backoff, asked_pause_s
 from . import embeddings, meter, structured_output
@@ -65,7 +65,7 @@ class Gate(Protocol):
 
     async def __aenter__(self) -> None: ...
     async def __aexit__(self, *raised: object) -> None: ...
-    def sending(self) -> None: ...
+    async def sending(self) -> None: ...
     def streaming(self) -> None: ...
     def answered(self, usage: Usage) -> None: ...
     def failed(self, error: ModelFailed) -> bool: ...
@@ -272,7 +272,7 @@ class Exchange:
         while True:
             async with self.gate, self.reserve(**self._amounts(bound)) as held:
                 try:
-                    answer = await send(self._begin(held, bound))
+                    answer = await send(await self._begin(held, bound))
                 except ModelFailed as error:
                     self._settle_failure(held, bound, error)
                     if not self.gate.failed(error) or error.cost_unknown:
@@ -287,7 +287,8 @@ class Exchange:
             self._check_limit(bound)
             async with self.gate, self.reserve(**self._amounts(bound)) as held:
                 try:
-                    async with aclosing(self.model.sender.stream(request, self._begin(held, bound))) as parts:
+                    timeout_s = await self._begin(held, bound)
+                    async with aclosing(self.model.sender.stream(request, timeout_s)) as parts:
                         async for part in parts:
                             has_begun = True
                             if isinstance(part, Answer):
@@ -300,12 +301,12 @@ class Exchange:
                     if not self.gate.failed(error) or error.cost_unknown or has_begun:
                         raise
 
-    def _begin(self, held: HeldBudget, bound: Bound) -> float:
+    async def _begin(self, held: HeldBudget, bound: Bound) -> float:
         """The time-out of an attempt that has waited for gate and budget. One that may not begin any more costs nothing."""
         try:
-            self.gate.sending()
+            await self.gate.sending()
             return self._timeout_s()
-        except AIPError:
+        except BaseException:
             held.settle(**dict.fromkeys(self._amounts(bound), 0))
             raise
 

@@ -517,10 +517,12 @@ class LLMAgent(Agent):
                 self._team.members, self._members = {}, []
         return offered([*self._own_tools, *found, *self._members])
 
-    def _own(self) -> list[Found]:
+    @classmethod
+    @functools.lru_cache(256)  # The schemas take longer than the rest of a start.
+    def _own(cls) -> list[Found]:
         return [
             ("", spec.name, {"doc": spec.doc, "input": spec.input_schema()})
-            for spec in type(self).capabilities.values()
+            for spec in cls.capabilities.values()
             if spec.name not in LLMAgent.capabilities and spec.kind != "stream"
         ]
 

@@ -107,10 +107,14 @@ def prompt_bytes(request: Request) -> int:
     texts = sum(len(msgspec.json.encode(_without_pictures(message))) for message in request.messages)
     # Some templates render values that are JSON with indents of 4 and with escapes: the longest form is an upper bound.
     calls = [call for message in request.messages for call in message.get("tool_calls") or ()]
-    widest = (
-        json.dumps(part, indent=4) for part in (*request.tools, request.schema, *calls) if part is not None
-    )
-    return texts + sum(map(len, widest))
+    return texts + sum(_widest(part) for part in (*request.tools, request.schema, *calls) if part is not None)
+
+
+def _widest(value: Any) -> int:
+    try:
+        return len(msgspec.json.format(json.dumps(value), indent=4))  # With an indent, `json` has no C code.
+    except msgspec.DecodeError:  # NaN, or half of a surrogate pair.
+        return len(json.dumps(value, indent=4))
 
 
 def _without_pictures(message: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -10,6 +10,7 @@ That is the race of exponential clocks, so a cell wins in proportion to its slot
     one;
   - a pin overrides the hash. A pinned agent whose cell is gone has no owner until that cell is back or the
     pin is lifted: it was pinned for what only that cell has, so another one would be a guess;
+  - a stateless type may have a cell on each node, which owns its agents for the callers there;
   - a cell with 0 slots is drained: it stays a member, owns what is pinned to it and nothing else;
   - an epoch that is not newer than the one held is ignored, so that late and repeated pushes do no harm.
 
@@ -80,6 +81,7 @@ class Membership(msgspec.Struct, frozen=True):
     names: dict[str, tuple[str, ...]] = {}  # agent type -> what plans call agents of it
     outside: frozenset[str] = frozenset()  # Agent types that pass requests on to outside services.
     is_closed: bool = False  # New work does not begin, since it could not be journaled or audited.
+    local: dict[str, dict[str, str]] = {}  # node -> stateless agent type -> the cell for callers on that node
 
     def cells(self) -> Iterator[CellRecord]:
         for cells in self.pools.values():
@@ -128,7 +130,8 @@ def check_membership(membership: Membership) -> Membership:
 class Placement:
     """The owner of every address, as of the newest membership offered; a dictionary look-up when warm."""
 
-    def __init__(self, membership: Membership) -> None:
+    def __init__(self, membership: Membership, node: str = "") -> None:
+        self._node = node
         self._kinds: dict[tuple[Any, ...], AgentFacts] = {((), False, ()): NO_FACTS}
         self._reputation: Mapping[str, Mapping[str, float]] = {}
         self._adopt(membership)
@@ -257,7 +260,8 @@ class Placement:
         return known
 
     def _compute(self, address: str) -> str | None:
-        pinned = self.membership.pins.get(address)
+        local = self.membership.local.get(self._node, {})
+        pinned = local.get(type_of(address)) or self.membership.pins.get(address)
         if pinned is not None:
             return pinned if pinned in self._cells else None
         pool = self.membership.types.get(type_of(address))

@@ -6,7 +6,7 @@ A cell may lack any of them. Then the error says so.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from ..errors import AIPError, BudgetExceeded, NotFound, UsageError
@@ -37,6 +37,8 @@ class TurnServices:
         self.budgets = budgets
         self._effects = effects
         self._labels = labels
+        # In a node cell: leaves an agent type to the control node.
+        self.keep_at_control: Callable[[str], Awaitable[None]] | None = None
 
     @property
     def credentials(self) -> Credentials:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 from ..ids import name_in_plan, plain_type
 from .conversations import conversation_owner
@@ -58,9 +58,10 @@ class VendorCall:
     async def enter(self) -> None:
         """Wait for the gate; `queue.leave` must follow. A call that a kill order holds back takes no slot from others."""
         queue, turn = self.queue, self._turn
+        has_waited = self._place is not None
         if self._place is None:
             self._place = queue.place(self.rank + (self._work not in queue.begun), turn.run)
-        if self.was_refused or not queue.try_enter():
+        if has_waited or not queue.try_enter():
             fence, clock = turn.cell.guard.fence, turn.cell.clock
             with self.waiting():
                 while True:
@@ -68,12 +69,16 @@ class VendorCall:
                         raise error
                     if not (fence.holds() and fence.waits(turn.envelope, clock())):
                         break
-                    queue.news.sent -= 1
-                    queue.leave()
+                    self.give_back()
                     while fence.waits(turn.envelope, clock()):  # noqa: ASYNC110 - a fence has no event
                         await asyncio.sleep(HELD_LOOK_S)
             fence.begin(turn.envelope, clock())
         queue.begun[self._work] = None
+
+    def give_back(self) -> None:
+        """Leave a slot in which nothing was sent."""
+        self.queue.news.sent -= 1
+        self.queue.leave()
 
     def check_orders(self) -> None:
         """Raise the refusal of a kill order. Nothing may wait between this and the request."""
@@ -91,3 +96,15 @@ def vendor_call(turn: CellTurn, lane: Lane) -> Iterator[VendorCall]:
             yield call
         finally:
             call.close()
+
+
+@asynccontextmanager
+async def vendor_slot(turn: CellTurn, lane: Lane) -> AsyncIterator[None]:
+    """One slot, for a call that tells the gate nothing."""
+    with vendor_call(turn, lane) as call:
+        await call.enter()
+        try:
+            call.check_orders()
+            yield
+        finally:
+            call.queue.leave()

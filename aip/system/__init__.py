@@ -163,6 +163,14 @@ def inotify_watches_max() -> int:
     return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
 
 
+def runnable_s() -> float:
+    """The time in which this thread has used a processor or, on Linux, waited for one."""
+    try:
+        return time.thread_time() + int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
+    except OSError:
+        return time.thread_time()
+
+
 def raise_open_files(wanted: int) -> None:
     """Raise the limit of open files of this process and its later children, as far as the system allows."""
     import resource

@@ -20,7 +20,7 @@ AT_ONCE = 64
 
 def answer(platform: Platform, asked: dict[str, Any]) -> None:
     more = asked["more"]
-    if asked["method"] == "deploy":
+    if asked["method"] in ("deploy", "submit"):
         asked["args"][0] = Path(asked["args"][0])
     try:
         found = {"answer": getattr(platform, asked["method"])(*asked["args"], **more)}

@@ -9,6 +9,7 @@ Exit code 0 means that all of them held; 1 that one did not; 3 that this machine
 from __future__ import annotations
 
 import json
+import runpy
 import subprocess
 import sys
 import time
@@ -33,6 +34,7 @@ DISK = "64m"  # Room for the journals of such a platform, twice.
 LEASE_S = 2.0
 EFFECT, CHECKPOINT = "effect begins", "checkpoint: done"  # As the agents write it down.
 SLACK_S = 0.5  # Between a check of the lease and the line that the agent then writes, on a busy machine.
+FLEET = 1_000  # Agents that call a model: two cells.
 MOVED_TIMEOUT_S = 150.0
 
 Say = Callable[[str], None]
@@ -426,12 +428,60 @@ def summary(reports: list[FaultReport]) -> Iterator[str]:
         yield from (f"        {what}" for what in broken)
 
 
+def fleet(lab: Lab, report: FaultReport) -> None:
+    """A thousand agents on two workers call a model on a host of its own, and one worker is killed."""
+    client, vendor = lab.start(), lab.hosts.add("vendor")
+    workers = [lab.add(name, 2 * SLOTS) for name in ("worker-1", "worker-2")]
+    until(lambda: len(client.ask("status").result()["nodes"]) == 3, 90.0, "both workers have joined")
+    script = str(ROOT / "scripts" / "bench_peers" / "fleet_endpoint.py")
+    load, command = runpy.run_path(script), vendor.command([sys.executable, script, vendor.address])
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as model:
+        assert model.stdout is not None
+        url, steps = model.stdout.readline().strip(), FLEET * load["STEPS"]
+
+        def seen() -> Counter[str]:
+            return Counter(json.loads(vendor.run("curl", "-s", f"{url}/seen", capture_output=True).stdout))
+
+        folder = lab.head.root / HOME[1:] / "fleet"
+        folder.mkdir()
+        (folder / "clerk.py").write_text(load["AGENT"])
+        (folder / "plan.yaml").write_text(
+            load["plan"](url, FLEET, api_key="secret:WRITER", concurrency=FLEET // 2)
+        )
+        keep = (sys.executable, "-m", "aip.cli", "secret", "set", "WRITER")
+        lab.head.run(*keep, env=lab.environment, stdin=None, input="sk-of-the-model", capture_output=True)
+        run = client.ask("submit", f"{HOME}/fleet/plan.yaml", {"items": list(range(FLEET))}).result()
+        until(lambda: seen()["steps"] > steps // 3, MOVED_TIMEOUT_S, "a third of the steps is made")
+        lab.kill_all(workers[0])
+        report.note(f"worker-1 is killed; the model has seen {dict(seen())}")
+        until(
+            lambda: client.ask("run", run).result()["state"] != "running", 2 * MOVED_TIMEOUT_S, "the run ends"
+        )
+        view, calls = client.ask("run", run).result(), seen()
+    items, spent = view["tasks"]["work"]["items"], view["spend"]["spent"]["tokens"]
+    report.note(
+        f"the run has {view['state']} and was charged {spent} tokens; the model has seen {dict(calls)}",
+        **calls,
+    )
+    report.check("N6", "every item was finished", items["done"] == FLEET, items)
+    report.check("N11", "no request left from the control node", not calls[lab.head.address], calls)
+    report.check("N12", "both workers made requests", all(calls[one.address] for one in workers), calls)
+    report.check(
+        "W1", "only calls in flight were made again", steps <= calls["steps"] <= steps + FLEET // 2, calls
+    )
+    report.check("M4", "the run was charged at least what the model counted", spent >= calls["tokens"], spent)
+    verify = (sys.executable, "-m", "aip.cli", "audit", "verify")
+    verified = lab.head.run(*verify, env=lab.environment, check=False, capture_output=True)
+    report.check("N11", "the one audit log verifies", not verified.returncode, verified.stdout)
+
+
 FAULTS: dict[
     str, tuple[Callable[[Lab, FaultReport], None], tuple[str, ...]]
 ] = {  # And Debian's packages for it.
     "partition": (partition, ()),
     "long-partition": (long_partition, ()),
     "node-lost": (node_lost, ()),
+    "fleet": (fleet, ("curl",)),
     "slow-link": (slow_link, ("vde-switch", "vde-wirefilter")),
     "clock-set": (clock_set, ()),
     "control-store-lost": (control_store_lost, ("redis-server",)),

@@ -22,6 +22,10 @@ LINK_KEY, CELL = b"the platform's link key", PeerIdentity("cell-a-0", 3)
 VALUE = "sesame"
 
 
+async def allowed(cell: str, name: str) -> bool:
+    return True
+
+
 class ControlNode:
     """Answers like the agent of the control node, and keeps what was sent."""
 
@@ -41,7 +45,9 @@ class ControlNode:
 
     async def _serve(self, method: str, payload: bytes, seal: bytes) -> tuple[bytes, None]:
         PEER.set(self._verifier.open(seal, method, payload, time.time()))
-        self.answers.append(await ControlClient.secret.by(partial(answer, self._home))[method](payload))
+        self.answers.append(
+            await ControlClient.secret.by(partial(answer, self._home, allowed))[method](payload)
+        )
         return self.answers[-1], None
 
 

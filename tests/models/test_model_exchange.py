@@ -119,7 +119,10 @@ class Slots(asyncio.Semaphore):
     def failed(self, *_: object) -> bool:
         return False
 
-    sending = streaming = answered = failed
+    async def sending(self) -> None:
+        """No order refuses it."""
+
+    streaming = answered = failed
 
 
 class Stage:

@@ -7,7 +7,7 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from contextlib import nullcontext
+from contextlib import asynccontextmanager
 from functools import partial, wraps
 from types import SimpleNamespace
 from typing import Any
@@ -142,11 +142,18 @@ class Fleet:
             remaining_s=lambda: math.inf,
         )
         model, held = SharedModel(self.vendor, self.config, self.rng), SimpleNamespace(settle=dict)
+
+        @asynccontextmanager
+        async def reserve(**_: int) -> Any:
+            if run == "poor":
+                await asyncio.sleep(300)
+            yield held
+
         for _ in range(calls):
             request = Request(({"role": "user", "content": str(tokens or self.rng.randint(50, 150))},))
             with vendor_call(turn, lane_of(self.config)) as call:
                 gate = Admission(call, self.config, self.vendor.headers, falls_back=False)
-                await Exchange(model, gate, lambda **_: nullcontext(held), call.remaining_s).chat(request)
+                await Exchange(model, gate, reserve, call.remaining_s).chat(request)
         return now() - began
 
     def batch(self, items: int, calls: int = 1) -> asyncio.Future[list[float]]:
@@ -217,6 +224,16 @@ async def test_chat_and_a_small_run_pass_a_batch_and_begun_work_ends_first() -> 
     assert await fleet.work(0, run="small") < 8
     took = sorted(await batch)
     assert took[100] < took[-1] / 2
+
+
+@virtual
+async def test_calls_that_wait_for_their_budget_leave_their_slots_to_other_runs() -> None:
+    fleet = Fleet(Vendor("none"), concurrency=4)
+    poor = asyncio.gather(*(fleet.work(item, run="poor") for item in range(50)))
+    await asyncio.sleep(1)
+    assert await fleet.work(0) < 15
+    await poor
+    assert fleet.vendor.open_most == 4
 
 
 @virtual

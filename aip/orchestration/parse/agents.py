@@ -44,6 +44,12 @@ MODEL_AGENT = "aip.models.agent:ModelAgent"
 MODEL_AGENTS = frozenset({MODEL_AGENT, "aip.models:ModelAgent"})
 TOOL_SERVER = "aip.protocols.mcp.tool_server:ToolServer"
 REMOTE_AGENT = "aip.protocols.a2a.remote_agent:RemoteAgent"
+AT_CONTROL_KEYS = (
+    "command",
+    "effects",
+    "login",
+    "sampling",
+)  # A tool server with one has a single activation.
 OUTSIDE = frozenset({TOOL_SERVER, REMOTE_AGENT})  # They pass their arguments on to other people's code.
 TOOL_TIMEOUT_S = 30.0  # A tool that is silent for longer is more often stuck than busy.
 ANY_TOOL = "*"
@@ -225,6 +231,8 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = found.integer(key, 0, v.CALL_RETRIES_MAX)
             case "concurrency":
                 config[key] = found.integer(key, 1, v.CALLS_MAX)
+            case "calls_from":
+                config[key] = found.choice(key, v.CALLS_FROM)
             case "provider":
                 config[key] = found.choice(key, tuple(PROVIDERS))
             case "api":
@@ -490,6 +498,11 @@ def _server_config(found: Section) -> dict[str, Any]:
                 config[key] = found.text(
                     key, v.PART_FORM, "name a model of the plan's `models`, without `models.`"
                 )
+            case "calls_from":
+                config[key] = found.choice(key, v.CALLS_FROM)
+                if config[key] == "caller" and (bound := [one for one in AT_CONTROL_KEYS if one in found]):
+                    message = f"{found.what} has `{bound[0]}`, so only the control node can call it"
+                    found.reader.problem("plan.value", found[key], message, "leave calls_from out")
             case "protocol":
                 config[key] = found.choice(key, v.PROTOCOLS)
             case "cwd":

@@ -96,6 +96,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "structured_output": "json_schema, or validate for endpoints without response_format.",
         "retries": "How often a call is repeated after a temporary failure.",
         "concurrency": "Calls at the same time, in all runs; if left out, as many as the vendor takes.",
+        "calls_from": "On a cluster, the node that its requests leave from: caller or control.",
         "reasoning": "How much the model thinks: an effort such as none, low or high, or a number of tokens.",
         "seed": "The seed of sampling, where the API has one.",
         "top_p": "The share of probability that tokens are sampled from, 0 to 1.",
@@ -120,6 +121,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "start_timeout": "The longest time until the server has listed its tools: 30s if left out, 55s at most.",
         "result_bytes_max": "The largest answer, such as 64Ki: 1Mi if left out, 8Mi at most.",
         "concurrency": "Calls that the server works on at the same time: 8 if left out.",
+        "calls_from": "On a cluster, the node that its requests leave from: caller or control.",
         "login": "The login to a server at a URL, which `aip mcp login` keeps as a secret: secret:NAME.",
         "sampling": "The model of the plan, by its name under models, that answers when the server asks for one.",
         "protocol": "The version of the protocol: auto, or 2025-11-25 or 2026-07-28 if a server cannot negotiate it.",
@@ -267,6 +269,7 @@ VOTE_METHODS = ("majority", "weighted", "ranked")
 WEIGHTS = ("reputation",)
 AUCTIONS = ("vickrey",)
 INPUT_TYPES = ("string", "integer", "number", "boolean", "array", "object", "null")
+CALLS_FROM = ("caller", "control")
 RETRY_ON = ("transient", "timeout", "agent_lost", "any")
 STRATEGIES = ("one_for_one", "one_for_all", "rest_for_one")
 DECISIONS = ("approve", "deny")

@@ -64,6 +64,9 @@ class ServerConfig(BaseModel):
         "", max_length=100, description="The plan's model that answers the server; none if empty"
     )
     protocol: Literal["auto", "2025-11-25", "2026-07-28"] = "auto"
+    calls_from: Literal["caller", "control"] | None = Field(
+        None, description="The node that calls the server"
+    )
     start_timeout_s: float = Field(30.0, gt=0, le=55, description="Less than a cell gives `on_start`")
     timeout_s: float = Field(30.0, gt=0, le=86_400)
     result_bytes_max: int = Field(2**20, ge=1, le=RESULT_BYTES_MAX)

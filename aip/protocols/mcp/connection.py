@@ -103,6 +103,10 @@ class Connection:
         return is_open and not self.forgotten
 
     @property
+    def has_session(self) -> bool:
+        return isinstance(self._transport, HttpTransport) and self._transport.has_session
+
+    @property
     def protocol(self) -> str:
         return self._client.protocol_version if self._client is not None and self.alive else ""
 

@@ -29,17 +29,21 @@ import contextvars
 import weakref
 from collections import deque
 from collections.abc import Awaitable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from mcp.shared.dispatcher import ProgressFnT
 from mcp_types import CallToolResult, Result
 
-from ...agent import Agent, Context
-from ...errors import AgentFailed, AIPError, InputNeeded, InvalidPayload
+from ...agent import Agent, Context, turn_of
+from ...errors import AgentFailed, AIPError, Fenced, InputNeeded, InvalidPayload
+from ...ids import type_of
 from ...runtime.backoff import Backoff
 from ...runtime.model_tools import digest
 from ...runtime.terms import Terms
+from ...runtime.turn import CellTurn
 from ...runtime.unknown_outcome import UNKNOWN
+from ...runtime.vendor_call import vendor_slot
+from ...runtime.vendor_gate import Lane
 from ...secret import resolve
 from .config import ServerConfig
 from .connection import Connection, ToolServerLost, ToolServerUnasked
@@ -105,11 +109,17 @@ class ToolServer(Agent):
     async def on_start(self, ctx: Context) -> None:
         self._backoff = RestartBackoff()
         self._starting = asyncio.Lock()
-        self._slots = asyncio.Semaphore(self.config.concurrency)
+        self._lane = Lane(ctx.agent, self.config.concurrency, is_written=True)  # For all nodes together.
         self._reopening = False
         # Calls whose turns have ended with a question, by the message that comes again and the call that it makes.
         self._asking: dict[tuple[str, str], OpenCall] = {}
         self._connection = await self._connect()
+        keep_at_control = cast(CellTurn, turn_of(ctx)).cell.services.keep_at_control
+        if keep_at_control is not None and self._connection.has_session and not self.config.calls_from:
+            # The agents of a run share one session, in which the server may keep state.
+            await self._connection.close()
+            await keep_at_control(type_of(ctx.agent))
+            raise Fenced(f"{ctx.agent} has a session on the control node")
 
     async def on_stop(self, ctx: Context) -> None:
         await self._connection.close()
@@ -145,7 +155,7 @@ class ToolServer(Agent):
         if call is None or not call.can_be_followed:
             await ctx.spend(tool_calls=1)
             call = None
-        async with self._slots:
+        async with vendor_slot(cast(CellTurn, turn_of(ctx)), self._lane):
             try:
                 result = await self._follow(connection, tool, arguments, ctx, call)
             except ToolServerUnasked:

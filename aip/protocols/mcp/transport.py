@@ -344,6 +344,7 @@ class HttpTransport(Transport):
         self._url = url
         self._login = login
         self._refusal: LoginNeeded | None = None
+        self.has_session = False
         self._client = httpx2.AsyncClient(
             auth=login,
             headers={**headers, "Accept-Encoding": "identity"},
@@ -378,6 +379,7 @@ class HttpTransport(Transport):
 
     async def _look_at_session(self, response: httpx2.Response) -> None:
         request = response.request
+        self.has_session |= MCP_SESSION_ID in response.headers
         if request.method != "POST" or MCP_SESSION_ID not in request.headers:
             return
         known = response.status_code not in (400, 401, 404)

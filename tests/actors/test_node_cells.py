@@ -1,0 +1,107 @@
+"""Where node cells and further cells of a pool go (N11, N12)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from aip.actors.records.pool import Pool, PoolSpec
+from aip.actors.root.membership import membership
+from aip.actors.root.node_cells import STARTED_WITHIN_S, follow_callers, may_read, portable_types
+from aip.actors.root.spreading import BUSY_FOR_S, Spreading
+from aip.orchestration.parse.agents import MODEL_AGENT, TOOL_SERVER
+from aip.runtime.placement import Placement
+
+FAR, NEAR = "http://vendor.example/v1", "http://localhost:11434/v1"
+
+
+@pytest.fixture(autouse=True)
+def proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://proxy.example")
+    monkeypatch.setenv("no_proxy", "vendor.example")
+
+
+def own(**config: Any) -> PoolSpec:
+    entry = MODEL_AGENT if "base_url" in config else TOOL_SERVER
+    return PoolSpec("m", {"model": entry}, "", configs={"model": config}, at_control=True)
+
+
+def running(spec: PoolSpec, node: str) -> Pool:
+    pool = Pool(spec, 0)
+    pool.hold("r", 1)
+    pool.want((), (), 0)
+    pool.joined(f"cell-{spec.pool}-0", node, 1)
+    return pool
+
+
+def nodes(*names: str, kind: str = "agent") -> dict[str, Any]:
+    return {
+        name: {"NodeManagerAddress": name, "Resources": {"CPU": 1, f"{kind}_slots": 2_000}} for name in names
+    }
+
+
+@pytest.mark.parametrize(
+    ("config", "on_other_host", "on_same_host"),
+    [
+        ({"base_url": FAR}, True, True),
+        ({"base_url": FAR, "calls_from": "control"}, False, False),
+        ({"base_url": FAR, "api_key": "cloud:azure"}, False, True),
+        ({"base_url": "http://behind-the-proxy.example"}, False, True),
+        ({"base_url": NEAR}, False, True),
+        ({"base_url": NEAR, "calls_from": "caller"}, True, True),
+        ({"url": FAR}, True, True),
+        ({"url": FAR, "effects": ["pay"]}, False, False),
+        ({"url": FAR, "login": "secret:L"}, False, False),
+        ({"command": ["git"]}, False, False),
+    ],
+)
+def test_calls_leave_from_another_node_only_where_they_work_alike(
+    config: Any, on_other_host: bool, on_same_host: bool
+) -> None:
+    assert [bool(portable_types(own(**config), same)) for same in (False, True)] == [
+        on_other_host,
+        on_same_host,
+    ]
+
+
+def test_a_node_cell_comes_and_goes_with_the_agents_of_its_node() -> None:
+    models, agents = running(own(base_url=FAR), "node-0"), running(PoolSpec("a", {}, "/code"), "node-b")
+
+    def owners(now: float, kind: str = "agent") -> list[str | None]:
+        follow_callers(models, [models, agents], nodes("node-0", "node-b", kind=kind), (), now)
+        return [
+            Placement(membership(1, {"m": models}, {}), node).locate("model/x")
+            for node in ("node-0", "node-b")
+        ]
+
+    assert owners(0, "edge") == ["cell-m-0", "cell-m-0"]
+    assert owners(0) == ["cell-m-0", None]
+    assert owners(STARTED_WITHIN_S) == ["cell-m-0", "cell-m-0"]
+    models.joined("cell-m-nb", "node-b", 1)
+    assert owners(30) == ["cell-m-0", "cell-m-nb"]
+    agents.left("cell-a-0", bool)
+    assert (owners(31), models.wanted) == (["cell-m-0", "cell-m-0"], {"cell-m-0"})
+
+
+def test_the_keys_of_a_model_are_for_its_pool() -> None:
+    models, agents = (
+        own(base_url=FAR, api_key="secret:K", headers={"x": "Bearer secret:H"}),
+        PoolSpec("a", {}, "/code"),
+    )
+    assert [may_read(name, agents, [models]) for name in ("K", "H", "OTHER")] == [False, False, True]
+    assert may_read("K", models, [models])
+
+
+def test_busy_cells_get_a_node_and_waiting_calls_do_not() -> None:
+    pool = running(PoolSpec("a", {}, "/code"), "node-b")
+    spreading, one, two = Spreading([pool]), nodes("node-b"), nodes("node-b", "node-c")
+    pool.load["cell-a-0"], pool.waiting, pool.busy["cell-a-0"] = 5_000, 4_900, 0.1
+    for now in (0, 100):
+        assert not any((spreading.grow_busy([pool], one, now), spreading.short, pool.resize(now, 100)))
+    pool.busy["cell-a-0"] = 1.0
+    for now in (200, 200 + BUSY_FOR_S):
+        assert not spreading.grow_busy([pool], one, now)
+    assert list(spreading.short.values()) == [2_500]
+    assert spreading.grow_busy([pool], two, 300) == [pool]
+    assert (spreading.choose(pool, "cell-a-1", two), spreading.short) == ("node-c", {})
