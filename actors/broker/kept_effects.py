@@ -129,7 +129,7 @@ class KeptEffects:
         pause_s = min(effect.not_before, message.accepted_at + message.keep_s) - self._broker.clock()
         if pause_s > 0:
             await asyncio.sleep(pause_s)
-        await self._released(effect.stamp, message.accepted_at + message.keep_s)
+        await self._released(effect.stamp)
         async with self._places.acquire(message.recipient):
             while True:
                 if self._broker.clock() >= message.accepted_at + message.keep_s:
@@ -144,8 +144,8 @@ class KeptEffects:
                 except ConnectorBusy as error:
                     await asyncio.sleep(error.details.get("retry_after_s", LOOK_EVERY_S))
                     continue
-                except Killed:
-                    if not self._is_held(effect.stamp):
+                except Killed as refusal:
+                    if "level" not in refusal.details:  # No order that a lift ends: its stamp is void (K10).
                         raise
                     raise PlatformUnavailable("a kill order holds it back") from None
                 else:
@@ -154,11 +154,8 @@ class KeptEffects:
                 failures += 1
                 await asyncio.sleep(BACKOFF.pause_s(failures, self._broker.rng))
 
-    async def _released(self, stamp: Stamp, until_s: float) -> None:
-        """Wait while a kill order holds the effect back. It keeps its place in its line."""
-        while self._is_held(stamp) and self._broker.clock() < until_s:  # noqa: ASYNC110 - as `LOOK_EVERY_S` says
+    async def _released(self, stamp: Stamp) -> None:
+        """Wait while a kill order holds the effect back, as messages in a mailbox do."""
+        envelope = stamp.as_envelope()
+        while self._broker.kill_check.waits(envelope, self._broker.clock()):  # noqa: ASYNC110 - as `LOOK_EVERY_S` says
             await asyncio.sleep(LOOK_EVERY_S)
-
-    def _is_held(self, stamp: Stamp) -> bool:
-        check, envelope, now = self._broker.kill_check, stamp.as_envelope(), self._broker.clock()
-        return check.waits(envelope, now) or check.enters(envelope, now) is not None

@@ -23,6 +23,7 @@ from aip.actors.launch.ray_head import free_port
 from aip.actors.records.run_spec import RunSpec, write_spec
 from aip.governance.effects.keeping import KeptEffect
 from aip.governance.effects.request_auth import Stamp, signed
+from aip.governance.kill import KillOrder
 from aip.runtime.frame_auth import SenderNotAllowed
 
 AGENT, CELL = f"echo@{POOL}/till.1", f"cell-{POOL}-0"
@@ -133,6 +134,23 @@ async def test_what_was_sold_without_a_line_is_sent_in_order_by_the_next_broker(
     assert (await shop.sell(5))["status"] == 200
     assert await shop.sell(0) == {"kept": True}
     assert await shop.sender.ask("kept") == {}
+
+
+async def test_kept_effects_wait_for_the_lift_of_a_kill_order(shop: Shop) -> None:
+    for number in range(2):
+        await shop.sell(number)
+    last, first = (one["message"] for one in await shop.sender.ask("messages"))
+    shop.gateway.fence.write(KillOrder("platform", time.time(), "user:ada", "a drill"))
+    await shop.line_up()
+    await shop.sender.kill()  # The next broker tries at once.
+    shop.gateway.peers.forget("broker")
+    await shop.sender.start()
+    while "kill order" not in str((await shop.sender.ask("message", id=first))["error"]):
+        await asyncio.sleep(0.05)
+    assert shop.bodies == []
+    shop.gateway.fence.write(KillOrder("platform", time.time(), "user:ada", "over", lifted=True))
+    await shop.sender.until(last, "done")
+    assert shop.bodies == [b"0", b"1"]
 
 
 async def test_an_answer_that_an_agent_asks_for_is_not_kept(shop: Shop) -> None:

@@ -19,6 +19,8 @@ from aip.settings import Home
 pytestmark = pytest.mark.ray
 
 AGENTS = """
+import asyncio
+
 import aip
 
 
@@ -51,6 +53,15 @@ class CashDesk(aip.Agent):
     @aip.capability("till.remind")
     async def remind(self, ctx: aip.Context) -> str:
         return await ctx.send(ctx.agent, {}, "till.add", after=2)
+
+    @aip.capability
+    async def tick(self, ctx: aip.Context) -> str:
+        return await ctx.send(ctx.agent, {}, "till.add", every=1)
+
+    @aip.capability
+    async def note(self, text: str, seconds: float = 0) -> None:
+        pay(text)
+        await asyncio.sleep(seconds)
 """
 PLAN = """
 apiVersion: aip/v1
@@ -141,6 +152,27 @@ def test_a_service_goes_on_after_the_lift(shop: Shop, target: str, level: str) -
     waiting = shop.stop(target, level)
     shop.platform.lift(target)
     shop.goes_on(waiting)
+
+
+def test_queued_messages_keep_their_order_and_a_repeating_timer_goes_on(shop: Shop) -> None:
+    platform = shop.platform
+    platform.call("drill.cashier/clock", "tick")
+    stopped = platform.send(ADA, {"text": "stopped", "seconds": 600}, "note")
+    queued = [platform.send(ADA, {"text": text}, "note") for text in "abc"]
+    until(shop.ledger.exists)
+    platform.kill("plan:drill", "a drill")
+    shop.message(stopped, "refused")
+    shop.message(queued[-1], "scheduled")
+    shop.message(platform.send(ADA, {"text": "late"}, "note"), "refused")
+    (tick,) = until(
+        lambda: [
+            one for one in platform.messages("scheduled") if "clock" in one["sender"] and not one["every_s"]
+        ]
+    )
+    platform.lift("plan:drill")
+    shop.message(platform.send(ADA, {"text": "d"}, "note"), "done")
+    assert shop.ledger.read_text().split() == ["stopped", *"abcd"]
+    shop.message(tick["message"], "done")
 
 
 def test_a_killed_service_has_no_agents_and_only_the_lift_resumes_it(shop: Shop) -> None:
