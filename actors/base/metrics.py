@@ -136,8 +136,7 @@ def _scrape() -> None:
 def cell_measures(cell: Cell, breakers: Breakers) -> Iterator[Measure]:
     """The metrics of a process that hosts agents."""
     host = cell.host
-    # Busy agents only: idle ones have no messages, and there may be ten thousand.
-    waiting = {turn.agent: len(turn.activation.mailbox) for turn in host.turns.values()}
+    waiting = host.waiting_mail()
     yield Measure("aip_agents", len(host.agents))
     yield Measure("aip_agents_ended_total", host.ended)
     yield Measure("aip_turns", len(host.turns))

@@ -85,7 +85,7 @@ class _PacketProtocol(asyncio.Protocol):
                 break
             body = start + _HEAD.size
             method = buffer[body : body + name_size].decode("ascii", "replace")
-            self.packet(request, verb, method, bytes(buffer[body + name_size : end]))
+            self.packet(request, verb, method, bytes(memoryview(buffer)[body + name_size : end]))
             start = end
         if start:
             del buffer[:start]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
@@ -37,9 +38,14 @@ def _models(home: Home, run: str) -> Mapping[str, str]:
     if not RUN.match(run):
         return {}
     try:
-        return _read_models(home.root, run, (home.runs / run / SPEC_FILE).stat().st_mtime_ns)
+        return _read_models(home.root, run, os.stat(_spec_file(home.root, run)).st_mtime_ns)
     except (OSError, AIPError):  # The name in the plan stands in: the step must be recorded.
         return {}
+
+
+@lru_cache(RUNS_MAX)
+def _spec_file(home: Path, run: str) -> Path:
+    return Home(home).runs / run / SPEC_FILE
 
 
 @lru_cache(RUNS_MAX)

@@ -40,8 +40,10 @@ from aip.runtime.state_journal import StateJournal
 from aip.runtime.step_log import (
     FORM,
     RECORD_KIND,
+    EntryRecord,
     FiledRecord,
     Log,
+    OpenRecord,
     PartRecord,
     Record,
     StepTable,
@@ -66,10 +68,12 @@ from .model_charges import charge_of
 FILE_EVERY_S = 0.5
 FILED_AT_ONCE_MAX = 1_000
 SILENT_S = 600.0
-# The journal keeps what was filed until it is compacted: after so many bytes, or so long after something was filed.
+# The journal keeps what was filed until it is compacted: after so many filed bytes, if they are most of it, or so long
+# after something was filed. Work in progress alone causes no compaction, which would only write it again.
 COMPACT_BYTES = 16 * 2**20
 COMPACT_AFTER_S = 60.0
 SWEEP_EVERY_S = 2.0
+WORKS_OF_RUN = 100  # A look at the files of a run costs as much as one at so many works in memory.
 PLANS_MAX = 1_000  # Plans with a cached `transcripts` setting.
 # After a start nothing is due for so long: work that a long stop has interrupted is sent again first.
 SWEEP_AFTER_START_S = 60.0
@@ -103,7 +107,10 @@ class StepStore:
         self._start_task = start_task
         self._note = note
         self._journal: StateJournal | None = None
-        self._written_bytes = 0  # Since the journal was compacted.
+        self._entry_bytes = self._filed_bytes = 0  # In the journal, and those of them that have left memory.
+        self._resting: dict[str, None] = {}  # Works at hand that have ended or wait.
+        self._silent_at = 0.0  # The next look for silent ones.
+        self._runs: set[str] = set()  # Whose agents have had work at hand, until their end.
         self._compact_at: float | None = None
         self._filing = asyncio.Lock()  # Held to write or remove logs.
         self._changing: frozenset[str] = frozenset()  # Works whose requests wait, since they may be removed.
@@ -113,6 +120,7 @@ class StepStore:
         self._is_closed = False
         if self._folder.is_dir():
             self._opened()
+            self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
             self._compact_at = clock()  # The last process may have left what it had filed or removed.
 
     def _opened(self) -> StateJournal:
@@ -120,7 +128,9 @@ class StepStore:
             with _needing_room("the journal of steps"):
                 storage = DiskStorage(self._folder, holder=self._holder)
             try:
-                self._journal = StateJournal(storage, self.table, form=FORM, start_task=self._start_task)
+                self._journal = StateJournal(
+                    storage, self.table, form=FORM, start_task=self._start_task, takes_snapshots=False
+                )
             except BaseException:
                 storage.close()
                 raise
@@ -128,10 +138,14 @@ class StepStore:
         return self._journal
 
     def _keep(self, records: Sequence[Record]) -> None:
-        encoded = [(RECORD_KIND, encode_record(record)) for record in records]
-        self._opened().append(*encoded)
-        self._written_bytes += sum(len(data) for _, data in encoded)
+        self._opened().append(*[(RECORD_KIND, encode_record(record)) for record in records])
         for record in records:
+            if isinstance(record, EntryRecord):
+                self._entry_bytes += len(record.entry)
+                if record.state != "running":
+                    self._resting[record.id] = None
+            elif isinstance(record, OpenRecord) and lifetime.is_in_run(record.work):
+                self._runs.add(record.work.run)
             self.table.apply(record)
 
     async def durable(self) -> None:
@@ -285,10 +299,13 @@ class StepStore:
     async def file(self) -> None:
         """Write the work that is not in progress to its files, and let it leave memory."""
         async with self._filing:
-            silent_s = self._clock() - SILENT_S
-            due = [
-                log for log in self.table.logs.values() if log.state != "running" or log.touched_s < silent_s
-            ]
+            now, logs = self._clock(), self.table.logs
+            if now >= self._silent_at:
+                self._silent_at = now + SILENT_S / 10
+                self._resting = dict.fromkeys(logs)
+            found = (logs[id] for id in self._resting if id in logs)
+            due = [log for log in found if log.state != "running" or log.touched_s < now - SILENT_S]
+            self._resting = dict.fromkeys(log.work.id for log in due)
             for start in range(0, len(due), FILED_AT_ONCE_MAX):
                 await self._file(due[start : start + FILED_AT_ONCE_MAX])
 
@@ -316,18 +333,20 @@ class StepStore:
 
     def _leave(self, ids: Sequence[str]) -> None:
         if ids:
+            size_bytes = sum(len(entry) for id in ids for entry in self.table.logs[id].entries)
             self._keep([FiledRecord(id) for id in ids])
+            self._filed_bytes += size_bytes
             self._compact_at = self._compact_at or self._clock() + COMPACT_AFTER_S
 
     async def _compact_if_due(self) -> None:
-        if self._written_bytes > COMPACT_BYTES or self._clock() >= (self._compact_at or float("inf")):
+        is_wasteful = self._filed_bytes > max(COMPACT_BYTES, self._entry_bytes // 2)
+        if is_wasteful or self._clock() >= (self._compact_at or float("inf")):
             await self._compact()
 
     async def _compact(self) -> None:
         await self._opened().compact()
-        # The next is not due while the work in progress is most of the journal, which would be written again and again.
-        at_hand_bytes = sum(len(entry) for log in self.table.logs.values() for entry in log.entries)
-        self._written_bytes, self._compact_at = -at_hand_bytes, None
+        self._entry_bytes = sum(len(entry) for log in self.table.logs.values() for entry in log.entries)
+        self._filed_bytes, self._compact_at = 0, None
 
     # Removal --------------------------------------------------------------------------------------------------------
 
@@ -365,7 +384,11 @@ class StepStore:
         await asyncio.to_thread(self.files.index.drop, due_s)
 
     async def _end_runs(self) -> None:
-        at_hand = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
+        if (
+            len(self._runs) > len(self.table.logs) // WORKS_OF_RUN
+        ):  # Else the search costs more than it saves.
+            self._runs = {log.work.run for log in self.table.logs.values() if lifetime.is_in_run(log.work)}
+        at_hand = set(self._runs)
 
         def ended() -> dict[str, float]:
             found, lasting = {}, {}
@@ -409,6 +432,8 @@ class StepStore:
             await self._compact()
         if not kept:
             self.files.forget_run(run)
+            if not any(log.work.run == run for log in self.table.logs.values()):
+                self._runs.discard(run)
 
     async def erase(self, person: str, tenant: str | None, messages: set[str] | None = None) -> int:
         """Remove a person's transcripts from files and journal, in one project or in all. Returns their number.

@@ -34,7 +34,7 @@ from ..settings import DEFAULT_LIMITS, Limits
 from . import codec
 from .activation import Activation, AgentType
 from .caller_log import LogReader, send_to_callers
-from .calls import NEVER, Call, Durations, Listener
+from .calls import Call, Durations, Listener
 from .credential import Credentials
 from .envelope import (
     Cancel,
@@ -244,7 +244,7 @@ class Cell:
             envelope = await self._draw_budget(envelope, refusal)
         self.audit.admitted(envelope)
         # Not an open call: no message answers it, and a probe would take it for a deadlock.
-        call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock(), NEVER)
+        call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock())
         error: AIPError | None = None
         try:
             return await OwnTurn(caller, envelope, action).answered(self.host.turns)

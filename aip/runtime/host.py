@@ -104,6 +104,7 @@ class Host:
         self.took = Durations()  # Of turns.
         self.on_trial: dict[str, tuple[float, Tally]] = {}  # Type -> when its trial began, and its turns.
         self.ended = 0  # Activations that had begun.
+        self._behind: set[str] = set()  # Agents that have got mail while they were busy.
         self.next_deadline = inf  # No running turn has an earlier one.
         self.closing = False  # No agent is activated here any more.
         self.intake = Intake.ALL
@@ -141,6 +142,8 @@ class Host:
         if delivery is Delivery.QUEUED:
             if activation.server is None:
                 self._serve(activation)
+            else:
+                self._behind.add(recipient)
             self._router.calls.placed(envelope.id, self._cell.name)
         elif delivery is Delivery.LATE:
             self._router.refuse_late(envelope)
@@ -362,11 +365,18 @@ class Host:
                 turn.stop(refusal)
             elif 0 < deadline < self.next_deadline:
                 self.next_deadline = deadline
+        if self._behind:
+            self._behind = set(self.waiting_mail())
         for address in list(self._held):
             self._held.discard(address)
             activation = self.agents.get(address)
             if activation is not None and activation.mailbox.queue and activation.server is None:
                 self._serve(activation)
+
+    def waiting_mail(self) -> dict[str, int]:
+        """The number of messages in the mailboxes of busy agents."""
+        found = filter(None, map(self.agents.get, self._behind))
+        return {one.address: len(one.mailbox) for one in found if one.mailbox.queue}
 
     def overrun(self, now: float) -> list[str]:
         """Agents that still work though an order stopped them: in a turn that does not yield, or in a thread."""
@@ -612,6 +622,7 @@ class Host:
             self._serve(activation)
 
     def _restore_mail(self, activation: Activation, given: HandOver) -> None:
+        self._behind.add(activation.address)
         for envelope in activation.mailbox.restore(given.mail, given.seen):
             self._router.refuse_late(envelope)
         for envelope in given.mail:

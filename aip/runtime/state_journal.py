@@ -91,8 +91,13 @@ class StateJournal:
         executor: Executor | None = None,
         start_task: Callable[[Coroutine[Any, Any, None]], object] = asyncio.ensure_future,
         may_block: bool = False,
+        takes_snapshots: bool = True,
     ) -> None:
-        """`start_task` runs what syncs in the background, so that the owner learns of a disk that failed."""
+        """`start_task` runs what syncs in the background, so that the owner learns of a disk that failed.
+
+        Without `takes_snapshots` the owner shortens the journal itself, by `compact`.
+        """
+        self._takes_snapshots = takes_snapshots
         self.journal = open_journal(storage, form=form)
         self._state = state
         self._paged = state if isinstance(state, PagedState) else None
@@ -139,7 +144,7 @@ class StateJournal:
                 # Not at once: whoever waits for the next record would also wait for this fsync.
                 await asyncio.sleep(SYNC_EVERY_S)
                 await self._commit.synced()
-                if self._state is not None and self._is_snapshot_due():
+                if self._state is not None and self._takes_snapshots and self._is_snapshot_due():
                     await self._take_snapshot(self._state)
         finally:
             self._is_syncing = False
