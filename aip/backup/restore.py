@@ -225,7 +225,7 @@ def _prepare(home: Home, staged: Home, found: _Verified, report: Report, by: str
         )
     taken_at_s = found.contents.taken_at_s
     times = {"taken_at_s": taken_at_s, "restored_at_s": max(taken_at_s, time.time())}
-    if staged.state.is_dir():
+    if (staged.state / "orchestrator").is_dir():  # Else it has no work.
         write_private(record_path(staged), json.dumps(times).encode(), replace=True)
     problems = audit_problems(staged)
     if not problems and is_log(log_path(staged.audit)):

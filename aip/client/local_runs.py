@@ -22,6 +22,7 @@ from ..stored_runs import (
     stored_files,
     stored_logs,
     stored_run,
+    with_warnings,
 )
 from .interface import TaskReader
 
@@ -138,7 +139,11 @@ class LiveRuns(StoredRuns):
 
         run = RunClient(self._platform.peers, run_id, timeout_s=0.0)
         try:
-            return self._get(ask(run)) if run.peers.socket(run.process).exists() else None
+            return (
+                with_warnings(self._home, self._get(ask(run)))
+                if run.peers.socket(run.process).exists()
+                else None
+            )
         except PlatformUnavailable:
             return None
 

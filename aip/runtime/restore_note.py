@@ -8,6 +8,8 @@ from pathlib import Path
 
 from ..settings import Home
 
+WARNING = "Restored from a backup of"
+
 
 def record_path(home: Home) -> Path:
     """The file with `taken_at_s` of the backup that was restored last, and `restored_at_s`."""
@@ -20,7 +22,7 @@ def warned(home: Home, accepted_at_s: float | None, question: str) -> str:
         record = json.loads(record_path(home).read_bytes())
     except FileNotFoundError:
         return question
-    if (accepted_at_s or 0.0) > record["restored_at_s"]:
+    if (accepted_at_s or 0.0) > record["restored_at_s"] or question.startswith(WARNING):
         return question
     taken = datetime.fromtimestamp(record["taken_at_s"], UTC).strftime("%Y-%m-%d %H:%M UTC")
-    return f"Restored from a backup of {taken}: this may have been done since, so check first. {question}"
+    return f"{WARNING} {taken}: this may have been done since, so check first. {question}"

@@ -146,7 +146,17 @@ def stored_run(home: Home, run: str) -> RunView:
             "critical_path": [],
             "version": -1,
         }
-    return {**view, "version": -1}
+    return with_warnings(home, {**view, "version": -1})
+
+
+def with_warnings(home: Home, view: RunView) -> RunView:
+    """The view, whose approvals warn if the run is from a backup."""
+    for gate in view.get("gates") or ():
+        if "schema" not in gate and "doubt" not in gate:
+            from ..runtime.restore_note import warned
+
+            gate["question"] = warned(home, view["accepted_at_s"], gate["question"])
+    return view
 
 
 def last_view(home: Home, run: str) -> RunView | None:
@@ -155,7 +165,7 @@ def last_view(home: Home, run: str) -> RunView | None:
         shown: RunView = json.loads(read_file(_folder(home, run) / VIEW_FILE))
     except FileNotFoundError:
         return None
-    return shown
+    return with_warnings(home, shown)
 
 
 def is_asleep(home: Home, run: str) -> bool:

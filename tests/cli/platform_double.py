@@ -262,6 +262,10 @@ class Double:
             "decision": "denied" if not approve else "approved" if answer is None else "answered",
         }
 
+    def resolve_effect(self, id: str, happened: bool, result: Any = None, *, comment: str = "") -> Json:
+        self.acts.append(("resolve", id, happened, result))
+        return {"id": id, "happened": happened, "continues": []}
+
     def retry(
         self,
         run_id: str,

@@ -12,6 +12,7 @@ import random
 import shutil
 import sys
 import tarfile
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -32,6 +33,7 @@ from aip.governance.audit.log_writer import LogWriter
 from aip.governance.audit.segments import entries, log_path, sealed_ranges, sealed_segments
 from aip.governance.audit.signed_note import signer_of
 from aip.governance.session_labels import SessionLabels
+from aip.runtime.restore_note import warned
 from aip.settings import Home
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "surface"))
@@ -109,6 +111,15 @@ def test_a_restored_home_has_all_data_and_keys(
     assert (verified["ok"], verified["checkpoint"]) == (True, verified["entries"])
     for command in ("run list", "kill --list"):
         assert typed(new, *command.split()) == typed(old, *command.split()) != []
+
+
+def test_approvals_of_work_from_the_backup_warn(old: Path, file: Path, new: Path) -> None:
+    """H3"""
+    accepted_at_s = time.time()
+    typed(old, "backup", file)
+    typed(new, "restore", file)
+    assert "may have been done since" in warned(Home(new), accepted_at_s, "Pay?")
+    assert warned(Home(new), time.time(), "Pay?") == warned(Home(old), accepted_at_s, "Pay?") == "Pay?"
 
 
 def test_permissions_are_the_owners_and_times_stay(old: Path, file: Path, new: Path) -> None:

@@ -191,3 +191,11 @@ def test_effects_in_doubt_are_listed_without_a_platform(typed: Type, platform: D
     writer.close()
     rows = json.loads(typed("effects in-doubt -o json").stdout)
     assert [(row["agent"], row["key"]) for row in rows] == [("clerk/1", "tickets:b")]
+
+
+def test_an_effect_is_resolved_only_by_a_clear_word(typed: Type, platform: Double) -> None:
+    for unclear in ("", "--happened --not-happened", "--happened --result paid"):
+        assert typed(f"effects resolve e-1 {unclear}").exit_code == 2
+    assert "effects resolve e-1" in typed("approve e-1 --deny").stderr
+    assert typed("effects resolve e-1 --happened --result 7").exit_code == 0
+    assert [one for one in platform.acts if one != ("close",)] == [("resolve", "e-1", True, 7)]

@@ -613,6 +613,15 @@ def test_after_a_crash_an_attempt_goes_back_to_the_replica_that_may_have_begun_i
     assert {one.task: one.replica for one in world.open.values()} == {"b": 1, "c": 2}
 
 
+def test_a_retry_goes_back_to_the_replica_that_has_its_effects() -> None:
+    """R3"""
+    world = World(plan(task("a"), task("b"), agents=[agent("worker", replicas_max=2)]))
+    world.succeed("a")
+    world.fail("b")
+    world.wait(60)
+    assert world.asked("b").replica == 1
+
+
 def test_after_a_crash_gates_are_asked_again_and_timers_set() -> None:
     gate = replace(APPROVAL, expires_s=60.0)
     world = World(plan(task("g", gate=gate), task("a")), inputs={"what": "it"})
