@@ -12,6 +12,9 @@ import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+import simulate_programs
+from simulate_programs import tools
+
 from aip.simulation import consensus, council, replication, simulate
 
 
@@ -30,6 +33,8 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     "road": simulate.simulate,
     "lifecycle": partial(simulate.simulate, lifecycle=True),
     "durable": partial(simulate.simulate, durable=True),
+    "programs": simulate_programs.simulate,
+    "tools": tools.simulate,
     "consensus": raft,
     "council": council.simulate,
 }
@@ -38,6 +43,7 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
 
 @click.command(
     help="The runtime under faults or under acts of users, a model's loop under crashes, "
+    "generated programs or tool calls against an outside ledger, "
     "a group that agrees by Raft, or a council with liars: "
     "on a virtual clock, with events drawn from seeds."
 )
