@@ -222,7 +222,7 @@ class Context:
         Unlike a call of the method, it passes the guard and is charged, limited in time and traced. It has the rest of this
         turn's time, or the capability's `timeout_s`.
         """
-        key = idempotency_key or f"{self.idempotency_key}:{self._turn.keys.numbered(capability)}"
+        key = idempotency_key or self._turn.keys.next_key(capability)
         return await self._turn.call_own(capability, arguments or {}, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
@@ -281,8 +281,8 @@ class Context:
             now = await ctx.step("now", time.time)
 
         Use it for nondeterministic values: the clock, random numbers, a file, a web page. The function takes no arguments; a
-        synchronous one runs in a thread. Its result is a value as in messages. A step that was cut off, or has raised, runs
-        again, so side effects belong in `effect`. Steps of one name are told apart by their order.
+        synchronous one runs in a thread. Its result or exception comes back with its type. A step that was cut off, or whose
+        exception has ended the attempt, runs again, so side effects belong in `effect`.
         """
         from .runtime.turn_keys import Scope
 
@@ -417,15 +417,20 @@ class Context:
         arguments, sync: run in a thread, or async) the agent does it itself.
 
         `key` names this piece of work; a recorded effect is not done again. Without one, the first effect of a name has the
-        turn's idempotency key, and further ones are numbered in their order.
+        turn's idempotency key, and further ones are numbered in their order; the same function with the same values is done once.
         """
 
-        def perform(key: str) -> Awaitable[Any]:
-            if callable(action):
-                return self._turn.effect(name, action, key, idempotent, timeout_s)
-            return self._turn.ask_effect(name, action, key, timeout_s)
+        async def perform(key: str, action: Any = action) -> Any:
+            if not callable(action):
+                return await self._turn.ask_effect(name, action, key, timeout_s)
+            result = await self._turn.effect(name, action, key, idempotent, timeout_s)
+            if self._turn.is_durable or not isinstance(result, dict):
+                return result
+            from .runtime.typed_values import unpack
 
-        return await (perform(key) if key else self._turn.keys.effect(name, action, perform))
+            return unpack(result)  # Durable work may have recorded it under the same key.
+
+        return await (perform(key) if key else self._turn.keys.effect(name, action, perform, idempotent))
 
     async def spend(self, **amounts: int) -> None:
         """Charge the budget that this turn works under, e.g. `await ctx.spend(tokens=120)`. Raises `BudgetExceeded`."""

@@ -245,6 +245,8 @@ class TurnLimits:
         except AIPError as error:
             if failures:
                 raise failures[0] from failures[0].__cause__
+            if not results and error.__cause__ is not None:  # Its exception in an earlier attempt.
+                raise error.__cause__ from None
             raise NotRun(error) from None
         return (results or recorded)[0]
 

@@ -56,6 +56,7 @@ class StepView(TypedDict):
     request: Any
     continues: dict[str, int] | None
     result: Any
+    typed: Any  # With `whole`: the result with its Python types, where JSON lacks them.
     is_stream: bool
     error: dict[str, Any] | None
     usage: dict[str, int] | None

@@ -18,7 +18,7 @@ from ..errors import InvalidPayload
 from ..settings import DEFAULT_LIMITS, Limits
 
 # Modules whose types can be made again from their text: IP addresses and networks, pydantic's URLs.
-_WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
+WRITTEN_AS_TEXT = frozenset({"ipaddress", "pydantic.networks", "pydantic_core._pydantic_core"})
 
 
 def _encode_unknown_type(value: Any) -> Any:
@@ -30,7 +30,7 @@ def _encode_unknown_type(value: Any) -> Any:
     if isinstance(value, deque):
         return list(value)
     kind = type(value)
-    if kind.__module__ in _WRITTEN_AS_TEXT:
+    if kind.__module__ in WRITTEN_AS_TEXT:
         return str(value)
     raise TypeError(f"{kind.__module__}.{kind.__qualname__}")
 

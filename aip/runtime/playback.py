@@ -14,12 +14,13 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from typing import Any
+from typing import Any, NoReturn
 
-from ..errors import ErrorRecord, InvalidPayload, Refused, from_record
+from ..errors import AIPError, ErrorRecord, InvalidPayload, Refused, from_record
 from . import codec
 from .recorder import Asked
 from .transcript import EMBED
+from .typed_values import TYPED
 
 VERSION = 1
 SHOWN_CHARS_MAX = 300
@@ -69,6 +70,23 @@ class Player:
 
     async def close(self, result: bytes | None, error: BaseException | None) -> None:
         """A playback records nothing."""
+
+    def abandon(self) -> None:
+        """No step of a playback waits."""
+
+    async def drain(self) -> None:
+        """No effect of a playback can be cut off."""
+
+    async def timer(self, asked: Asked, delay_s: float, sleeping: AIPError | None = None) -> None:
+        """Skip `ctx.sleep`, and leave a sandbox's timers of asyncio to its own loop."""
+        if not asked.name.startswith("wake"):
+            raise NotReplayed("a playback has no timers")
+
+    async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
+        return await work()
+
+    async def abort(self, asked: Asked, error: AIPError) -> NoReturn:
+        raise error
 
     async def step(
         self, asked: Asked, make: Callable[[str, str], Awaitable[bytes]], check: Callable[[], None]
@@ -139,7 +157,7 @@ def _outcome(step: Mapping[str, Any]) -> Any:
         )
     if step["state"] != "succeeded":
         raise NotReplayed(f"step {step['number']} ({step['name']}) has no answer on record")
-    return step["result"]
+    return {TYPED: step["typed"]} if step.get("typed") else step["result"]
 
 
 def _difference(recorded: Mapping[str, Any], asked: Mapping[str, Any]) -> str:

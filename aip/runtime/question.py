@@ -97,6 +97,12 @@ def checked(question: Question) -> Question:
         raise UsageError(f"this cannot be asked: {error}") from None
 
 
+def check_count(agent: str, asked: int) -> None:
+    """Raise `UsageError` if a turn that has asked so many questions may ask no more."""
+    if asked >= QUESTIONS_MAX:
+        raise UsageError(f"{agent} has asked {QUESTIONS_MAX} questions in one turn, the limit")
+
+
 def question_id(question: Question, before: int, agent: str, cause: Envelope) -> str:
     """The id of a question that an agent asks while it handles `cause`, and has asked `before` times in this turn."""
     # The key of a client's own call is the same for the repetition, if the client gave one at all.

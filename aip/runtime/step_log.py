@@ -18,30 +18,15 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ..errors import AIPError, BulkheadFull, Corrupt, Undelivered
+from ..errors import AIPError, BulkheadFull, Corrupt
 from .journal_format import Form, Lift
 from .journal_format import Record as JournalRecord
 from .spending import Charge, Days, Spending
 from .transcript import State, Work
+from .transcript import StepsLost as StepsLost
+from .transcript import Superseded as Superseded
 
 WORKS_MAX = 200_000  # At hand. As many as a cell has agents.
-
-
-class Superseded(Undelivered):
-    """A later attempt at the same piece of work has begun, or its records were erased."""
-
-    code = "undelivered.superseded"
-    retryable = True
-    default_hint = (
-        "calls with the same idempotency key and arguments are one piece of work: give each its own key"
-    )
-
-
-class StepsLost(AIPError):
-    """A step did not reach the journal, so later steps cannot be recorded."""
-
-    code = "steps.lost"
-    retryable = True
 
 
 class StepsErased(AIPError):
@@ -108,8 +93,8 @@ encode_record: Callable[[Record], bytes] = _encode
 decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decode
 _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
-# Version 2 has the sums of spending.
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))),))
+# Version 2 has the sums of spending, version 3 entries for timers and cancellations.
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift()))
 
 
 def joined(filed: Log | None, known: Log) -> Log:

@@ -1,11 +1,15 @@
 """The transcript of a piece of work: the entries that its attempts wrote, and the steps that they add up to. Pure.
 
-    Attempt      an attempt begins
-    StepBegun    a model, a tool or an effect is asked; for a step that can act, written before it does
-    StepEnded    its answer or its error, written before the work goes on
-    Outcome      the attempt has ended; missing after a crash
+    Attempt          an attempt begins
+    StepBegun        a model, a tool or an effect is asked; for a step that can act, written before it does
+    StepEnded        its answer or its error, written before the work goes on
+    StepCancelled    the agent's code has cancelled it, also after its end
+    StepSeen         the code gets an earlier outcome at this place of the order
+    TimerFired       a sleep or a time-out of the code is over
+    Outcome          the attempt has ended; missing after a crash
 
-Entries are only appended. A step that a later attempt makes again has one number, and several pairs of entries.
+Entries are only appended, and the *place* of one is its index. The code gets outcomes in the order of their places. A step that a
+later attempt makes again has one number, and several pairs of entries.
 
 A model's request is stored as what it adds to an earlier one, so that bytes grow with the length of a loop, not with its square.
 """
@@ -15,13 +19,27 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
-from ..errors import Corrupt, ErrorRecord
+from ..errors import (
+    AgentLost,
+    AIPError,
+    Cancelled,
+    Corrupt,
+    EffectInDoubt,
+    ErrorRecord,
+    Fenced,
+    Killed,
+    PlatformUnavailable,
+    Refused,
+    Undelivered,
+    from_record,
+)
 from ..ids import name_in_plan, plain_type
 from . import codec
+from .waits import WAITS
 
 # `model`, `memory`: a call of one. `step`: `ctx.step`. `call`: of any other capability, also of the agent's own.
 StepKind = Literal["model", "memory", "step", "call", "tell", "effect"]
@@ -30,10 +48,73 @@ State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 ACTS = ("call", "tell", "effect")  # Steps that may change something, and must not be made under two keys.
 EMBED = "embed"  # The step of a model that is no part of a conversation with it.
 ID_CHARS = 32  # 128 bits in hex.
+BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
 
 _encode = msgspec.msgpack.Encoder().encode
 _fields = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 _items = msgspec.msgpack.Decoder(list[msgspec.Raw])
+
+
+class StepsDiverged(AIPError):
+    """A repeated attempt would act differently from its recorded steps. The step was not performed."""
+
+    code = "steps.diverged"
+    default_hint = (
+        "restore the recorded steps in the code, and read values that change in `ctx.step`; then `aip messages retry` or "
+        "`aip retry --code current` continues the work. With `--fresh` it starts anew, and repeats its effects"
+    )
+
+
+class TooManySteps(AIPError):
+    """A piece of work has reached the limit of its steps, or of their bytes."""
+
+    code = "steps.limit"
+    default_hint = "divide the work among several calls or tasks, and pass large values as files"
+
+
+class Superseded(Undelivered):
+    """A later attempt at the same piece of work has begun, or its records were erased."""
+
+    code = "undelivered.superseded"
+    retryable = True
+    default_hint = (
+        "calls with the same idempotency key and arguments are one piece of work: give each its own key"
+    )
+
+
+class StepsLost(AIPError):
+    """A step did not reach the journal, so later steps cannot be recorded."""
+
+    code = "steps.lost"
+    retryable = True
+
+
+# These say nothing of the step itself. An agent that went on after one might make the step again under another key.
+CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsDiverged, TooManySteps)
+# A model never reads these, and durable code only gets those that it names (semantics W15).
+ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
+
+_Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The place in the agent's code that asks for a step (`branches.py`). It is bounded, since a sandbox sends it."""
+
+    serial: int = 0  # Counts the steps and timers of an attempt.
+    parent: int = 0  # The serial of the step in whose function this is.
+    branch: _Path = ()
+    born: _Path = ()  # For each task on that path, the latest serial at its start.
+    # The codes of the errors that an `except` around it names.
+    handles: Annotated[
+        tuple[Annotated[str, msgspec.Meta(max_length=128)], ...], msgspec.Meta(max_length=32)
+    ] = ()
+    fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    is_numbered: bool = False  # Its idempotency key comes from the order of starts.
+    is_alone: bool = True  # The author's code has no other task and no timer.
+    is_in_handler: bool = False  # Of an exception.
+    unread: Annotated[
+        tuple[_Path, ...], msgspec.Meta(max_length=16)
+    ] = ()  # Failed tasks that were not awaited yet.
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -57,10 +138,11 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     name: str = ""  # The run's name for it.
     arguments: bytes | None = None  # In the first one.
     is_retry: bool = False  # The attempt before it failed, or its answer was rejected.
+    is_ordered: bool = False  # False in attempts from before lanes and `Outcome.again`.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
-    """`name` and `digest` identify the step among those of its work. `request` is encoded, for a model as an `Addition`."""
+    """`lane`, `family`, `branch` and `digest` identify the step. `request` is encoded, for a model as an `Addition`."""
 
     number: int
     at_s: float
@@ -71,6 +153,9 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     capability: str = ""
     key: str = ""
     request: bytes = b"\xc0"
+    lane: str | None = None  # "#7" within the function of step 7.
+    family: str = ""
+    branch: tuple[int, ...] = ()
 
 
 class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
@@ -83,6 +168,22 @@ class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     labels: tuple[str, ...] = ()
     replays: bool = True  # Whether a later attempt gets this outcome, or makes the step again.
     is_stream: bool = False
+    raised: bytes | None = None  # The exception of a function, by `typed_values.pack_error`.
+
+
+class StepCancelled(msgspec.Struct, frozen=True, array_like=True, tag="c"):
+    number: int
+    after_s: float
+
+
+class StepSeen(msgspec.Struct, frozen=True, array_like=True, tag="s"):
+    number: int
+
+
+class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="t"):
+    lane: str
+    name: str
+    branch: tuple[int, ...]
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -93,9 +194,10 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     result: bytes | None = None
     error: ErrorRecord | None = None
     parted: str = ""
+    again: tuple[int, ...] = ()  # The places of the outcomes that the next attempt does not get.
 
 
-Entry = Attempt | StepBegun | StepEnded | Outcome
+Entry = Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | Outcome
 _entry: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
 
 
@@ -166,7 +268,7 @@ class Request(msgspec.Struct, frozen=True):
 # Steps ------------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Step:
     """A step with its latest outcome. `earlier` are the outcomes before that, such as a needed approval."""
 
@@ -175,6 +277,22 @@ class Step:
     earlier: list[StepEnded] = field(default_factory=list)
     is_replayed: bool = False  # Whether the next attempt gets `ended`.
     is_dropped: bool = False  # A retry has asked the model anew from here on.
+    begun_place: int = 0
+    place: int = 0  # At which the code got its outcome, or cancelled it; 0 if it has not.
+    cancelled_s: float | None = None
+    version: str = ""  # The type of the agent that began it, with the digest of its code.
+    inner: list[Step] = field(default_factory=list)  # The steps of its function.
+
+    @property
+    def may_have_acted(self) -> bool:
+        if any(one.may_have_acted for one in self.inner):
+            return True
+        if self.begun.kind not in ACTS or self.ended is None or self.ended.error is None:
+            return self.begun.kind in ACTS
+        error = from_record(self.ended.error)
+        if isinstance(error, EffectInDoubt | Undelivered | Killed):
+            return True
+        return self.begun.kind == "call" and not isinstance(error, Refused | StepsDiverged)
 
 
 class Transcript:
@@ -184,7 +302,10 @@ class Transcript:
         self.attempts: list[Attempt] = []
         self.outcomes: dict[int, Outcome] = {}  # By the index of their attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
-        self._errors: list[Step] = []  # Steps that have failed since one last began.
+        self.timers: dict[int, TimerFired] = {}  # By place.
+        self._timer_places: dict[TimerFired, int] = {}
+        self._count = 0
+        self._errors: list[Step] = []  # Steps of an older attempt that have failed since one last began.
         for entry in entries:
             self.apply(entry)
 
@@ -194,38 +315,71 @@ class Transcript:
         return self.outcomes.get(len(self.attempts) - 1)
 
     def apply(self, entry: Entry) -> None:
+        place, self._count = self._count, self._count + 1
         match entry:
             case Attempt():
-                self._forget_errors()
+                if self.attempts and not self.attempts[-1].is_ordered:
+                    self._end_older_attempt()
                 if entry.is_retry:
                     self._drop_last_answers()
                 self.attempts.append(entry)
             case StepBegun():
-                for step in self._errors:  # The work went on with these errors, so it has to meet them again.
-                    step.is_replayed = True
-                self._errors.clear()
-                step = self.steps.setdefault(entry.number, Step(entry))
-                if entry.kind == "model":  # Its request may differ from that of a try that failed.
-                    step.begun = entry
-                if step.ended is not None:
-                    step.earlier.append(step.ended)
-                step.ended, step.is_replayed = None, False
+                self._begin(entry, place)
             case StepEnded():
                 step = self.steps[entry.number]
-                step.ended, step.is_replayed = entry, entry.replays and entry.error is None
-                if entry.replays and entry.error is not None:
-                    self._errors.append(step)
+                step.ended, step.is_replayed = entry, entry.replays
+                step.place = place if entry.replays else 0
+                if entry.error is not None and not (self.attempts and self.attempts[-1].is_ordered):
+                    is_handed_on = not isinstance(from_record(entry.error), ENDS_THE_ATTEMPT)
+                    if entry.replays or (step.begun.kind in ("step", "effect") and is_handed_on):
+                        step.is_replayed, step.place = True, place
+                        self._errors.append(step)
+            case StepCancelled() | StepSeen():
+                step = self.steps[entry.number]
+                step.place, step.cancelled_s = place, getattr(entry, "after_s", None)
+            case TimerFired():
+                self.timers.pop(self._timer_places.get(entry, 0), None)
+                self.timers[place], self._timer_places[entry] = entry, place
             case Outcome():
                 self.outcomes[len(self.attempts) - 1] = entry
+                self._forget(set(entry.again))
 
-    def _forget_errors(self) -> None:
-        """Have steps made again whose errors ended the attempt before."""
-        self._errors.clear()
-        last = self.outcome and self.outcome.error
-        for step in self.steps.values() if last else ():
+    def _begin(self, entry: StepBegun, place: int) -> None:
+        self._errors.clear()  # The work went on with these errors, so it has to meet them again.
+        step = self.steps.get(entry.number)
+        if step is None:
+            step = self.steps[entry.number] = Step(entry, begun_place=place)
+            if entry.lane and entry.lane.startswith("#"):
+                self.steps[int(entry.lane[1:])].inner.append(step)
+        elif entry.kind == "model":  # Its request may differ from that of a try that failed.
+            step.begun = entry
+        else:  # So may its function.
+            step.begun = msgspec.structs.replace(entry, request=step.begun.request)
+        if step.ended is not None:
+            step.earlier.append(step.ended)
+        step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
+        step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
+
+    def _forget(self, places: set[int]) -> None:
+        for place in places:
+            self.timers.pop(place, None)
+        for step in self.steps.values() if places else ():
+            if step.place in places:
+                # An answer that came too late for the code is still good.
+                step.is_replayed &= step.cancelled_s is not None and not (step.ended and step.ended.error)
+                step.place, step.cancelled_s = 0, None
+
+    def _end_older_attempt(self) -> None:
+        """Have the steps made again whose errors have ended an attempt that did not name them itself."""
+        outcome = self.outcome
+        last = outcome and outcome.error
+        ending = [] if outcome and outcome.state == "waiting" else list(self._errors)
+        for step in self.steps.values():
             error = step.ended and step.ended.error
-            if last and error and (error.code, error.message) == (last.code, last.message):
-                step.is_replayed = False
+            if last and error and error.code == last.code and last.message.startswith(error.message):
+                ending.append(step)
+        self._forget({step.place for step in ending} - {0})
+        self._errors.clear()
 
     def _drop_last_answers(self) -> None:
         """Drop the answers of models on which nothing has acted, with the steps after them: they may be the cause."""
@@ -235,6 +389,8 @@ class Transcript:
         for step in steps[acted + 1 :]:
             is_after_model = is_after_model or step.begun.kind == "model"
             step.is_dropped = is_after_model
+        first = next((step.begun_place for step in steps if step.is_dropped), self._count)
+        self.timers = {place: timer for place, timer in self.timers.items() if place < first}
 
     def request(self, step: Step) -> Any:
         """The whole arguments of a step."""

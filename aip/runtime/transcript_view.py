@@ -16,6 +16,7 @@ from . import transcript_lifetime as lifetime
 from .step_log import Log
 from .transcript import EMBED, Attempt, Step, StepBegun, StepEnded, Transcript, decode_entry
 from .transcript_index import agent_name
+from .typed_values import tree_of, without_types
 
 if TYPE_CHECKING:
     from ..results.transcripts import StepView, TranscriptSummary, TranscriptView
@@ -121,6 +122,9 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, w
         request = codec.as_json(transcript.request(step))
     error = ended.error if ended else None
     waits = error is not None and error.code in _WAITS
+    state = "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded"
+    result = _result(begun, ended) if ended else None
+    typed = tree_of(result) if begun.kind in ("step", "effect") else None
     return {
         "number": begun.number,
         "kind": begun.kind,
@@ -133,11 +137,12 @@ def _step(transcript: Transcript, step: Step, tries: list[_Try], granted: str, w
         "tries": len(tries),
         "started_at_s": tries[-1].at_s,
         "ended_at_s": ended.at_s if ended else None,
-        "state": "open" if ended is None else "waiting" if waits else "failed" if error else "succeeded",
+        "state": "cancelled" if step.cancelled_s is not None and state in ("open", "waiting") else state,
         "dropped": step.is_dropped,
         "request": request,
         "continues": continues,
-        "result": codec.as_json(_result(begun, ended)) if ended else None,
+        "result": codec.as_json(result if typed is None else without_types(typed)),
+        "typed": codec.as_json(typed) if whole else None,
         "is_stream": bool(ended and ended.is_stream),
         "error": _error(error),
         "usage": _usage(step),

@@ -58,6 +58,7 @@ CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # W
 
 PART = re.compile(r"[a-z][a-z0-9_-]{0,31}\Z")
 SENT = "aip.send"
+DIVERGED = "aip.diverged"  # The label of a call that is not on record, while a recorded act is missing (W2).
 OWN_CALL_S_MAX = 3_600.0  # The time limit of an own call in a turn without a deadline.
 URI_CHARS_MAX = 2_000  # Browsers take no longer ones.
 PARTS_MAX = 256  # Of one turn. More is a loop that forgot that a part can be used again.
@@ -228,21 +229,9 @@ class CellTurn:
             approval.demand(terms.approval, envelope, arguments, cell.services.holds)
         if not terms.durable or cell.steps is None:
             return await self._handle(instance, spec, terms, given)
-        from .recorder import Recorder  # Cells without durable work do without it.
+        from .durable_turn import attempt  # Cells without durable work do without it.
 
-        player = None if cell.player_of is None else cell.player_of(envelope)
-        person = cell.services.acting_for(envelope)
-        recorder = self.recorder = player or await Recorder.open(self, cell.steps, cell.clock, person)
-        try:
-            answer = await self._handle(instance, spec, terms, given)
-        except BaseException as raised:
-            self.recorder = None
-            if not cell.tasks.ends(raised, self.task):
-                await recorder.close(None, self.stopped or agent_error(raised, activation.kind.code_root))
-            raise
-        self.recorder = None
-        await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
-        return answer
+        return await attempt(self, terms.effect, lambda: self._handle(instance, spec, terms, given))
 
     def _has_rules(self) -> bool:
         judge = self.cell.guard.judge
@@ -390,6 +379,7 @@ class CellTurn:
         message: str | Mapping[str, Any],
         capability: str,
         timer: Mapping[str, Any] | None = None,
+        counted: tuple[str, int] | None = None,
     ) -> str:
         self._check_running()
         services, cause = self.cell.services, self.envelope
@@ -400,7 +390,7 @@ class CellTurn:
         payload = codec.encode(message, self.cell.limits)
         # The same in another attempt at this turn, perhaps by another replica. A model may write another text then.
         work = (question.asker(self.agent, self.run), cause.capability, cause.payload, self.idempotency_key)
-        name, number = self.keys.count(SENT)  # In its scope, since a repeated attempt may skip others.
+        name, number = counted or self.keys.count(SENT)  # In its scope: a repeated attempt may skip others.
         to = f"{base_type(target)}/{target.partition('/')[2]}"  # The same after an upgrade.
         about = (*work, number if name == SENT else (name, number), to, capability, payload)
         if timer is not None:
@@ -510,7 +500,8 @@ class CellTurn:
             self.cell.tasks.call(self.cell.router.send, reported.origin, item)
         return _DONE
 
-    async def ask_caller(self, asked: Question) -> Any:
+    async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
+        """Durable work counts the equal questions `before` this one by itself, and gathers those that wait."""
         self._check_running()
         cause = self.envelope
         if self.reported.kind == Kind.TELL:
@@ -519,12 +510,11 @@ class CellTurn:
                 hint="ask in a capability that is called; on_start and on_stop have no caller",
             )
         asked = question.checked(asked)
-        questions = self.questions = {} if self.questions is None else self.questions
-        if len(questions) >= question.QUESTIONS_MAX:
-            raise UsageError(
-                f"{self.agent} has asked {question.QUESTIONS_MAX} questions in one turn, the limit"
-            )
-        before = sum(msgspec.structs.replace(one, id="") == asked for one in questions.values())
+        questions: dict[str, Question] = {}
+        if before is None:
+            questions = self.questions = self.questions or {}
+            question.check_count(self.agent, len(questions))
+            before = sum(msgspec.structs.replace(one, id="") == asked for one in questions.values())
         own_id = question.question_id(asked, before, self.agent, cause)
         questions[own_id] = msgspec.structs.replace(asked, id=own_id)
         given = question.decode_answers(cause.answers)
@@ -591,6 +581,7 @@ class CellTurn:
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         """Have the effect gateway perform an effect. It checks fence, policy, shard and audit log itself."""
         self._check_running()
+        self._check_on_record()
         until = self.cell.clock() + (self.cell.limits.call_timeout_s if timeout_s is None else timeout_s)
         if self.envelope.deadline:
             until = min(until, self.envelope.deadline)
@@ -613,7 +604,14 @@ class CellTurn:
     async def effect(
         self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
     ) -> Any:
+        self._check_on_record()
         return await own_effect.perform(self, name, action, key, idempotent, timeout_s)
+
+    def _check_on_record(self) -> None:
+        if parted := self.labels.get(DIVERGED):
+            from .transcript import StepsDiverged
+
+            raise StepsDiverged(parted)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
         await self.cell.services.spend(self.envelope.budget, amounts)
@@ -779,8 +777,8 @@ class PartTurn(CellTurn):
     def reported(self) -> Envelope:
         return self.whole.reported
 
-    async def ask_caller(self, asked: Question) -> Any:
-        return await self.whole.ask_caller(asked)
+    async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
+        return await self.whole.ask_caller(asked, before)
 
     def _check(self, capability: str) -> None:
         self.whole._check_running()

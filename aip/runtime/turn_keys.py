@@ -2,25 +2,33 @@
 
     the first effect of a name      has the key of the turn
     each further one                has that key and its number: KEY#2, KEY#3, …
-    the same one after a failure    has the key of its failed try, so that a repeated attempt finds the outcome of the retry
-    any after one in doubt          has the key of that one, and is in doubt too (E3)
+    the very same one again         has the key of the earlier one: a retry after a failure, else that one's result or doubt
+    another after one in doubt      is in doubt too, until the outcome of that one is known (E3)
 
 The numbers follow the order in which the effects start. That holds only while a repeated attempt runs the same code again, and an
 attempt skips what is on record: a step, a tool of a framework, a node of a graph. So such code runs in a *scope*, whose name is
-part of its keys, and whose effects are counted apart.
+part of its keys, and whose effects are counted apart. In durable work a recorded step keeps its recorded key (`StepKeys`).
 """
 
 from __future__ import annotations
 
-import functools
+import asyncio
+import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
-from ..errors import EffectInDoubt
+from ..errors import EffectInDoubt, UsageError
+
+if TYPE_CHECKING:
+    from .branches import Code
+    from .transcript import StepBegun
+
+_log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
+Perform = Callable[..., Awaitable[Any]]  # Takes the key, and after a doubt another action.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,20 +48,33 @@ _SCOPE: ContextVar[tuple[TurnKeys, Callable[[], Scope]] | None] = ContextVar("ai
 class _Effect:
     """An effect of this turn, under the key that its place gives it."""
 
-    likeness: tuple[Any, ...]
+    key: str
+    parts: Any  # Its code and its values.
     state: str = "begun"  # Or done, failed, doubt.
+
+
+@dataclass(slots=True)
+class _Effects:
+    """The keyless effects of one name in one scope."""
+
+    count: int = 0
+    by_fingerprint: dict[bytes, list[_Effect]] = field(default_factory=dict)
+    doubts: list[_Effect] = field(default_factory=list)
+    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class TurnKeys:
     """The scopes and effects of one turn, in the process that runs the agent's code."""
 
-    __slots__ = ("_counts", "_effects", "_key", "functions")
+    __slots__ = ("_counts", "_effects", "_key", "code", "functions", "made")
 
     def __init__(self, idempotency_key: str) -> None:
         self._key = idempotency_key
-        self._effects: dict[tuple[str, str], list[_Effect]] = {}  # By scope and name.
+        self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
+        self.made: set[str | None] = set()  # The keys that were numbered here.
+        self.code: Code | None = None  # Of durable work.
 
     def scope(self) -> Scope:
         """The scope in which the calling code runs."""
@@ -63,6 +84,11 @@ class TurnKeys:
     def numbered(self, name: str) -> str:
         """`name` within the current scope, with the number of this use of it there."""
         return "{}-{}".format(*self.count(name))
+
+    def next_key(self, name: str) -> str:
+        """An idempotency key for this use of `name`."""
+        self.made.add(key := f"{self._key}:{self.numbered(name)}")
+        return key
 
     def count(self, name: str) -> tuple[str, int]:
         """The same, as the name within the scope, and the number."""
@@ -83,57 +109,91 @@ class TurnKeys:
         """Take the name of the scope from a framework, for the rest of this task and in those that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
 
-    async def effect(self, name: str, action: Any, perform: Callable[[str], Awaitable[Any]]) -> Any:
+    async def effect(self, name: str, action: Any, perform: Perform, idempotent: bool = False) -> Any:
         """Have an effect performed under the key of its place; "" stands for the key of the turn."""
+        from .introspection import fingerprint, parts_of  # Most turns have no effect.
+
         scope = self.scope().name
-        before, likeness = self._effects.setdefault((scope, name), []), _likeness(action)
-        place = _place(before, likeness)
-        if place == len(before):
-            before.append(_Effect(likeness))
-        effect = before[place]
-        effect.state = "begun"
-        key = f"{self._key}:{scope}" if scope else self._key if place else ""
+        before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
+        alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
+        effect = next((one for one in alike if one.state != "begun" and _is_alike(one.parts, parts)), None)
+        if effect is None and before.doubts and not callable(action):
+            effect = before.doubts[0]  # The gateway refuses another request under its key.
+        if effect is None or effect.state == "done":
+            before.count += 1  # Also for a repeat, which earlier versions performed under this number.
+        if effect is None:
+            key = f"{self._key}:{scope}" if scope else self._key if before.count > 1 else ""
+            effect = _Effect(f"{key}#{before.count}" if before.count > 1 else key, parts)
+            self.made.add(effect.key)
+            if before.doubts and not idempotent:
+                await _clear_doubts(before, perform)
+            alike.append(effect)
+        elif effect.state == "done":
+            _log.warning(
+                "effect %r was done already with the same function and values, and gets that result; "
+                "to do it again, give each one its own key=",
+                name,
+            )
+        before.doubts = [one for one in before.doubts if one is not effect]
+        was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
         try:
-            result = await perform(f"{key}#{place + 1}" if place else key)
+            result = await perform(effect.key)
         except BaseException as error:
-            has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
-            effect.state = "failed" if has_ended else "doubt"
+            if not was_done:
+                has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
+                effect.state = "failed" if has_ended else "doubt"
+                before.doubts += [] if has_ended else [effect]
             raise
+        finally:  # The function may have changed its own values, such as a list of receipts.
+            before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
         effect.state = "done"
         return result
+
+
+async def _clear_doubts(before: _Effects, perform: Perform) -> None:
+    """Raise `EffectInDoubt` unless the outcomes of the effects that were cut off are known by now."""
+    async with before.asking:
+        while before.doubts:
+            effect = before.doubts[0]
+            try:
+                await perform(effect.key, _not_done)
+            except UsageError as error:
+                if "is_not_done" not in error.details:
+                    raise
+            before.doubts = [one for one in before.doubts if one is not effect]
+
+
+async def _not_done() -> None:
+    raise UsageError("it was cut off before it had happened", is_not_done=True)
+
+
+class StepKeys:
+    """The numbered keys of a piece of durable work: after a change of its code, a number may belong to another step."""
+
+    def __init__(self) -> None:
+        # Calls without an answer, by lane, family and digest: their retry in the code is the same call.
+        self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
+        self._taken: set[tuple[str, str]] = set()
+        self._given: dict[tuple[str, str], str] = {}
+
+    def reserve(self, name: str, key: str) -> None:
+        self._taken.add((name, key))
+
+    def recorded(self, name: str, proposed: str, key: str) -> None:
+        self._given[name, proposed] = key
+
+    def fresh(self, name: str, proposed: str, number: int) -> str:
+        """The key of the new step of this number."""
+        free = f"{proposed}~{number}" if (name, proposed) in self._taken else proposed
+        return self._given.setdefault((name, proposed), free)
 
 
 def _joined(scope: str, name: str) -> str:
     return f"{scope}/{name}" if scope else name
 
 
-def _place(before: list[_Effect], likeness: tuple[Any, ...]) -> int:
-    for place, effect in enumerate(before):
-        if effect.state == "doubt" or (effect.state == "failed" and _is_alike(effect.likeness, likeness)):
-            return place
-    return len(before)
-
-
-def _likeness(action: Any) -> tuple[Any, ...]:
-    """The request, or the code of a function with the values that it was given: equal for a retry, also with a new lambda."""
-    if isinstance(action, Mapping):
-        return (dict(action),)
-    if isinstance(action, functools.partial):
-        return (*_likeness(action.func), *action.args, *action.keywords.values())
-    code = getattr(action, "__code__", None)
-    if code is None:
-        return (action,)
-    values = [getattr(action, "__self__", None), *(action.__defaults__ or ())]
-    for cell in action.__closure__ or ():
-        try:
-            values.append(cell.cell_contents)
-        except ValueError:  # The variable has no value yet.
-            values.append(None)
-    return (code, *values)
-
-
-def _is_alike(one: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
+def _is_alike(one: Any, other: Any) -> bool:
     try:
-        return one == other
+        return bool(one == other)
     except (TypeError, ValueError):  # Arrays and frames have no truth value.
         return False

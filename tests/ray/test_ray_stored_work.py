@@ -111,13 +111,11 @@ def test_timers_fire_once_at_an_agent_with_its_checkpoint(upgraded: Platform, wo
     assert "daily" in [row["timer"] for row in upgraded.messages("scheduled")]
 
 
-@pytest.mark.xfail(reason="a replay makes a failed effect again")
 def test_a_card_that_was_declined_is_not_charged(upgraded: Platform, world: World) -> None:
     assert answer_of(upgraded, KNOWN["messages"]["declined"]) == ["paid declined invoice"]
     assert paid(world, "declined") == ["invoice"]
 
 
-@pytest.mark.xfail(reason="a replay ignores the order in which steps ended")
 def test_branches_that_overtook_each_other_keep_their_receipts(upgraded: Platform, world: World) -> None:
     receipts = answer_of(upgraded, KNOWN["messages"]["overtaken"])
     assert receipts == ["paid overtaken slow", "paid overtaken quick"]

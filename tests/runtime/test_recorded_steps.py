@@ -131,11 +131,10 @@ class Clerk(aip.Agent):
 
 
 @pytest.fixture
-async def p(monkeypatch: pytest.MonkeyPatch):
+async def p():
     made.clear()
     seen.clear()
     troubles.clear()
-    monkeypatch.setattr(recorder, "DIVERGED_AFTER_S", 0.1)
     async with platform(Clerk, Shop, configured(Shop, "other"), cells=2, budget={"tokens": 9}) as running:
         yield running
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
 import inspect
 import itertools
 import logging
@@ -26,20 +27,31 @@ from contextvars import ContextVar
 from typing import Any, Literal, TextIO
 
 from ...agent import Agent, Capability, Context, Principal, manifest, unknown_capability
-from ...errors import AgentFailed, Cancelled, ErrorRecord, UsageError, from_record, to_record
+from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError, from_record, to_record
 from ...runtime import codec
 from ...runtime.activation import AgentType
 from ...runtime.agent_error import agent_error
+from ...runtime.branches import Branches
 from ...runtime.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
+from ...runtime.transcript import Origin
 from ...runtime.turn_keys import Scope, TurnKeys
 from . import wire
 from .confinement import CODE
-from .limits import EFFECTS_MAX, ERROR_BYTES_MAX, HOST_CALLS_MAX, LOG_CHARS_MAX, NESTING_MAX, STREAM_WINDOW
+from .limits import (
+    EFFECTS_MAX,
+    ERROR_BYTES_MAX,
+    HOST_CALLS_MAX,
+    LOG_CHARS_MAX,
+    NESTING_MAX,
+    STREAM_WINDOW,
+    TIMERS_MAX,
+)
 
 Stream = Literal["stdout", "stderr"]
 NESTING = ("call_own", "step")  # Host calls during which code of the agent runs, and makes further ones.
+STEPS = (*NESTING, "call", "tell", "send", "sleep", "ask_caller", "effect", "ask_effect")  # Of durable work.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
 
 
@@ -80,6 +92,7 @@ class Guest:
         self._asking = asyncio.Semaphore(HOST_CALLS_MAX - EFFECTS_MAX - NESTING_MAX)
         self._nesting = asyncio.Semaphore(NESTING_MAX)
         self._effecting = asyncio.Semaphore(EFFECTS_MAX)
+        self._timing = asyncio.Semaphore(TIMERS_MAX)
         self._printed: list[tuple[int, Stream, str]] = []
         self._kind: AgentType | None = None
         self._agent: Agent | None = None
@@ -132,6 +145,9 @@ class Guest:
                 future = self._answers.get(number)
                 if future is not None and not future.done():
                     future.set_result(frame)
+            case wire.Settle(turn=number):
+                if (running := self._turns.get(number)) is not None:
+                    self._start(self._settle(running, frame.inspects))
             case wire.Act(call=number):
                 if (asked := self._actions.get(number)) is not None:
                     self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
@@ -159,15 +175,26 @@ class Guest:
         _CURRENT.set(turn)
         value: bytes | None = None
         failed: ErrorRecord | None = None
+        code = turn.keys.code = Branches(turn.keys, self._agent, turn.timer) if turn.is_durable else None
         try:
             value = codec.encode(await self._perform(turn, begin))
         except asyncio.CancelledError:
             failed = to_record(Cancelled("the turn was ended"))
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
             failed = _record(error)
+            if code is not None:
+                with contextlib.suppress(asyncio.CancelledError, AIPError):
+                    await code.settle()
+                    await self.request(turn, "drain", (), None)
+        if code is not None:
+            code.close()
         self._turns.pop(begin.turn, None)
         self._send_printed()
         self.send(wire.Done(begin.turn, value, failed))
+
+    async def _settle(self, turn: GuestTurn, inspects: bool) -> None:
+        working = await turn.keys.code.settle(inspects) if turn.keys.code else ()
+        self.send(wire.Settled(turn.number, sorted(working)[:HOST_CALLS_MAX]))
 
     async def _perform(self, turn: GuestTurn, begin: wire.Begin) -> Any:
         agent = self._agent
@@ -223,15 +250,37 @@ class Guest:
     # Host calls ---------------------------------------------------------------------------------------------------------
 
     async def host_call(
-        self, turn: GuestTurn, verb: str, arguments: Any, action: Callable[[], Any] | None = None
+        self,
+        turn: GuestTurn,
+        verb: str,
+        arguments: Any,
+        action: Callable[[], Any] | None = None,
+        key: str | None = None,
+    ) -> Any:
+        code = turn.keys.code
+        if code is None or verb not in STEPS:
+            return await self.request(turn, verb, arguments, None, action)
+        typed = verb if verb in ("step", "effect") else ""
+        send = functools.partial(self.request, turn, verb, arguments)
+        return await code.ask(code.origin(key, action if typed else None), send, action, typed)
+
+    async def request(
+        self,
+        turn: GuestTurn,
+        verb: str,
+        arguments: Any,
+        origin: Origin | None,
+        action: Callable[[], Any] | None = None,
     ) -> Any:
         # Calls whose code runs here have places of their own, or none might be left for the calls of that code.
         slots = self._effecting if verb == "effect" else self._nesting if verb in NESTING else self._asking
+        if verb == "timer" and (slots := self._timing).locked():
+            raise UsageError(f"{TIMERS_MAX} timers are set, the limit")
         async with slots:
             number = next(self._numbers)
             if action is not None:
                 self._actions[number] = action, contextvars.copy_context()
-            self.send(turn.host_call(number, verb, arguments, turn.keys.scope()))
+            self.send(turn.host_call(number, verb, arguments, turn.keys.scope(), origin))
             try:
                 answer = await self._frame(number)
                 return codec.decode(answer.value or b"\xc0")
@@ -254,11 +303,19 @@ class Guest:
         return answer
 
     async def parts(self, turn: GuestTurn, scope: Scope, arguments: Any) -> AsyncIterator[Any]:
+        code = turn.keys.code
+        origin = code.origin() if code else None
+
+        def frame() -> Awaitable[wire.Answer]:
+            return (
+                code.ask(origin, lambda *_: self._frame(number)) if code and origin else self._frame(number)
+            )
+
         async with self._asking:
             number = next(self._numbers)
-            self.send(turn.host_call(number, "stream", arguments, scope))
+            self.send(turn.host_call(number, "stream", arguments, scope, origin))
             try:
-                while not (answer := await self._frame(number)).last:
+                while not (answer := await frame()).last:
                     yield codec.decode(answer.value or b"\xc0")
                     self.send(wire.Next(number))
             except GeneratorExit:
@@ -339,10 +396,12 @@ class GuestTurn:
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
 
-    def host_call(self, number: int, verb: str, arguments: Any, scope: Scope) -> wire.HostCall:
+    def host_call(
+        self, number: int, verb: str, arguments: Any, scope: Scope, origin: Origin | None = None
+    ) -> wire.HostCall:
         data = codec.encode(arguments)
         return wire.HostCall(
-            self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single
+            self.number, number, self.part, verb, data, self.narrowed, scope.name, scope.single, origin
         )
 
     def _host_call(self, verb: str, *arguments: Any) -> Awaitable[Any]:
@@ -366,7 +425,7 @@ class GuestTurn:
         action: Callable[[], Awaitable[Any]] | None = None,
     ) -> Any:
         given = capability, dict(arguments), key, action is not None
-        return await self._guest.host_call(self, "call_own", given, action)
+        return await self._guest.host_call(self, "call_own", given, action, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         await self._host_call("tell", target, capability, dict(arguments))
@@ -381,6 +440,9 @@ class GuestTurn:
 
     async def sleep(self, name: str, duration_s: float) -> None:
         await self._host_call("sleep", name, duration_s)
+
+    async def timer(self, origin: Origin, name: str, delay_s: float) -> None:
+        await self._guest.request(self, "timer", (name, delay_s), origin)
 
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         self._guest.from_any_thread(wire.Progress(self.number, fraction, text[:LOG_CHARS_MAX]))
@@ -401,10 +463,10 @@ class GuestTurn:
     async def effect(
         self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
     ) -> Any:
-        return await self._guest.host_call(self, "effect", (name, key, idempotent, timeout_s), action)
+        return await self._guest.host_call(self, "effect", (name, key, idempotent, timeout_s), action, key)
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
-        return await self._host_call("ask_effect", connector, request, key, timeout_s)
+        return await self._guest.host_call(self, "ask_effect", (connector, request, key, timeout_s), key=key)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
         await self._host_call("spend", dict(amounts))

@@ -7,6 +7,8 @@
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
     sleep        name, duration_s                                ctx.sleep
+    timer        name, delay_s                                   a timer of asyncio in durable work
+    drain                                                        lets the branches of failed durable work end
     ask_caller   asked                                           ctx.question, ctx.sample, ctx.roots
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
@@ -66,7 +68,9 @@ from .limits import (
     HOST_CALL_BYTES_MAX,
     HOST_CALLS_MAX,
     PARTS_MAX,
+    TIMERS_MAX,
 )
+from .remote_code import ORIGIN, RemoteCode
 
 REASON_CHARS_MAX = 2_000  # The same limit as in a kill order.
 Text = Annotated[str, Meta(max_length=1_024)]  # Addresses, capabilities, keys.
@@ -192,7 +196,9 @@ Send = Callable[[wire.ToChild], Awaitable[None]]
 class HostCalls:
     """The host calls of one turn. `send` sends a frame to the child; `saved` is called with each checkpoint that is durable."""
 
-    def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None]) -> None:
+    def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int = 0) -> None:
+        self.code = RemoteCode(lambda inspects: send(wire.Settle(turn, inspects)))
+        self._timers: set[int] = set()
         self._contexts = {0: ctx}
         self._send = send
         self._saved = saved
@@ -210,10 +216,17 @@ class HostCalls:
 
     def start(self, call: wire.HostCall) -> None:
         """Serve a call. Raises `BrokenFrame` where the child exceeds bounds that its own side keeps."""
-        if call.number in self._tasks or len(self._tasks) >= HOST_CALLS_MAX:
+        is_timer = (
+            call.verb == "timer" and len(self._timers) < 2 * TIMERS_MAX
+        )  # Dropped ones end a moment later.
+        if call.number in self._tasks or (
+            not is_timer and len(self._tasks) - len(self._timers) >= HOST_CALLS_MAX
+        ):
             raise wire.BrokenFrame(
                 f"host call {call.number}: known already, or one of more than {HOST_CALLS_MAX}"
             )
+        if is_timer:
+            self._timers.add(call.number)
         if call.verb == "effect":
             if len(self._effects) >= EFFECTS_MAX:
                 raise wire.BrokenFrame(f"more than {EFFECTS_MAX} effects at once")
@@ -227,6 +240,7 @@ class HostCalls:
         del self._tasks[call.number]
         self._actions.pop(call.number, None)
         self._effects.discard(call.number)
+        self._timers.discard(call.number)
         self._nexts.pop(call.number, None)
         self._argument_bytes -= len(call.arguments)
 
@@ -254,6 +268,7 @@ class HostCalls:
 
     async def close(self) -> None:
         """The turn is over, and with it all that it asked for; an effect that is cut off here stays on record as begun."""
+        self.code.close()
         for task in list(self._tasks.values()):
             task.cancel()
         if self._tasks:
@@ -293,6 +308,7 @@ class HostCalls:
         verb = _VERBS.get(call.verb)
         if verb is None:
             raise UsageError(f"{call.verb!r} is not a host call of a sandboxed agent")
+        ORIGIN.set(call.origin)
         with turn_of(ctx).keys.within(Scope(call.scope, call.single)):
             return await verb(self, ctx, call)
 
@@ -331,6 +347,16 @@ class HostCalls:
     async def _sleep(self, ctx: Context, call: wire.HostCall) -> None:
         given = _read(call, _Sleep)
         await turn_of(ctx).sleep(given.name, given.duration_s)
+
+    async def _timer(self, ctx: Context, call: wire.HostCall) -> None:
+        given, timer = _read(call, _Sleep), getattr(turn_of(ctx), "timer", None)
+        if timer is None or not given.name.startswith(("sleep ", "timeout ")):
+            raise UsageError(f"{given.name!r} is no timer of durable work")
+        await timer(self.code.origin(), given.name, given.duration_s)
+
+    async def _drain(self, ctx: Context, call: wire.HostCall) -> None:
+        if (drain := getattr(turn_of(ctx), "drain", None)) is not None:
+            await drain()
 
     async def _ask_caller(self, ctx: Context, call: wire.HostCall) -> Any:
         asked = _read(call, _AskCaller).asked
@@ -473,6 +499,8 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "stream": HostCalls._stream,
     "step": HostCalls._step,
     "sleep": HostCalls._sleep,
+    "timer": HostCalls._timer,
+    "drain": HostCalls._drain,
     "ask_caller": HostCalls._ask_caller,
     "spawn": HostCalls._spawn,
     "kill": HostCalls._kill,

@@ -17,6 +17,7 @@ HOST_CALL_BYTES_MAX = 64 * MIB
 # Effects among them, counted apart: an effect's action makes host calls too, which must find room.
 EFFECTS_MAX = 16
 NESTING_MAX = 64  # Own calls and steps, during which code of the agent runs and makes further host calls.
+TIMERS_MAX = 1_024  # Of durable work, beside the other host calls. The child's own loop fires further ones.
 PARTS_MAX = 256  # Budgets split off in one turn, as in a cell.
 FRAMES_PER_S = 2_000  # Averaged over one second. Above this rate the child's socket is read more slowly.
 BYTES_PER_S = 128 * MIB

@@ -186,7 +186,11 @@ class Sandbox:
             codec.encode(arguments),
             to_record(error) if error is not None else None,
         )
-        turn = self._turns[begin.turn] = _Turn(begin.turn, ctx, HostCalls(ctx, self._send, self._saved))
+        turn = self._turns[begin.turn] = _Turn(
+            begin.turn, ctx, HostCalls(ctx, self._send, self._saved, begin.turn)
+        )
+        if begin.about.is_durable:
+            turn_of(ctx).keys.code = turn.host_calls.code
         self._contexts[begin.turn] = contextvars.copy_context()
         if len(self._contexts) > CONTEXTS_MAX:
             # The first, that of `on_start`, stays.
@@ -276,6 +280,8 @@ class Sandbox:
         match frame:
             case wire.HostCall():
                 running.host_calls.start(frame)
+            case wire.Settled():
+                running.host_calls.code.settled(frame.working)
             case wire.Progress(fraction=fraction, text=text):
                 running.ctx.progress(fraction, wire.line(text))
             case wire.Part():

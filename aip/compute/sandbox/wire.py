@@ -19,7 +19,8 @@ from msgspec import Meta
 
 from ...errors import AIPError, ErrorRecord
 from ...runtime.credential import CONDITIONS_MAX, PATTERNS_MAX
-from .limits import BYTES_PER_S, FRAME_BYTES_MAX, FRAMES_PER_S, LOG_CHARS_MAX
+from ...runtime.transcript import Origin
+from .limits import BYTES_PER_S, FRAME_BYTES_MAX, FRAMES_PER_S, HOST_CALLS_MAX, LOG_CHARS_MAX
 
 _LENGTH = struct.Struct(">I")
 HEADER_BYTES = _LENGTH.size
@@ -93,6 +94,18 @@ class Act(Frame, frozen=True):
     call: int
 
 
+class Settle(Frame, frozen=True):
+    """Let the code of this durable turn run until it waits (`Branches.settle`). Answered by `Settled`."""
+
+    turn: int
+    inspects: bool
+
+
+class Settled(Frame, frozen=True):
+    turn: Number
+    working: Annotated[list[Number], Meta(max_length=HOST_CALLS_MAX)]
+
+
 class Answer(Frame, frozen=True):
     """The answer to an `HostCall`. With `last` False it is one part of a stream, and the next follows a `Next`."""
 
@@ -118,6 +131,7 @@ class HostCall(Frame, frozen=True):
     only: Annotated[list[Narrowed], Meta(max_length=CONDITIONS_MAX)] = []
     scope: Annotated[str, Meta(max_length=1_024)] = ""  # With `single`, a `Scope` of `turn_keys.py`.
     single: bool = False
+    origin: Origin | None = None  # Of a step of durable work.
 
 
 class Drop(Frame, frozen=True):
@@ -169,8 +183,8 @@ class Done(Frame, frozen=True):
     error: ErrorRecord | None = None
 
 
-ToChild = Load | Begin | Cancel | More | Act | Answer
-ToParent = Loaded | HostCall | Drop | Next | Acted | Progress | Log | Print | Part | Done
+ToChild = Load | Begin | Cancel | More | Act | Answer | Settle
+ToParent = Loaded | HostCall | Drop | Next | Acted | Progress | Log | Print | Part | Done | Settled
 
 _encode = msgspec.msgpack.Encoder().encode
 _to_child: msgspec.msgpack.Decoder[ToChild] = msgspec.msgpack.Decoder(ToChild)

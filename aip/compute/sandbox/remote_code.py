@@ -1,0 +1,59 @@
+"""The recorder's view of durable code in a sandbox, whose `Branches` are in the child."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from ...errors import AIPError
+from ...runtime.branches import QUIET_TICKS, Action, Send
+from ...runtime.transcript import Origin
+
+ORIGIN: ContextVar[Origin | None] = ContextVar(
+    "aip_origin", default=None
+)  # Of the host call that this task serves.
+
+
+class RemoteCode:
+    """A `Code`. A child that lies about its branches confuses only its own replay: each step still passes the guard."""
+
+    is_remote = True
+
+    def __init__(self, ask_child: Callable[[bool], Awaitable[None]]) -> None:
+        self._ask_child = ask_child
+        self._answer: asyncio.Future[Sequence[int]] | None = None
+        self._is_closed = False
+
+    def origin(self, key: str | None = None, action: Any = None) -> Origin:
+        return ORIGIN.get() or Origin()
+
+    async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
+        """Results stay packed: their classes are the child's."""
+        return await send(origin, action)
+
+    async def settle(self, inspects: bool = False) -> set[int]:
+        working: Sequence[int] = ()
+        await _let_host_calls_run()
+        if not self._is_closed:
+            self._answer = asyncio.get_running_loop().create_future()
+            with contextlib.suppress(AIPError):  # The turn learns of a lost child by itself.
+                await self._ask_child(inspects)
+                working = await self._answer
+            await _let_host_calls_run()
+        return set(working)
+
+    def settled(self, working: Sequence[int]) -> None:
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_result(working)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.settled(())
+
+
+async def _let_host_calls_run() -> None:
+    for _ in range(QUIET_TICKS):
+        await asyncio.sleep(0)
