@@ -37,6 +37,7 @@ from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
 from ...runtime.transcript import Origin
 from ...runtime.turn_keys import Scope, TurnKeys
+from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
 from . import wire
 from .confinement import CODE
 from .limits import (
@@ -177,7 +178,7 @@ class Guest:
         failed: ErrorRecord | None = None
         code = turn.keys.code = Branches(turn.keys, self._agent, turn.timer) if turn.is_durable else None
         try:
-            value = codec.encode(await self._perform(turn, begin))
+            value = _returned(codec.encode, await self._perform(turn, begin))
         except asyncio.CancelledError:
             failed = to_record(Cancelled("the turn was ended"))
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
@@ -228,9 +229,9 @@ class Guest:
         if spec.kind == "stream":
             return await self._stream(turn, spec.promised, method(**arguments), streaming)
         if spec.kind == "async":
-            answer = spec.promised(await method(**arguments))
+            answer = _returned(spec.promised, await method(**arguments))
         else:
-            answer = spec.promised(await asyncio.to_thread(method, **arguments))
+            answer = _returned(spec.promised, await asyncio.to_thread(method, **arguments))
         return await self._stream(turn, _as_it_is, _only(answer), True) if streaming else answer
 
     async def _stream(
@@ -329,7 +330,7 @@ class Guest:
             else:
                 result = await asyncio.to_thread(action)
                 result = await result if inspect.isawaitable(result) else result
-            self.send(wire.Acted(number, codec.encode(result)))
+            self.send(wire.Acted(number, _returned(codec.encode, result)))
         except asyncio.CancelledError:
             raise
         except BaseException as error:  # noqa: BLE001 - any exception of an action is its effect's outcome
@@ -338,9 +339,20 @@ class Guest:
 
 def _record(error: BaseException) -> ErrorRecord:
     record = to_record(agent_error(error, CODE))
-    if len(codec.encode(record.details)) <= ERROR_BYTES_MAX:
-        return record
-    return ErrorRecord(record.code, record.message, record.retryable, record.hint)
+    details = record.details if len(codec.encode(record.details)) <= ERROR_BYTES_MAX else {}
+    if leaves_unknown(error):
+        details = {**details, UNKNOWN: True}
+    return ErrorRecord(record.code, record.message, record.retryable, record.hint, details)
+
+
+def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
+    """Check or encode a result. An error here does not mean that the code has had no effect (E4)."""
+    try:
+        return convert(result)
+    except Exception as error:  # noqa: BLE001 - also one of the author's validators
+        failed = agent_error(error, CODE)
+        failed.details[UNKNOWN] = True
+        raise failed from None
 
 
 async def _only(answer: Any) -> AsyncIterator[Any]:

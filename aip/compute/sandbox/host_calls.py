@@ -60,6 +60,7 @@ from ...runtime.question import Question
 from ...runtime.terms import WAIT_S_MAX
 from ...runtime.turn import URI_CHARS_MAX
 from ...runtime.turn_keys import Scope
+from ...runtime.unknown_outcome import UNKNOWN
 from . import wire
 from .limits import (
     CODE_CHARS_MAX,
@@ -473,16 +474,17 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
     except InvalidPayload:
         small = False  # They are nested too deep for a value.
+    unknown: dict[str, Any] = {UNKNOWN: True} if record.details.get(UNKNOWN) is True else {}
     hint, code = record.hint[:TEXT_CHARS_MAX], record.code[:CODE_CHARS_MAX]
     error = from_record(
-        ErrorRecord(code, record.message, record.retryable, hint, record.details if small else {})
+        ErrorRecord(code, record.message, record.retryable, hint, record.details if small else unknown)
     )
     kind = error.details.get("type")
     if isinstance(error, AgentFailed) and isinstance(kind, str) and "." not in kind:
         error.details["type"] = f"sandboxed.{kind}"  # Types without a module are the platform's own.
     if isinstance(error, AgentFailed | UserError) or code in given:
         return error
-    return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code)
+    return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code, **unknown)
 
 
 def _read(call: wire.HostCall, kind: type[A]) -> A:

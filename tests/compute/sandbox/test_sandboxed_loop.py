@@ -110,3 +110,13 @@ async def test_an_effect_whose_sandbox_dies_is_in_doubt(p) -> None:
     with pytest.raises(EffectInDoubt):
         await p.call("support/a", "ask", prompt="13", fields={"idempotency_key": "dies"})
     assert len(requests) == 1
+
+
+@pytest.mark.parametrize("name", ["charge", "bill"])
+@pytest.mark.parametrize("how", ["late", "unsure", "unusable"])
+async def test_a_doubt_leaves_the_sandbox_and_its_resolution_enters_it(p, name: str, how: str) -> None:
+    fields = {"idempotency_key": how}
+    with pytest.raises(EffectInDoubt) as raised:
+        await p.call("support/a", name, how=how, fields=fields)
+    p.resolve_effect(raised.value.details["doubt"], True, "paid")
+    assert await p.call("support/a", name, how=how, fields=fields) == "paid"

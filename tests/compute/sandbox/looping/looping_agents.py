@@ -15,6 +15,18 @@ class Support(aip.LLMAgent):
             os._exit(1)
         return await ctx.effect("bank", {"usd": usd})
 
+    @aip.capability(effect=True)
+    def charge(self, how: str) -> str:
+        if how == "late":
+            raise RuntimeError("no payment") from TimeoutError()
+        if how == "unsure":
+            raise aip.errors.EffectInDoubt("the bank is unsure")
+        return object()
+
+    @aip.capability(durable=True)
+    async def bill(self, how: str, ctx: aip.Context) -> str:
+        return await ctx.effect("bill", lambda: self.charge(how))
+
     @aip.capability(durable=True)
     async def draw(self, ctx: aip.Context) -> list[float]:
         async def pay() -> float:
