@@ -639,6 +639,7 @@ class Agent:
     open_ended: ClassVar[bool] = False  # Whether `handle` takes what is not declared.
     # Whether its state is a conversation: a client of the gateway that names no agent then gets one for its person alone.
     keeps_conversation: ClassVar[bool] = False
+    tracks_labels: ClassVar[bool] = False  # Whether it stores `ctx.data_labels()` with each datum itself.
     capabilities: ClassVar[Mapping[str, Capability]] = {}
     # A pydantic model (or any type pydantic can validate) of what the plan configures.
     Config: ClassVar[Any] = None

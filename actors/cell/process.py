@@ -198,8 +198,7 @@ class CellProcess(Process):
     def counts(self) -> tuple[int, int, int, int]:
         self.watchdog.beat()
         host = self.cell.host
-        # Of busy agents only: an idle one has no mail.
-        waiting = sum(len(turn.activation.mailbox) for turn in host.turns.values())
+        waiting = sum(host.waiting_mail().values())
         return len(host.agents), len(host.turns), waiting, len(self.cell.calls)
 
     def measures(self) -> Iterable[Measure]:

@@ -6,6 +6,9 @@ have changed it, and each turn gets the labels of the state. An agent that keeps
 A turn may have changed the state if it checkpoints, or if a fingerprint differs from the last one. The fingerprint covers the
 agent's attributes and those of its class, and the containers and texts of its module. It is taken at the agent's first turn, and
 then only while a turn has a label that the state lacks. Files and other processes are not covered.
+
+A change of class or module also labels the run's other agents of that module, except as `untrusted`: one shared list would have
+every conversation ask for approvals.
 """
 
 from __future__ import annotations
@@ -16,14 +19,16 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from ..ids import is_standing
 from .conversations import conversation_owner
 from .envelope import Envelope, Kind
-from .sessions import UNTRUSTED, state_session
+from .sessions import AGENTS_MAX, UNTRUSTED, state_session
 
 if TYPE_CHECKING:
     from ..agent import Agent
@@ -65,9 +70,7 @@ class StateLabels:
         services, activation = turn.cell.services, turn.activation
         if not (facts := services.label_facts()) or (instance := activation.instance) is None:
             return
-        state = Envelope(
-            "", Kind.TELL, turn.agent, turn.agent, "", b"", run=f"{state_session(turn.agent)} state"
-        )
+        state, module = _sessions(turn.agent, type(instance).__module__)
         kept = services.seen_labels(state, ())
         running = activation.turns if facts != self._facts else self._suspects
         turns = {turn, *(one for one in running if one in activation.turns)}
@@ -80,17 +83,26 @@ class StateLabels:
             labels = {label for one in lacking if not (begins and one is turn) for label in lacking[one]}
             if not saves and getattr(instance, "_is_sandboxed", False):
                 labels.discard(UNTRUSTED)  # Its memory cannot be seen: a secret counts as kept.
-            elif not saves and not self._has_changed(instance):
-                labels.clear()
+            else:
+                own, of_class = fingerprint(_own_data(instance)), fingerprint(_class_data(type(instance)))
+                if of_class is None or of_class != self._of_class:
+                    services.seen_labels(module, sorted(labels - {UNTRUSTED}))
+                elif not saves and own is not None and own == self._own:
+                    labels.clear()
+                self._own, self._of_class = own, of_class
             kept = services.seen_labels(state, sorted(labels))
-        if kept:
-            turn.seen_labels(kept)
+        if found := (*kept, *services.seen_labels(module, ())):
+            turn.seen_labels(found)
 
-    def _has_changed(self, instance: Agent) -> bool:
-        before = self._own, self._of_class
-        now = fingerprint(_own_data(instance)), fingerprint(_class_data(type(instance)))
-        self._own, self._of_class = now
-        return None in now or now != before
+
+@lru_cache(AGENTS_MAX)
+def _sessions(agent: str, module: str) -> tuple[Envelope, Envelope]:
+    """Messages of the sessions of an agent's state, and of the data that it shares with others of its run and module."""
+    own = state_session(agent)
+    state = Envelope("", Kind.TELL, agent, agent, "", b"", run=f"{own} state")
+    return state, state if is_standing(agent) else replace(
+        state, run=f"{own.partition('/')[0]}/{module} module"
+    )
 
 
 def fingerprint(roots: Iterable[object]) -> int | None:

@@ -204,7 +204,13 @@ class CellTurn:
             raise refusal
         if envelope.deadline and now >= envelope.deadline:
             raise DeadlineExceeded(f"waited in the mailbox of {envelope.recipient} until its deadline")
-        return await self._answer()
+        if (labels := cell.services.state_labels(self)) is None:
+            return await self._answer()
+        labels.exchange(self, begins=True)
+        try:
+            return await self._answer()
+        finally:
+            labels.exchange(self)
 
     async def _answer(self) -> bytes:
         cell, activation, envelope = self.cell, self.activation, self.envelope
@@ -569,6 +575,8 @@ class CellTurn:
         activation = self.activation
         if activation.instance is not None and activation.instance.keeps_conversation:
             self.cell.services.keep_labels(self._as_call(self.agent, ""))
+        if activation.labels is not None:
+            activation.labels.exchange(self, saves=True)
         activation.saving = activation.saving or asyncio.Lock()
         try:
             # One after the other: of two at once the later one must not be overwritten by the earlier (A5).
