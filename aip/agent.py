@@ -423,12 +423,16 @@ class Context:
         async def perform(key: str, action: Any = action) -> Any:
             if not callable(action):
                 return await self._turn.ask_effect(name, action, key, timeout_s)
-            result = await self._turn.effect(name, action, key, idempotent, timeout_s)
-            if self._turn.is_durable or not isinstance(result, dict):
-                return result
-            from .runtime.typed_values import unpack
 
-            return unpack(result)  # Durable work may have recorded it under the same key.
+            def record(function: Callable[[], Any]) -> Awaitable[Any]:
+                return self._turn.effect(name, function, key, idempotent, timeout_s)
+
+            if self._turn.is_durable:
+                return await record(action)
+            from .runtime.typed_values import unpack  # Durable work may have used the same key.
+
+            keys = self._turn.keys
+            return unpack(await (keys.checked(name, action, record) if key in keys.made else record(action)))
 
         return await (perform(key) if key else self._turn.keys.effect(name, action, perform, idempotent))
 

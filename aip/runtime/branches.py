@@ -134,7 +134,7 @@ class Branches:
     def origin(self, key: str | None = None, action: Any = None) -> Origin:
         """The origin of the step that the calling code asks for, under this idempotency key and with this function."""
         branch = self._current()
-        tree = branch.tree
+        tree, frames = branch.tree, self._own_frames(sys._getframe(1))
         self._serial += 1
         self.activity += 1
         return Origin(
@@ -142,22 +142,16 @@ class Branches:
             tree.serial,
             branch.path,
             branch.born,
-            self._handles(branch, sys._getframe(1)),
+            _handles(branch, frames),
             b"" if action is None else introspection.fingerprint(action),
             key in self.keys.made,
             not tree.others,
-            sys.exception() is not None,
+            hash(tuple((id(one.f_code), one.f_lineno) for one in frames)),
             tuple(path for task, path in tree.failed if getattr(task, "_log_traceback", False)),
         )
 
-    def _handles(self, branch: _Branch, caller: FrameType | None) -> tuple[str, ...]:
-        found = {*branch.handles, *branch.tree.handles}
-        for frame in frames_of(asyncio.current_task(), caller):
-            codes = introspection.handled(frame)
-            # A team asks a lost child again by itself.
-            if codes and (is_authors(frame, self.package) or module_of(frame) == "aip.models.team"):
-                found.update(codes)
-        return tuple(found)
+    def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
+        return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
 
     async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
         """Wait for a step. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
@@ -208,7 +202,7 @@ class Branches:
         tree = parent.tree
         if tree.serial not in self._trees:
             return
-        branch = _Branch(tree, parent.path, parent.born, self._handles(parent, caller))
+        branch = _Branch(tree, parent.path, parent.born, _handles(parent, self._own_frames(caller)))
         branch.is_of_thread = asyncio.current_task() is None
         if parent.is_authors if caller is None else is_authors(caller, self.package):
             branch.is_authors = True
@@ -237,6 +231,10 @@ class Branches:
             if quiet == QUIET_TICKS:
                 break
         return {serial for serial, tree in self._trees.items() if _is_working(tree)} if inspects else set()
+
+
+def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
+    return tuple({*branch.handles, *branch.tree.handles}.union(*map(introspection.handled, frames)))
 
 
 def _packed(result: Any, kind: str) -> Any:

@@ -206,8 +206,13 @@ class DurableTurn:
     ) -> Any:
         asked = self._effect(name, None, key, action)
 
-        def make(_: str, given: str, function: Action) -> Awaitable[Any]:
+        def perform(given: str, function: Action) -> Awaitable[Any]:
             return self._turn.effect(name, function, self._effect_key(given, key), idempotent, timeout_s)
+
+        async def make(_: str, given: str, function: Action) -> Any:
+            if asked.unsettled is not None and not idempotent:
+                await asked.unsettled.check(perform)
+            return await perform(given, function)
 
         return await self._step(asked, make, action)
 

@@ -39,10 +39,15 @@ def module_of(frame: FrameType) -> str:
 
 def is_authors(frame: FrameType, package: str) -> bool:
     """Whether this is neither AIP's code, nor Python's or a library's. `package` is that of the agent, which may be installed."""
-    top = module_of(frame).partition(".")[0]
-    if top == "aip" or top in sys.stdlib_module_names:
-        return top == package != "aip"
-    return top == package or "-packages/" not in frame.f_code.co_filename
+    return _is_authors(frame.f_globals.get("__name__", ""), frame.f_code.co_filename, package)
+
+
+@functools.lru_cache(CODES_MAX)
+def _is_authors(module: str, file: str, package: str) -> bool:
+    top = module.partition(".")[0]
+    if top == "aip":
+        return module == "aip.models.team"  # It asks a lost child again by itself.
+    return top == package or not (top in sys.stdlib_module_names or "-packages/" in file)
 
 
 def frames_of(task: asyncio.Task[Any] | None, frame: FrameType | None) -> Iterator[FrameType]:

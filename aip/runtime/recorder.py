@@ -75,7 +75,7 @@ from .transcript import CUT_OFF as CUT_OFF
 from .transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from .transcript import StepsDiverged as StepsDiverged
 from .transcript import TooManySteps as TooManySteps
-from .turn_keys import Scope, StepKeys
+from .turn_keys import Scope, StepKeys, Unsettled
 from .waits import WAITS as WAITS
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ if TYPE_CHECKING:
 STEPS_MAX = 10_000  # Of one piece of work: each attempt reads them all.
 STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
 WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
-TIMERS_MAX = 100_000  # Sleeps and time-outs of a piece of work that have ended.
+SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
 DIGEST_BYTES = 16
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 
@@ -112,6 +112,7 @@ class Asked:
     origin: Origin = field(default_factory=Origin)
     has_code: bool = False  # A function of the author runs during it.
     raised: Exception | None = None  # By a framework's tool, whose call ends in a typed error instead.
+    unsettled: Unsettled | None = None  # Set by the recorder, for a keyless effect.
     number: int = 0  # Set by the recorder.
     diverged: str = ""  # Set by the recorder: the call may be made, but no effect may follow from it.
 
@@ -273,6 +274,9 @@ class Recorder:
             try:
                 begun, ended = await self._begin(slot, asked, check)
                 asked.number = begun.number
+                if ended is None and (unsettled := self._unsettled(slot)) is not None:
+                    unsettled.keys.pop(begun.key, None)
+                    asked.unsettled = unsettled
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
                 try:
@@ -306,7 +310,7 @@ class Recorder:
                                 if parts.add(part):  # A model's answer, on which its reader may act at once.
                                     answer = part
                                     continue
-                                self._sequencer.move(slot, "reading")
+                                self._sequencer.move(slot, "paused")
                                 yield part
                                 self._sequencer.move(slot, "running")
                     except AIPError as error:
@@ -346,22 +350,17 @@ class Recorder:
                 await sequencer.hold(slot)
                 if sleeping is None:
                     sequencer.move(slot, "running")
-                    await asyncio.sleep(due_s - self._clock())
+                    await asyncio.sleep(slot.due_s - self._clock())
                 elif self._is_for_code(slot, sleeping):
                     raise sleeping
                 else:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
             # The timers of a function without steps decide nothing that a replay would see.
-            if (
-                (not place or lane.has_news)
-                and (lane.has_steps or lane.parent is None)
-                and not self._is_closed
-            ):
+            matters = (lane.has_steps or lane.parent is None) and (
+                slot.timer != "sleep" or self._timers < SLEEPS_MAX
+            )
+            if (not place or lane.has_news) and matters and not self._is_closed:
                 self._timers += not place
-                if self._timers > TIMERS_MAX:
-                    await self._park(
-                        slot, TooManySteps(f"this piece of work has had {TIMERS_MAX} timers, the limit")
-                    )
                 self._write_parents(lane)
                 place, lane.has_news = self._count, True
                 self._write(TimerFired(lane.name, name, asked.origin.branch))
@@ -390,7 +389,6 @@ class Recorder:
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = _identity(asked)
         slot = Slot(self._lane(asked), identity, Event(identity), has_code=asked.has_code)
-        slot.lane.events.append(slot.start)
         if asked.has_code:
             self._parents[asked.origin.serial] = slot
         self._sequencer.enter(slot)
@@ -425,6 +423,7 @@ class Recorder:
         """Wait for the turn of a step. Returns it, with its outcome if that is replayed."""
         sequencer, lane = self._sequencer, slot.lane
         lane.has_steps = True
+        lane.events.append(slot.start)
         found = slot.record = lane.records.exact(slot.asked)
         if found is None:
             await sequencer.hold(slot)
@@ -588,6 +587,8 @@ class Recorder:
         is_stream: bool = False,
     ) -> None:
         """Record an outcome, and return when the code is to get it."""
+        if isinstance(error, BudgetExceeded):
+            await self._sequencer.outlast_acts(slot)
         if self._is_closed:
             return
         assert slot.begun is not None
@@ -627,7 +628,16 @@ class Recorder:
             and slot.begun
             and isinstance(from_record(error), AgentLost | DeadlineExceeded | EffectInDoubt)
         ):
-            self._keys.cut_off[_call(slot)] = slot.begun
+            self._note_cut_off(slot, slot.begun)
+
+    def _note_cut_off(self, slot: Slot, begun: StepBegun) -> None:
+        self._keys.cut_off[_call(slot)] = begun
+        if (unsettled := self._unsettled(slot)) is not None:
+            unsettled.keys[begun.key] = None
+
+    def _unsettled(self, slot: Slot) -> Unsettled | None:
+        is_keyless = slot.asked.kind == "effect" and slot.asked.origin.is_numbered and slot.has_code
+        return self._keys.unsettled[slot.lane.name, slot.asked.family] if is_keyless else None
 
     async def _cancelled(self, slot: Slot, asked: Asked, after_s: float) -> None:
         """Record that the code has cancelled a step, and return when the cancellation is to reach it."""
@@ -636,7 +646,8 @@ class Recorder:
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
         with contextlib.suppress(AIPError):  # The next step meets it.
-            begun = self._keys.cut_off[_call(slot)] = slot.begun or self._numbered(slot, asked)
+            begun = slot.begun or self._numbered(slot, asked)
+            self._note_cut_off(slot, begun)
             if is_recorded and not self._is_remote:
                 await self._sequencer.replay(slot)
             place = slot.place

@@ -55,6 +55,7 @@ class Records:
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
     _unsure: list[Step] = field(default_factory=list)  # Of these, those that edited code has used.
+    _latest: int = 0  # The place of the latest used outcome.
     _reached: dict[Path, int] = field(default_factory=dict)  # The place of each branch's latest used record.
 
     def add(self, step: Step) -> None:
@@ -106,6 +107,7 @@ class Records:
         self._families[step.begun.family].pop(step.begun.number, None)
         self._acts.pop(step.begun.number, None)
         self.due.pop(step.begun_place, None)
+        self._latest = max(self._latest, step.place)
         if is_sure or step.version == self.version:
             self._reached[step.begun.branch] = max(step.begun_place, self._reached.get(step.begun.branch, 0))
         return step
@@ -127,6 +129,12 @@ class Records:
     @property
     def last_act_place(self) -> int:
         return max((one.begun_place for one in self._acts.values()), default=0)
+
+    @property
+    def is_behind_older(self) -> bool:
+        """Whether an attempt that recorded no time-outs has come further than this one."""
+        older = (one for some in self.former.values() for one in some)
+        return any(one.place in self.due and one.place > self._latest for one in older)
 
     def owed(self, before: Step | None = None) -> Step | None:
         """An unused act that began `before` this step, unless its branch has gone on to a later record without it."""
@@ -199,22 +207,10 @@ class Event:
 def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
     """The places of the outcomes that the retry of a failed attempt makes anew. `cause` is the error that has ended it.
 
-    Those are the setbacks that no act has followed, and the steps that have followed them. A step follows a setback if it starts
-    later: in the same branch, in one that waits for that branch, or in one that these have started since.
+    Those are the open setbacks, and the steps that have followed them. A step follows a setback if it starts later: in the same
+    branch, in one that waits for that branch, or in one that these have started since.
     """
-    acted: dict[Path, float] = {}
-    free: set[int] = set()
-    for event in reversed(events):
-        origin = event.asked.origin
-        if event.is_act:
-            for path, born in _ancestry(origin):
-                acted[path] = max(born, acted.get(path, 0))
-        elif event.is_setback:
-            if all(acted.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
-                free.add(event.place)
-            elif event.is_cancellation:
-                cause = cause if cause is not None and cause.place > event.place else None
-                break  # Any earlier setback may have brought it about.
+    free, since = _open_setbacks(events)
     tainted: dict[Path, float] = {}
     followers: set[int] = set()
     for event in events:
@@ -228,9 +224,32 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
             path in tainted and born >= tainted[path] for path, born in _ancestry(origin)
         ):
             followers.add(origin.serial)
-    if cause is not None and not any(_answers(one.asked, cause.asked) for one in _acts_after(events, cause)):
+    if (
+        cause
+        and cause.place > since
+        and not any(_answers(one.asked, cause.asked) for one in _acts_after(events, cause))
+    ):
         free.add(cause.place)
     return sorted(free)
+
+
+def _open_setbacks(events: Sequence[Event]) -> tuple[set[int], int]:
+    """The setbacks that no act has followed, nor any step if an act has failed; and the place up to which none is open."""
+    acted: dict[Path, float] = {}
+    stepped: dict[Path, float] = {}
+    free: set[int] = set()
+    for event in reversed(events):
+        origin = event.asked.origin
+        for path, born in () if event.place else _ancestry(origin):
+            for later in (acted, stepped) if event.is_act else (stepped,):
+                later[path] = max(born, later.get(path, 0))
+        if event.is_setback:
+            later = stepped if event.error and event.asked.kind in ACTS else acted
+            if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
+                free.add(event.place)
+            elif event.is_cancellation:  # Any earlier setback may have brought it about.
+                return free, event.place
+    return free, 0
 
 
 def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
@@ -244,9 +263,9 @@ def _acts_after(events: Sequence[Event], first: Event) -> Iterator[Event]:
 def _answers(act: Identity, failed: Identity) -> bool:
     """Whether an act may be the code's answer to a failure: not the next item of a batch, nor made before the error was read."""
     paths = set(prefixes(failed.origin.branch))
-    if (
-        act.family == failed.family and act.digest != failed.digest and not act.origin.is_in_handler
-    ) or not paths.isdisjoint(act.origin.unread):
+    is_same_line = (act.origin.site, act.origin.branch) == (failed.origin.site, failed.origin.branch)
+    is_next_item = is_same_line and act.family == failed.family and act.digest != failed.digest
+    if is_next_item or not paths.isdisjoint(act.origin.unread):
         return False
     return any(path in paths and born >= failed.origin.serial for path, born in _ancestry(act.origin))
 

@@ -40,8 +40,8 @@ PARKED_S_MAX = 60.0
 LOOK_S = 0.02
 MARGIN_S = 1.0
 
-# `reading`: a stream whose reader has a part.
-SlotState = Literal["entering", "held", "replayed", "running", "reading", "ready", "parked", "given"]
+# `paused`: a stream whose reader has a part, or an error that waits for its neighbours.
+SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "given"]
 
 
 @dataclass(slots=True, eq=False)
@@ -182,6 +182,18 @@ class Sequencer:
         if self.is_over:
             raise error
 
+    async def outlast_acts(self, slot: Slot) -> None:
+        """Wait for the acts beside a step, whose error may make the code cancel them."""
+        self.move(slot, "paused")
+        while not self.is_over:
+            if not any(
+                one.state == "running" and one.start.is_act and not _is_graph_tool(one)
+                for one in slot.lane.slots
+            ):
+                break
+            await asyncio.sleep(LOOK_S)
+        self.move(slot, "running")
+
     def _is_alone(self, slot: Slot) -> bool:
         return slot.asked.origin.is_alone and len(slot.lane.slots) == 1 and not self._is_stopped(slot.lane)
 
@@ -219,7 +231,7 @@ class Sequencer:
         if self._pump is not None:
             self._pump.cancel()
         for slot in self._slots():
-            if goes_on:
+            if goes_on and slot.state != "parked":
                 self._give(slot)
             elif slot.future is None or slot.future.done():
                 continue
@@ -339,6 +351,11 @@ class Sequencer:
         streams = (one for one in lane.replayed.values() if one.asked.family.endswith(" stream"))
         if (stream := next((one for one in streams if one.cancelled_s is None), None)) is not None:
             return self._give(stream)  # Its reader has made steps before its end.
+        timeouts = [one for one in held if one.timer == "timeout"]
+        if timeouts and lane.records.is_behind_older and all(map(_was_recorded_before, lane.slots)):
+            earliest = min(timeouts, key=lambda one: one.due_s)
+            earliest.due_s, earliest.timer = 0.0, "sleep"  # Only its end can have let that attempt go on.
+            return self._give(earliest)
         harmless = [one for one in held if one.record is None and one.asked.kind not in ACTS]
         # Only a branch that is behind its records may start a step: any other could win a race that it has lost.
         behind = {
@@ -351,7 +368,10 @@ class Sequencer:
         )
         if self._give(*(one for one in in_the_way if one.timer != "timeout" or first is None)):
             return True
-        is_busy = any(one.state in ("running", "ready") and one.timer != "timeout" for one in lane.slots)
+        is_busy = any(
+            one.state in ("running", "ready") and one.timer != "timeout" and not _is_graph_tool(one)
+            for one in lane.slots
+        )
         if (
             is_busy
             and (first or lane.records.has_acts)
@@ -405,12 +425,23 @@ class Sequencer:
         )
 
 
+def _was_recorded_before(slot: Slot) -> bool:
+    """Whether a slot waits, and is a time-out or a step whose end older attempts would have recorded too."""
+    is_newer_kind = slot.timer in ("sleep", "wake") or slot.asked.family.startswith(("send ", "step aip."))
+    return slot.state in ("held", "replayed") and not is_newer_kind
+
+
 def _is_cut_short(slot: Slot) -> bool:
     return (
         slot.state in ("held", "ready", "running")
         and slot.timer != "timeout"
         and not (slot.has_code and slot.state == "running")
     )
+
+
+def _is_graph_tool(slot: Slot) -> bool:
+    """Whether this is a tool of LangChain, whose code and steps are beside it, in the lane of its task."""
+    return slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
 
 
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
@@ -420,8 +451,6 @@ def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:
     is_working = slot.asked.origin.serial in working
     if slot.inner is not None and any(one.timer in ("", "wake") for one in slot.inner.slots):
         return is_working and is_patient
-    # The steps of a LangChain tool are beside it, in the lane of its task.
-    is_in_graph = slot.asked.kind == "call" and slot.lane.name and slot.lane.parent is None
-    if is_in_graph and any(one.state in ("held", "ready", "parked") for one in slot.lane.slots):
+    if _is_graph_tool(slot) and any(one.state in ("held", "ready", "parked") for one in slot.lane.slots):
         return False
     return is_working or is_patient or bool(slot.inner and slot.inner.slots)

@@ -111,7 +111,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     is_numbered: bool = False  # Its idempotency key comes from the order of starts.
     is_alone: bool = True  # The author's code has no other task and no timer.
-    is_in_handler: bool = False  # Of an exception.
+    site: int = 0  # A hash of the author's lines that ask for it: the same in each round of a loop.
     unread: Annotated[
         tuple[_Path, ...], msgspec.Meta(max_length=16)
     ] = ()  # Failed tasks that were not awaited yet.

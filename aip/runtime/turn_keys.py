@@ -13,8 +13,9 @@ part of its keys, and whose effects are counted apart. In durable work a recorde
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -53,26 +54,46 @@ class _Effect:
     state: str = "begun"  # Or done, failed, doubt.
 
 
+class Unsettled:
+    """The keys of effects of one name that were cut off. A further one may be their retry with other values."""
+
+    def __init__(self) -> None:
+        self.keys: dict[str, None] = {}
+        self._asking = asyncio.Lock()
+
+    async def check(self, perform: Perform) -> None:
+        """Raise `EffectInDoubt` unless their outcomes are known by now."""
+        async with self._asking:
+            while self.keys:
+                key = next(iter(self.keys))
+                try:
+                    await perform(key, _not_done)
+                except UsageError as error:
+                    if "is_not_done" not in error.details:
+                        raise
+                self.keys.pop(key, None)
+
+
 @dataclass(slots=True)
 class _Effects:
     """The keyless effects of one name in one scope."""
 
     count: int = 0
     by_fingerprint: dict[bytes, list[_Effect]] = field(default_factory=dict)
-    doubts: list[_Effect] = field(default_factory=list)
-    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
+    unsettled: Unsettled = field(default_factory=Unsettled)
 
 
 class TurnKeys:
     """The scopes and effects of one turn, in the process that runs the agent's code."""
 
-    __slots__ = ("_counts", "_effects", "_key", "code", "functions", "made")
+    __slots__ = ("_counts", "_effects", "_key", "_lent", "code", "functions", "made")
 
     def __init__(self, idempotency_key: str) -> None:
         self._key = idempotency_key
         self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
+        self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.
         self.code: Code | None = None  # Of durable work.
 
@@ -117,16 +138,17 @@ class TurnKeys:
         before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
         alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
         effect = next((one for one in alike if one.state != "begun" and _is_alike(one.parts, parts)), None)
-        if effect is None and before.doubts and not callable(action):
-            effect = before.doubts[0]  # The gateway refuses another request under its key.
+        if effect is None and before.unsettled.keys and not callable(action):
+            # The gateway refuses another request under that key.
+            effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
             before.count += 1  # Also for a repeat, which earlier versions performed under this number.
         if effect is None:
             key = f"{self._key}:{scope}" if scope else self._key if before.count > 1 else ""
             effect = _Effect(f"{key}#{before.count}" if before.count > 1 else key, parts)
             self.made.add(effect.key)
-            if before.doubts and not idempotent:
-                await _clear_doubts(before, perform)
+            if self.code is None and not idempotent:  # Durable work checks when the effect is not replayed.
+                await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
             _log.warning(
@@ -134,7 +156,7 @@ class TurnKeys:
                 "to do it again, give each one its own key=",
                 name,
             )
-        before.doubts = [one for one in before.doubts if one is not effect]
+        before.unsettled.keys.pop(effect.key, None)
         was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
         try:
             result = await perform(effect.key)
@@ -142,25 +164,42 @@ class TurnKeys:
             if not was_done:
                 has_ended = isinstance(error, Exception) and not isinstance(error, EffectInDoubt)
                 effect.state = "failed" if has_ended else "doubt"
-                before.doubts += [] if has_ended else [effect]
+                if not has_ended:
+                    before.unsettled.keys[effect.key] = None
             raise
         finally:  # The function may have changed its own values, such as a list of receipts.
             before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), []).append(effect)
         effect.state = "done"
         return result
 
+    async def checked(self, name: str, action: Callable[[], Any], perform: Perform) -> Any:
+        """Perform a keyless effect of work that records no steps, unless another one has got its result by its number."""
+        from .introspection import fingerprint
+        from .transcript import StepsDiverged
+        from .typed_values import BY, VALUE
 
-async def _clear_doubts(before: _Effects, perform: Perform) -> None:
-    """Raise `EffectInDoubt` unless the outcomes of the effects that were cut off are known by now."""
-    async with before.asking:
-        while before.doubts:
-            effect = before.doubts[0]
-            try:
-                await perform(effect.key, _not_done)
-            except UsageError as error:
-                if "is_not_done" not in error.details:
-                    raise
-            before.doubts = [one for one in before.doubts if one is not effect]
+        own = fingerprint(action)
+
+        def begin() -> Any:
+            if self._lent[name, own] > 0:
+                raise StepsDiverged(
+                    f"an earlier attempt has done effect {name!r} with these values, at another place of its order",
+                    hint="give each effect its own key=, or mark the capability durable=True",
+                )
+            result = action()
+            return marked(result) if inspect.isawaitable(result) else {BY: own, VALUE: result}
+
+        async def marked(result: Awaitable[Any]) -> Any:
+            return {BY: own, VALUE: await result}
+
+        async def on_loop() -> Any:
+            return await begin()
+
+        result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
+        if type(result) is dict and result.get(BY, own) != own:
+            self._lent[name, result[BY]] += 1
+            self._lent[name, own] -= 1
+        return result
 
 
 async def _not_done() -> None:
@@ -173,6 +212,9 @@ class StepKeys:
     def __init__(self) -> None:
         # Calls without an answer, by lane, family and digest: their retry in the code is the same call.
         self.cut_off: dict[tuple[str, str, bytes], StepBegun] = {}
+        self.unsettled: defaultdict[tuple[str, str], Unsettled] = defaultdict(
+            Unsettled
+        )  # By lane and family.
         self._taken: set[tuple[str, str]] = set()
         self._given: dict[tuple[str, str], str] = {}
 

@@ -29,6 +29,7 @@ from . import codec
 from .transcript import StepsDiverged
 
 TYPED, TYPE = b"typed", "$type"
+BY, VALUE = b"by", b"value"  # A plain result, with the fingerprint of its function (`turn_keys.py`).
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # Of one attribute of an exception.
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
@@ -55,6 +56,8 @@ def tree_of(packed: Any) -> Any:
 
 def unpack(packed: Any) -> Any:
     """The result that `pack` was given. Raises `StepsDiverged` if today's code lacks one of its classes."""
+    if type(packed) is dict and BY in packed:
+        return packed[VALUE]
     tree = tree_of(packed)
     try:
         return packed if tree is None else _value(tree)

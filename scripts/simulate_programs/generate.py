@@ -87,7 +87,7 @@ def generate(rng: random.Random) -> Block:
         return tuple(node(depth) for _ in range(rng.randint(1, 3 if depth < 2 else 2)))
 
     def node(depth: int) -> Node:
-        kind = rng.choice(others if depth < DEPTH_MAX and rng.random() < 0.75 - 0.2 * depth else leaves)
+        kind = rng.choice(others if depth < DEPTH_MAX and rng.random() < 0.75 - 0.25 * depth else leaves)
         blocks: tuple[Block, ...] = ()
         if kind == "retry":
             blocks = ((Node(rng.choice(("step", "effect", "keyed", "call")), next(sites)),),)

@@ -14,7 +14,7 @@ from sandbox_kit import here, needs_container
 import aip.testing
 from aip.actors.sandboxed import Sandboxed
 from aip.compute.sandbox import Demand, inspect_sandboxed
-from aip.errors import ApprovalNeeded, EffectInDoubt, Killed, to_record
+from aip.errors import ApprovalNeeded, EffectInDoubt, InputNeeded, Killed, to_record
 from aip.models import Unreachable
 from aip.runtime.approval import APPROVED, Grant, asked, label
 from aip.runtime.fallback import NEXT
@@ -120,3 +120,12 @@ async def test_a_doubt_leaves_the_sandbox_and_its_resolution_enters_it(p, name: 
         await p.call("support/a", name, how=how, fields=fields)
     p.resolve_effect(raised.value.details["doubt"], True, "paid")
     assert await p.call("support/a", name, how=how, fields=fields) == "paid"
+
+
+async def test_a_replay_has_the_order_the_time_outs_and_the_types_of_the_first_attempt(p) -> None:
+    fields = {"idempotency_key": "race"}
+    with pytest.raises(InputNeeded) as raised:
+        await p.call("support/race", "race", fields=fields)
+    assert len(raised.value.details["questions"]) == 2
+    p.answers |= {"a": "yes", "b": "yes"}
+    assert await p.call("support/race", "race", fields=fields) == list(map(str, paid))

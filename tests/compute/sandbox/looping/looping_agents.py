@@ -1,7 +1,9 @@
 """An `LLMAgent` for a sandbox, whose tools are an effect with an approval, and durable work."""
 
+import asyncio
 import os
 import random
+from decimal import Decimal
 
 import aip
 
@@ -40,3 +42,21 @@ class Support(aip.LLMAgent):
         ]
         await ctx.sleep(0.01)
         return drawn
+
+    @aip.capability(durable=True)
+    async def race(self, ctx: aip.Context) -> list[str]:
+        async def priced(usd: int) -> Decimal:
+            await asyncio.sleep(random.random() / 20)
+            try:
+                await asyncio.wait_for(ctx.step("load", lambda: asyncio.sleep(random.choice([0, 9]))), 0.2)
+            except TimeoutError:
+                usd += 100
+            return await ctx.step("price", lambda: Decimal(usd))
+
+        prices = [
+            await one for one in asyncio.as_completed([asyncio.create_task(priced(n)) for n in range(8)])
+        ]
+        for price in prices:
+            await ctx.effect("bank", {"usd": int(price * 2)})
+        await asyncio.gather(ctx.question("A?", name="a"), ctx.question("B?", name="b"))
+        return [str(price * 2) for price in prices]
