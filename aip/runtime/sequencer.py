@@ -1,4 +1,4 @@
-"""Gives durable work the outcomes of its steps in their recorded order, and suspends it (semantics W13, W15).
+"""Gives durable work the outcomes of its steps in their recorded order, and suspends it (semantics W15, W16).
 
 The code gets one outcome, runs until all its branches wait, and gets the next: in the first attempt in the order of the journal,
 and in a replay in that same order. So `as_completed`, a time-out or a queue decide alike in both. Each step and timer has a slot:

@@ -7,7 +7,7 @@ execution could have written a ledger if:
     W1     each answer was given to its own site
     W7     an act that needs an approval has one
     W8     a sleep ends neither early, nor long after its time
-    W13    all acts, and the result, agree on each answer, error, time-out and order that they have seen
+    W16    all acts, and the result, agree on each answer, error, time-out and order that they have seen
     W14    each value has its type
 """
 
@@ -135,7 +135,7 @@ class World:
                 is_own = value.rpartition(" ")[2] in self._given[int(fact.partition(".")[0])]
                 self.check("W1", is_own, f"{who} rests on {fact} = {value}, the answer of another site")
             first = self._facts.setdefault(fact, value)
-            self.check("W13", first == value, f"{who} rests on {fact} = {value}, an earlier act on {first}")
+            self.check("W16", first == value, f"{who} rests on {fact} = {value}, an earlier act on {first}")
 
     # For the programs -----------------------------------------------------------------------------------------------
 

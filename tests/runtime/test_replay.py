@@ -1,4 +1,4 @@
-"""W2, W4, W13, W15: a repeated attempt sees what the first one saw, whatever the program looks like."""
+"""W2, W4, W15, W16: a repeated attempt sees what the first one saw, whatever the program looks like."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""E2, W1, W7, W8, W13 to W15: generated programs and tool calls against the ledger of their world."""
+"""E2, W1, W7, W8, W14 to W16: generated programs and tool calls against the ledger of their world."""
 
 from __future__ import annotations
 
