@@ -191,7 +191,8 @@ class ShardDoubts:
             is_of_connector=is_of_connector,
             says=detail.get("says", "")[:SAYS_CHARS_MAX],
             approvers=tuple(detail.get("approvers", ())),
+            request=bytes.fromhex(detail.get("request", "")),
             **about,
         )
-        if self._table.doubt_of(agent, doubt.key) is None:
+        if (known := self._table.doubt_of(agent, doubt.key)) is None or known.request != doubt.request:
             self._list(doubt, is_audited=False)

@@ -334,8 +334,8 @@ class CheckpointTable:
     def decide_doubt(self, doubt: Doubt) -> tuple[str, DoubtRecord | None]:
         """As `Doubts.doubt_effect`. A later report adds what the first did not know."""
         if known := self.doubt_of(doubt.agent, doubt.key):
-            more = msgspec.structs.replace(doubt, id=known.id, agent=known.agent, at=known.at, why=known.why)
-            return known.id, DoubtRecord(more) if doubt.says and not known.says else None
+            told = {name: getattr(known, name) or getattr(doubt, name) for name in Doubt.__struct_fields__}
+            return known.id, None if (more := Doubt(**told)) == known else DoubtRecord(more)
         status, begun_by = self.effect(doubt.agent, doubt.key)
         if status in ("done", "failed"):
             return doubt.id, None

@@ -41,6 +41,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
     says: str = ""
     approvers: tuple[str, ...] = ()
     gives: dict[str, Any] | None = None
+    request: bytes = b""  # The digest of what a connector has sent: the outcome holds for no other request.
 
     def outcome(self, happened: bool, result: Any) -> bytes | None:
         """A person's word as the ledger keeps it. Raises `UsageError` and `InvalidPayload`."""
@@ -56,7 +57,7 @@ class Doubt(msgspec.Struct, frozen=True, omit_defaults=True):
                 hint=f"give the result that it would have returned: {msgspec.json.encode(self.gives).decode()}",
             )
         # The gateway keeps a result behind the digest of its request.
-        return codec.encode((b"", result) if self.is_of_connector else result)
+        return codec.encode((self.request, result) if self.is_of_connector else result)
 
     def audited(self) -> dict[str, Any]:
         detail = {"effect": self.effect, "key": self.key, "run": self.run, "doubt": self.id}

@@ -41,8 +41,8 @@ class Till(aip.Agent):
         return await ctx.effect("pay", pay_async)
 
     @aip.capability
-    async def connector(self, ctx: aip.Context) -> Any:
-        return await ctx.effect("bank", {"usd": 80})
+    async def connector(self, ctx: aip.Context, usd: int = 80) -> Any:
+        return await ctx.effect("bank", {"usd": usd})
 
     @aip.capability
     async def fall_back(self, ctx: aip.Context) -> Any:
@@ -125,3 +125,10 @@ async def test_an_effect_that_its_work_gives_up_is_listed(p: TestPlatform) -> No
     await call(p, "give_up")
     await asyncio.sleep(0)
     assert [one.key for one in p.checkpoints.table.doubts.values()] == ["pay:k"]
+
+
+async def test_a_given_result_answers_no_other_request(p: TestPlatform) -> None:
+    outcomes[:] = [TimeoutError()]
+    p.resolve_effect(await doubt(p, "connector"), True, "receipt 7")
+    with pytest.raises(aip.AIPError, match="request"):
+        await call(p, "connector", usd=90)

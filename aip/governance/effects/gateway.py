@@ -203,7 +203,7 @@ class _Effect:
 
 
 class _Done(msgspec.Struct, frozen=True, array_like=True):
-    """The ledger's record of a known outcome: the digest of the request (none from a person), and the result."""
+    """The ledger's record of a known outcome: the digest of the request (if it is known), and the result."""
 
     request: bytes
     result: Any
@@ -633,6 +633,7 @@ class Gateway:
             person_of(stamp.credential),
             is_of_connector=True,
             says=effect.description[:SAYS_CHARS_MAX],
+            request=request_digest(effect.request) if effect.committed else b"",
         )
         return await report(self._ledger, doubt, is_audited=effect.committed)
 
