@@ -281,6 +281,17 @@ class ActiveRun:
                 await self._orchestrator.start_cells(self.run)
         self._has_cells.set()
         warm = [address for pool in self._spec.pools for address in pool.warm]
+        if (
+            len(warm) > self.site.limits.density
+        ):  # Thousands of starts would wait behind attempts, and time out.
+            while self._driver.due_s <= time.time() and not self._driver.over:  # noqa: ASYNC110 - a long step goes on
+                await asyncio.sleep(START_AGAIN_S)
+            busy = {
+                self._agents.of(one.agent, one.replica)
+                for one in self.machine.run.in_flight.values()
+                if one.agent
+            }
+            warm = [address for address in warm if address not in busy]
         await asyncio.gather(*(self._start_replica(address) for address in warm))
 
     async def _start_replica(self, address: str) -> None:
