@@ -47,7 +47,7 @@ from .agent_error import agent_error
 from .calls import Durations, deadlock
 from .envelope import Cancel, Claim, Envelope, HandOver, Kind, Taken
 from .frame_auth import BROKER, CLIENT
-from .mailbox import PASSED_ON, Delivery, Mailbox
+from .mailbox import PASSED_ON, Delivery, Mailbox, is_late
 from .placement import EpochWaiter
 from .ports import AgentQuota
 from .sessions import PLAN_SETTING, is_served_apart
@@ -65,6 +65,7 @@ PREDECESSOR_RETRY_S = 0.2
 IMPORT_S_MAX = 600.0  # Some libraries take minutes from a cold network disk.
 # Clients in the platform's own processes. The broker holds its messages back itself, and a sale may be part of an agent's turn.
 INNER_CLIENTS = (BROKER, f"{CLIENT}-sales-")
+COUNTED_PER_S = 500  # Mailboxes, for health and metrics.
 # Turns that never wait would hold the loop for as long as their mailbox is refilled, until the watchdog ends the cell.
 TURNS_IN_A_ROW_MAX = 256
 CHILD_IDLE_S = 1.0  # Its work follows its start at once.
@@ -104,6 +105,10 @@ class Host:
         self.took = Durations()  # Of turns.
         self.on_trial: dict[str, tuple[float, Tally]] = {}  # Type -> when its trial began, and its turns.
         self.ended = 0  # Activations that had begun.
+        # Of agents that have moved here and not started: the last message of each sender. An earlier one may still come (O1).
+        self._heard: dict[str, dict[str, int]] = {}
+        self._mail: dict[str, int] = {}  # The last count of `waiting_mail`,
+        self._mail_until = 0.0  # and until when it stands.
         self._behind: set[str] = set()  # Agents that have got mail while they were busy.
         self.next_deadline = inf  # No running turn has an earlier one.
         self.closing = False  # No agent is activated here any more.
@@ -160,6 +165,7 @@ class Host:
     def _add(self, address: str, kind: AgentType, cause: Envelope) -> Activation:
         limits = self._cell.limits
         mailbox = Mailbox(limits.mailbox_max, limits.pairs_max)
+        mailbox.seen.update(self._heard.pop(address, ()))
         activation = self.agents[address] = Activation(address, kind, mailbox, self._cell.clock())
         activation.run = cause.run
         if not is_standing(address) or cause.capability == "aip.start":
@@ -366,7 +372,7 @@ class Host:
             elif 0 < deadline < self.next_deadline:
                 self.next_deadline = deadline
         if self._behind:
-            self._behind = set(self.waiting_mail())
+            self.waiting_mail()  # Forgets those that have caught up.
         for address in list(self._held):
             self._held.discard(address)
             activation = self.agents.get(address)
@@ -374,9 +380,12 @@ class Host:
                 self._serve(activation)
 
     def waiting_mail(self) -> dict[str, int]:
-        """The number of messages in the mailboxes of busy agents."""
-        found = filter(None, map(self.agents.get, self._behind))
-        return {one.address: len(one.mailbox) for one in found if one.mailbox.queue}
+        """The number of messages in the mailboxes of busy agents. Many agents are counted less often."""
+        if (now := self._cell.clock()) >= self._mail_until:
+            found = filter(None, map(self.agents.get, self._behind))
+            self._mail = {one.address: len(one.mailbox) for one in found if one.mailbox.queue}
+            self._behind, self._mail_until = set(self._mail), now + len(self._mail) // COUNTED_PER_S
+        return self._mail
 
     def overrun(self, now: float) -> list[str]:
         """Agents that still work though an order stopped them: in a turn that does not yield, or in a thread."""
@@ -605,6 +614,13 @@ class Host:
             newer = f"{given.agent} went on as incarnation {given.incarnation} in another cell"
             self._cell.fence_out(activation, Fenced(newer))
             activation = self.agents.get(given.agent)
+        if heard := self._heard.get(given.agent):
+            for envelope in given.mail:
+                if is_late(envelope, heard):
+                    self._router.refuse_late(envelope)
+            given = msgspec.structs.replace(
+                given, mail=tuple(one for one in given.mail if not is_late(one, heard))
+            )
         kind = self.types.get(type_of(given.agent))
         ours = given.mail and self._cell.locator.locate(given.agent) == self._cell.name and not self.closing
         if activation is None and ours and kind is not None:
@@ -614,6 +630,11 @@ class Host:
             or activation.state not in (State.NEW, State.STARTING)
             or activation.incarnation
         ):
+            if activation is None and given.seen and not given.mail:
+                heard = self._heard.setdefault(given.agent, {})
+                heard |= {sender: max(last, heard.get(sender, last)) for sender, last in given.seen.items()}
+                if len(self._heard) > self._cell.limits.pairs_max:
+                    del self._heard[next(iter(self._heard))]
             for envelope in given.mail:
                 self._router.route(envelope)
             return
