@@ -17,7 +17,7 @@ import functools
 import inspect
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
@@ -197,18 +197,21 @@ class Branches:
             if outer is not None and task in outer.tree.tasks:
                 _TASKS[task] = outer
 
-    def started(self, task: asyncio.Task[Any], parent: _Branch, caller: FrameType | None) -> None:
-        """Follow a task that `parent` has started, by the code of `caller`."""
+    def child(self, parent: _Branch, caller: FrameType | None) -> _Branch | None:
+        """The branch of a task that `parent` starts, by the code of `caller`."""
         tree = parent.tree
         if tree.serial not in self._trees:
-            return
+            return None
         branch = _Branch(tree, parent.path, parent.born, _handles(parent, self._own_frames(caller)))
         branch.is_of_thread = asyncio.current_task() is None
         if parent.is_authors if caller is None else is_authors(caller, self.package):
             branch.is_authors = True
-            tree.others += 1
             if len(parent.path) < BRANCH_DEPTH_MAX:
                 branch.path, branch.born = (*parent.path, parent.count("task")), (*parent.born, self._serial)
+        return branch
+
+    def follow(self, branch: _Branch, task: asyncio.Task[Any]) -> None:
+        branch.tree.others += branch.is_authors
         self.activity += 1
         _enter(branch, task)
         task.add_done_callback(functools.partial(self._ended, branch))
@@ -307,6 +310,7 @@ def _install(loop: Any) -> None:
     if getattr(before, "func", None) is not _start_task:
         loop.set_task_factory(functools.partial(_start_task, before))
     if "call_at" not in vars(loop):
+        vars(asyncio.tasks)["set"] = _set_or_sequence
         loop.call_at = functools.partial(_set_timer, loop, loop.call_at, True)
         loop.call_later = functools.partial(_set_timer, loop, loop.call_later, False)
 
@@ -316,20 +320,50 @@ def _caller(task: asyncio.Task[Any] | None, frame: FrameType) -> FrameType | Non
     return next((one for one in frames_of(task, frame) if not introspection.is_wrapper(module_of(one))), None)
 
 
+class _Task(asyncio.Task[Any]):
+    """A task whose place in a set is the same in each attempt: `wait`, `as_completed` and `TaskGroup` iterate over sets."""
+
+    def __init__(self, seed: int, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> None:
+        self._seed = seed
+        super().__init__(work, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._seed
+
+
 def _start_task(before: Any, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+    is_outermost = bool(_TASKS) and getattr(loop.get_task_factory(), "args", ()) == (before,)
+    branch = _new_branch(asyncio.current_task(loop), sys._getframe(1)) if is_outermost else None
+    if branch is not None and branch.is_authors:
+        new_task = functools.partial(_Task, hash((branch.tree.owner.keys.seed, *branch.path)))
+        if before is None:
+            before = new_task
+        elif getattr(before, "__module__", "") == "aip.runtime.context_propagation":
+            options["new_task"] = new_task
     task: asyncio.Task[Any] = (
         before(loop, work, **options) if before else asyncio.Task(work, loop=loop, **options)
     )
-    if not _TASKS or task in _TASKS:
-        return task
-    current = asyncio.current_task(loop)
-    if (parent := _TASKS.get(current)) is not None and not parent.is_in_step:
-        caller = _caller(current, sys._getframe(1))
-        if caller is None or not introspection.is_platforms(module_of(caller)):
-            parent.tree.owner.started(task, parent, caller)
-    elif current is None and (tree := _TREE.get()) is not None and _is_from_thread(sys._getframe(1)):
-        tree.owner.started(task, _Branch(tree), None)
+    if branch is not None:
+        branch.tree.owner.follow(branch, task)
     return task
+
+
+def _new_branch(current: asyncio.Task[Any] | None, frame: FrameType) -> _Branch | None:
+    if (parent := _TASKS.get(current)) is not None and not parent.is_in_step:
+        caller = _caller(current, frame)
+        if caller is None or not introspection.is_platforms(module_of(caller)):
+            return parent.tree.owner.child(parent, caller)
+    elif current is None and (tree := _TREE.get()) is not None and _is_from_thread(frame):
+        return tree.owner.child(_Branch(tree), None)
+    return None
+
+
+def _set_or_sequence(items: Iterable[Any] = ()) -> Iterable[Any]:
+    """`set` within asyncio.tasks, whose `as_completed` would start coroutines in the order of their addresses."""
+    if _TREE.get() is None:
+        return set(items)
+    given = dict.fromkeys(items)
+    return given if any(map(asyncio.iscoroutine, given)) else set(given)
 
 
 def _is_from_thread(frame: FrameType | None) -> bool:

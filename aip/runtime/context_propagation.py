@@ -148,10 +148,13 @@ def contain(loop: asyncio.AbstractEventLoop, code_root: Callable[[], str | None]
     """
     before = loop.get_task_factory()
 
-    def start(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Future[Any]:
+    def start(
+        loop: asyncio.AbstractEventLoop, work: Any, new_task: Any = None, **options: Any
+    ) -> asyncio.Future[Any]:
         root = code_root()
         held = work if root is None else _contained(work, root)
-        task = before(loop, held, **options) if before else asyncio.Task(held, loop=loop, **options)
+        make = new_task or before  # Durable work has tasks of its own (`branches.py`).
+        task = make(loop, held, **options) if make else asyncio.Task(held, loop=loop, **options)
         if held is not work:
             # A task that is cancelled before it begins never gets to its work, which Python would complain of.
             task.add_done_callback(lambda _: work.close())

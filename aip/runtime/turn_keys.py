@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -96,6 +97,11 @@ class TurnKeys:
         self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.
         self.code: Code | None = None  # Of durable work.
+
+    @property
+    def seed(self) -> int:
+        """A number for the current scope, the same in each attempt."""
+        return zlib.crc32(f"{self._key}:{self.scope().name}".encode(errors="replace"))
 
     def scope(self) -> Scope:
         """The scope in which the calling code runs."""

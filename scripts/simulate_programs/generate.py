@@ -25,7 +25,7 @@ LEAVES = (
     "sleep",
     "pause",
 )
-JOINS = ("gather", "first_error", "group", "as_completed", "race", "pool")
+JOINS = ("gather", "first_error", "group", "as_completed", "in_any_order", "race", "pool")
 BLOCKS = ("try", "retry", "wait_for", "timeout", "if", "nested", "finally")
 DEPTH_MAX = 3
 ADDED = (
@@ -201,6 +201,14 @@ w.join(seen, {site}, [task.result() for task in tasks])
 tasks = [asyncio.create_task(w.caught(part([*seen]))) for part in {parts}]
 with w.cancelling(tasks):
     w.join(seen, {site}, [await one for one in asyncio.as_completed(tasks)])
+""",
+    "in_any_order": """
+parts = (w.caught(part([*seen])) for part in {parts})
+if {variant}:
+    w.join(seen, {site}, [await one for one in asyncio.as_completed(list(parts))])
+else:
+    done, _ = await asyncio.wait([asyncio.create_task(one) for one in parts])
+    w.join(seen, {site}, [task.result() for task in done])
 """,
     "race": """
 tasks = [asyncio.create_task(w.caught(part([*seen]))) for part in {parts}]
