@@ -63,6 +63,8 @@ REPORTED_WITHIN_S = 2.0  # The last report of a trial. The supervisor leaves a c
 # For the last answers and hand-overs: a first frame to another node can take more than a second.
 FLUSH_S = 4.0
 LISTED_MAX = 10_000
+# A call through Ray costs the control node more than the few steps in it. So a cell with many turns lets its requests gather.
+MANY_TURNS, GATHER_S = 100, 0.05
 
 
 def guard_of(process: Process, policy: LocalPolicy, ledger: LedgerClient) -> tuple[Guard, Breakers]:
@@ -110,6 +112,7 @@ class CellProcess(Process):
         self.placement = Placement(Membership(epoch=0), self.site.node)
         self.peers.where = self.placement.node
         self.ledger = LedgerClient(self.peers, f"{self.name}#{self.generation}")
+        self.steps = ShardSteps(self.peers)
         self.waker = Waker(self, lambda: self.cell)
         self.policy = LocalPolicy(
             self.site.home,
@@ -157,7 +160,7 @@ class CellProcess(Process):
             ),
             credentials=self.policy.credentials,
             labels=self.policy,
-            steps=ShardSteps(self.peers),
+            steps=self.steps,
             holds=_holds,
             quota=self.quota,
             wake=self.waker.wake,
@@ -230,6 +233,8 @@ class CellProcess(Process):
         while True:
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
             busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
+            gathers = not self.site.is_control and len(self.cell.host.turns) >= MANY_TURNS
+            self.steps.gather_s = self.ledger.gather_s = GATHER_S if gathers else 0.0
             live = set(self.cell.host.agents)
             started, stopped = sorted(live - known)[:LISTED_MAX], sorted(known - live)[:LISTED_MAX]
             try:

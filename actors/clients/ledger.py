@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -113,10 +113,10 @@ class PayerClient(Client):
 class _Holds:
     """The holds of a cell at one ledger. They travel together, in their order: the rest of one is room for the next."""
 
-    def __init__(self, payer: PayerClient, holder: str) -> None:
+    def __init__(self, payer: PayerClient, holder: str, gather_s: Callable[[], float]) -> None:
         self._payer = payer
         self._holder = holder
-        self.changes = Batcher(self._send, _no_size)
+        self.changes = Batcher(self._send, _no_size, gather_s)
         self._waiting: dict[str, asyncio.Future[None]] = {}
         self._listening: asyncio.Task[None] | None = None
 
@@ -158,6 +158,7 @@ class LedgerClient:
     """
 
     def __init__(self, peers: Peers, holder: str) -> None:
+        self.gather_s = 0.0  # Between messages; set by a busy cell on another node.
         self.leases = BudgetLeases(holder, runs_low=self._renew_ahead)
         self._holder = holder
         self._peers = peers
@@ -233,7 +234,9 @@ class LedgerClient:
     def _ledger(self, account: str) -> _Holds:
         payer = account.partition("/")[0]
         if (found := self._ledgers.get(payer)) is None:
-            found = self._ledgers[payer] = _Holds(PayerClient(self._peers, account), self._holder)
+            found = self._ledgers[payer] = _Holds(
+                PayerClient(self._peers, account), self._holder, lambda: self.gather_s
+            )
         return found
 
     def left(self, account: str) -> Mapping[str, int]:
@@ -285,7 +288,9 @@ class LedgerClient:
     def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:
         """Have an account's lease cover a need, renewed if the need is empty, or closed for None."""
         if (requests := self._requests.get(account)) is None:
-            requests = self._requests[account] = Batcher(partial(self._serve, account), _no_size)
+            requests = self._requests[account] = Batcher(
+                partial(self._serve, account), _no_size, lambda: self.gather_s
+            )
         return requests.submit(need)
 
     async def _serve(self, account: str, needs: list[Amounts | None]) -> list[AIPError | None]:

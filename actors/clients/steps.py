@@ -52,6 +52,8 @@ Request = Open | Append | Read
 class ShardSteps(ShardClient):
     """`Steps` over the process of the checkpoint shard. The requests of a cell travel together, in their order."""
 
+    gather_s = 0.0  # Between messages; set by a busy cell on another node.
+
     @idempotent
     async def steps(self, requests: list[Request], /) -> list[Answer]:
         """Answer requests in their order, each on its own, as far as the answers fit."""
@@ -74,4 +76,4 @@ class ShardSteps(ShardClient):
         async def send(requests: list[Any]) -> list[Answer | AIPError]:
             return [from_record(one.error) if one.error else one for one in await self.steps(requests)]
 
-        return Batcher(send)
+        return Batcher(send, gather_s=lambda: self.gather_s)

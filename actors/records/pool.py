@@ -146,7 +146,8 @@ class Pool:
         self.members: dict[str, CellRecord] = {}
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
         self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
-        self.waiting = 0  # Calls of its runs at vendor gates. Their agents need no further cell.
+        self.waiting = 0  # Calls of its runs at vendor gates.
+        self.vendor_bound_at = now  # When it last had such calls, or enough cells.
         self.node_cells: dict[str, float] = {}  # Wanted ones -> when each was last there, or first wanted
         self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.
@@ -222,7 +223,7 @@ class Pool:
             self.successors.clear()
             return True
         serving = self.serving()
-        needed = min(-(-(agents - (0 if self.spec.density else self.waiting)) // self.density), cells_max)
+        needed = min(-(-agents // self.density), cells_max)
         if serving and needed > len(serving):
             self._spare_since = None
             self.grow(needed - len(serving))

@@ -459,6 +459,7 @@ class Orchestrator(Process):
                 self.task(self.runs.queue.start_fitting())
             nodes = len(self.cluster.living)
             self.membership.end_leases(now)
+            self.vendors.gates.sweep(now)
             await self.pools.resize(now, self.vendors.waiting_by_run())
             self.runs.wake_due()
             self.run_supervisors.end_idle_hosts(now)

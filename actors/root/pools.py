@@ -409,9 +409,12 @@ class Pools:
         draining = self._draining()
         self._make_room(now)
         self._grow_busy(now)
+        most, nodes = self.cells_max(), self._staying()
         for pool in list(self.by_name.values()):
             pool.waiting = sum(calls for run, calls in waiting.items() if run in pool.runs)
-            if pool.resize(now, self.cells_max()) | pool.replace_cells_on(self.cluster.leaving, now):
+            if pool.resize(now, self.spreading.cells_max(pool, most, nodes, now)) | pool.replace_cells_on(
+                self.cluster.leaving, now
+            ):
                 self._reconcile(pool)
         if self._follow_callers() or self._draining() != draining:
             await self.membership.publish()

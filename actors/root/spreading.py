@@ -16,6 +16,7 @@ from ..records.pool import Pool
 
 BUSY = 0.8  # Of the time, in the mean of a pool's cells.
 BUSY_FOR_S = 10.0  # Longer than a start with its imports.
+GATE_WITHIN_S = 20.0  # By then the calls of new agents wait at their gate, if they have to.
 AGENTS_OF_CELL_MIN = 4  # Fewer are not spread evenly by a hash.
 Nodes = Mapping[str, Mapping[str, Any]]
 
@@ -32,6 +33,19 @@ class Spreading:
     def free_slots(self, kind: str, nodes: Nodes) -> int:
         same = (pool for pool in self.pools if not pool.spec.at_control and pool.spec.node == kind)
         return _room(kind, nodes) - sum(sum(map(pool.slots, pool.wanted)) for pool in same)
+
+    def cells_max(self, pool: Pool, most: int, nodes: Nodes, now: float) -> int:
+        """The cells that a pool's number of agents may ask for: only those that have room, while a vendor is its limit."""
+        cells = len(pool.serving())
+        if pool.spec.density or pool.spec.at_control or sum(pool.load.values()) <= cells * pool.density:
+            pool.vendor_bound_at = now  # New agents take a moment to reach the gate.
+            return most
+        if pool.waiting:
+            pool.vendor_bound_at = now
+        has_vendor = any(one.spec.at_control and not one.runs.isdisjoint(pool.runs) for one in self.pools)
+        if not has_vendor or now - pool.vendor_bound_at > GATE_WITHIN_S:
+            return most
+        return min(most, cells + max(0, self.free_slots(pool.spec.node, nodes)) // pool.density)
 
     def cells_with_room(self, pool: Pool, nodes: Nodes) -> int:
         """How many cells of the pool fit beside the cells that are running."""
@@ -91,5 +105,5 @@ def _is_busy(pool: Pool) -> bool:
         bool(cells)
         and cells <= pool.busy.keys()
         and sum(pool.busy[cell] for cell in cells) >= BUSY * len(cells)
-        and sum(pool.load.values()) - pool.waiting >= AGENTS_OF_CELL_MIN * (len(cells) + 1)
+        and sum(pool.load.values()) >= max(AGENTS_OF_CELL_MIN * (len(cells) + 1), 2 * pool.waiting)
     )

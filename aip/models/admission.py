@@ -83,7 +83,7 @@ class Admission:
             return await call.enter()
         while queue.pause_s < FALLBACK_AFTER_S:
             try:
-                async with asyncio.timeout(FALLBACK_AFTER_S):
+                async with asyncio.timeout(FALLBACK_AFTER_S * (1 if queue.is_paced else queue.crowding)):
                     return await call.enter()
             except TimeoutError:
                 if queue.is_paced:
@@ -108,6 +108,7 @@ class Admission:
     def streaming(self) -> None:
         if self._strain is None:
             self._strain = (self._now() - self._sent_at) / self._config.idle_timeout_s
+            self._queue.news.widen += self._strain < EARLY  # A long stream shows early that there is room.
 
     def answered(self, usage: Usage) -> None:
         queue, took_s = self._queue, self._now() - self._sent_at

@@ -34,7 +34,10 @@ class Batcher(Generic[Request, Answer]):
         self,
         send: Callable[[list[Request]], Awaitable[Sequence[Answer | AIPError]]],
         size_bytes: Callable[[Any], int] = len,
+        gather_s: Callable[[], float] = float,
     ) -> None:
+        """`gather_s` returns the pause after a message, for a way on which each message is dear."""
+        self._gather_s = gather_s
         self._send = send
         self._size_bytes = size_bytes
         self._waiting: deque[tuple[Request, asyncio.Future[Answer]]] = deque()
@@ -70,7 +73,8 @@ class Batcher(Generic[Request, Answer]):
                         future.set_exception(answer)
                     else:
                         future.set_result(answer)
-                await asyncio.sleep(0)  # Callers that go on now have their next requests in the next message.
+                # Callers that go on now have their next requests in the next message.
+                await asyncio.sleep(self._gather_s())
         except asyncio.CancelledError:
             for _, future in (*batch, *self._waiting):  # No other task would answer them.
                 future.cancel()

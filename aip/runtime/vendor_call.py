@@ -47,9 +47,10 @@ class VendorCall:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         turn, since = self._turn, self._turn.cell.clock()
-        if (left_s := turn.remaining_s()) < 2 * self._step_s:
+        loop = asyncio.get_running_loop()
+        if (due_at := loop.time() + turn.remaining_s() / 2) < self._timer.when():
             self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later(left_s / 2, self._stand_still)
+            self._timer = loop.call_at(max(due_at, loop.time() + 0.01), self._stand_still)
         with self.queue.shown(turn.run, name_in_plan(turn.agent) or plain_type(turn.agent), self.was_refused):
             yield
         if (now := turn.cell.clock()) - since > min(WAIT_S_MIN, self._step_s):
@@ -71,7 +72,7 @@ class VendorCall:
                         break
                     self.give_back()
                     while fence.waits(turn.envelope, clock()):  # noqa: ASYNC110 - a fence has no event
-                        await asyncio.sleep(HELD_LOOK_S)
+                        await asyncio.sleep(HELD_LOOK_S * queue.crowding)
             fence.begin(turn.envelope, clock())
         queue.begun[self._work] = None
 

@@ -237,19 +237,18 @@ class VendorGates:
     def share(self, cell: str, reports: Sequence[Report], now: float) -> list[Share]:
         shares = []
         for report in reports:
-            self._forget_oldest(now)
-            name = report.lane.gate
-            gate = self._gates[name] = self._gates.pop(name) if name in self._gates else _Gate(now)
+            if (gate := self._gates.get(report.lane.gate)) is None:
+                gate = self._gates[report.lane.gate] = _Gate(now)
             shares.append(gate.share(cell, report, now, now >= self._grows_at or not report.lane.is_written))
             self.refused += report.refused
         return shares
 
-    def _forget_oldest(self, now: float) -> None:
-        for name, gate in self._gates.items():
-            if not gate.holders and now > gate.rate.paused_until:
-                if now - gate.used_at > FORGET_S:
-                    del self._gates[name]
-                return
+    def sweep(self, now: float) -> None:
+        """Forget unused gates, and silent cells: the last report of one may arrive after the news of its end."""
+        for name, gate in list(self._gates.items()):
+            gate.holders = {key: one for key, one in gate.holders.items() if now - one.at < FORGET_S}
+            if now > max(gate.used_at + FORGET_S, gate.rate.paused_until):
+                del self._gates[name]
 
     def cell_left(self, cell: str) -> None:
         for gate in self._gates.values():

@@ -69,6 +69,11 @@ class LaneQueue:
         return self._starts is not None and self.running < self._slots
 
     @property
+    def crowding(self) -> float:
+        """A factor for the pauses of calls that poll, so that many of them cost no more than a few hundred."""
+        return 1 + self.calls / 200
+
+    @property
     def is_urgent(self) -> bool:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 

@@ -432,7 +432,12 @@ def fleet(lab: Lab, report: FaultReport) -> None:
     """A thousand agents on two workers call a model on a host of its own, and one worker is killed."""
     client, vendor = lab.start(), lab.hosts.add("vendor")
     workers = [lab.add(name, 2 * SLOTS) for name in ("worker-1", "worker-2")]
-    until(lambda: len(client.ask("status").result()["nodes"]) == 3, 90.0, "both workers have joined")
+    until(
+        lambda: len(client.ask("ask", "orchestrator", "status").result()["nodes"]) == 3,
+        MOVED_TIMEOUT_S,
+        "both workers have joined",
+    )
+    report.note("both workers have joined")
     script = str(ROOT / "scripts" / "bench_peers" / "fleet_endpoint.py")
     load, command = runpy.run_path(script), vendor.command([sys.executable, script, vendor.address])
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as model:

@@ -95,11 +95,17 @@ def test_the_keys_of_a_model_are_for_its_pool() -> None:
 
 def test_busy_cells_get_a_node_and_waiting_calls_do_not() -> None:
     pool = running(PoolSpec("a", {}, "/code"), "node-b")
-    spreading, one, two = Spreading([pool]), nodes("node-b"), nodes("node-b", "node-c")
+    spreading, one, two = (
+        Spreading([pool, running(own(base_url=FAR), "node-0")]),
+        nodes("node-b"),
+        nodes("node-b", "node-c"),
+    )
     pool.load["cell-a-0"], pool.waiting, pool.busy["cell-a-0"] = 5_000, 4_900, 0.1
     for now in (0, 100):
-        assert not any((spreading.grow_busy([pool], one, now), spreading.short, pool.resize(now, 100)))
-    pool.busy["cell-a-0"] = 1.0
+        assert not any((spreading.grow_busy([pool], one, now), spreading.short))
+        assert spreading.cells_max(pool, 100, one, now) == 4
+    pool.busy["cell-a-0"], pool.waiting = 1.0, 0
+    assert spreading.cells_max(pool, 100, one, 200) == 100
     for now in (200, 200 + BUSY_FOR_S):
         assert not spreading.grow_busy([pool], one, now)
     assert list(spreading.short.values()) == [2_500]
