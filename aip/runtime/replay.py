@@ -71,6 +71,8 @@ class Records:
                 self.former[name].remove(step)
                 return self.use(step)
         for step in self._families[asked.family].values():
+            if asked.family == "step sleep" and self._is_removed(step):
+                continue  # Equal durations do not make two sleeps one.
             if asked.is_single or (step.begun.digest, step.begun.branch) == (
                 asked.digest,
                 asked.origin.branch,
@@ -88,7 +90,7 @@ class Records:
         near = (
             one for one in self._families[asked.family].values() if one.begun.branch == asked.origin.branch
         )
-        step = next(near, None)
+        step = next((one for one in near if not self._is_removed(one)), None)
         if step is None or not asked.is_loose or self.lent(asked):
             return None
         is_edited = step.version != self.version
@@ -131,6 +133,12 @@ class Records:
         return max((one.begun_place for one in self._acts.values()), default=0)
 
     @property
+    def is_behind_other_code(self) -> bool:
+        """Whether an attempt with another version of the code has come further than this one."""
+        unused = (one for some in self._families.values() for one in some.values())
+        return any(one.version != self.version and one.begun_place > self._latest for one in unused)
+
+    @property
     def is_behind_older(self) -> bool:
         """Whether an attempt that recorded no time-outs has come further than this one."""
         older = (one for some in self.former.values() for one in some)
@@ -145,10 +153,15 @@ class Records:
                 and (before.may_have_acted or before.begun_place < step.begun_place)
             ):
                 continue
-            reached = max(self._reached.get(path, 0) for path in prefixes(step.begun.branch))
-            if not 0 < step.place < reached:
+            if not self._is_passed(step):
                 return step
         return None
+
+    def _is_passed(self, step: Step) -> bool:
+        return 0 < step.place < max(self._reached.get(path, 0) for path in prefixes(step.begun.branch))
+
+    def _is_removed(self, step: Step) -> bool:
+        return step.version != self.version and self._is_passed(step)
 
     def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
         """The unused record of which a new step may be a changed or renamed form."""
@@ -210,7 +223,7 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
     Those are the open setbacks, and the steps that have followed them. A step follows a setback if it starts later: in the same
     branch, in one that waits for that branch, or in one that these have started since.
     """
-    free, since = _open_setbacks(events)
+    free, since = _open_setbacks(events, cause)
     tainted: dict[Path, float] = {}
     followers: set[int] = set()
     for event in events:
@@ -233,8 +246,8 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
     return sorted(free)
 
 
-def _open_setbacks(events: Sequence[Event]) -> tuple[set[int], int]:
-    """The setbacks that no act has followed, nor any step if an act has failed; and the place up to which none is open."""
+def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[int], int]:
+    """The setbacks that no act has followed, nor any step after a handled act; and the place up to which none is open."""
     acted: dict[Path, float] = {}
     stepped: dict[Path, float] = {}
     free: set[int] = set()
@@ -244,7 +257,7 @@ def _open_setbacks(events: Sequence[Event]) -> tuple[set[int], int]:
             for later in (acted, stepped) if event.is_act else (stepped,):
                 later[path] = max(born, later.get(path, 0))
         if event.is_setback:
-            later = stepped if event.error and event.asked.kind in ACTS else acted
+            later = stepped if event.error and event.asked.kind in ACTS and event is not cause else acted
             if all(later.get(path, 0) < origin.serial for path in prefixes(origin.branch)):
                 free.add(event.place)
             elif event.is_cancellation:  # Any earlier setback may have brought it about.

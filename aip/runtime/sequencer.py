@@ -356,6 +356,9 @@ class Sequencer:
             earliest = min(timeouts, key=lambda one: one.due_s)
             earliest.due_s, earliest.timer = 0.0, "sleep"  # Only its end can have let that attempt go on.
             return self._give(earliest)
+        is_patient = self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
+        if timeouts and is_patient and lane.records.is_behind_other_code:
+            held = [one for one in held if one.timer != "timeout"]  # An added step must not bring one about.
         harmless = [one for one in held if one.record is None and one.asked.kind not in ACTS]
         # Only a branch that is behind its records may start a step: any other could win a race that it has lost.
         behind = {
@@ -372,11 +375,7 @@ class Sequencer:
             one.state in ("running", "ready") and one.timer != "timeout" and not _is_graph_tool(one)
             for one in lane.slots
         )
-        if (
-            is_busy
-            and (first or lane.records.has_acts)
-            and self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
-        ):
+        if is_busy and (first or lane.records.has_acts) and is_patient:
             return False
         if first is not None:
             return self._give(first)

@@ -188,6 +188,8 @@ class Driver:
                 await asyncio.wait(left, timeout=0.01)
             cell.checkpoints = MemoryCheckpoints()
             cell.host.agents.clear()
+        self.world.booked.clear()
+        self.world.interrupt = lambda: None
         if call.cancelled():
             return "crash", None
         error = call.exception()

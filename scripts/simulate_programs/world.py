@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import aip
+from aip.agent import turn_of
 from aip.errors import AgentFailed
 from aip.simulation.invariants import Violation
 
@@ -163,12 +163,8 @@ class World:
 
     async def slept(self, site: int, ctx: aip.Context, seconds: float) -> None:
         now = asyncio.get_running_loop().time
-        if isinstance(
-            sys.exception(), asyncio.CancelledError
-        ):  # In a `finally`, perhaps of an attempt that has ended.
-            await ctx.sleep(seconds)
-            return
-        due_s = self._asleep.setdefault(site, now() + seconds)
+        is_over = getattr(turn_of(ctx), "stopped", None)  # In a `finally` of an attempt that has ended.
+        due_s = now() + seconds if is_over else self._asleep.setdefault(site, now() + seconds)
         await ctx.sleep(seconds)
         self.check("W8", now() >= due_s - 1e-6, f"{site} wakes {due_s - now():g} s early")
         if site not in self._woken and not self.declines:  # A retry after a failure may sleep anew.

@@ -397,6 +397,13 @@ async def test_an_update_may_edit_a_function_and_add_a_step(p) -> None:
     assert book == ["voucher", "shipped"]
 
 
+async def test_the_record_of_a_removed_effect_answers_no_later_one(p) -> None:
+    await across_a_question(
+        p, lambda ctx: ctx.effect("ship", lambda: note("sample")), lambda _: asyncio.sleep(0), NEW
+    )
+    assert book == ["sample", "shipped"]
+
+
 async def test_work_without_records_does_not_repeat_an_effect_under_another_number(p) -> None:
     with pytest.raises(StepsDiverged):
         await across_a_question(p, voucher, with_terms, capability="plain")

@@ -15,7 +15,7 @@ from simulate_programs import simulate, tools
 
 
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
-    results = [simulate(seed, shrinks=False) for seed in range(200)]
+    results = [simulate(seed, shrinks=False) for seed in (*range(200), 420, 813)]
     assert [(one.seed, one.violations) for one in results if one.violations] == []
     assert sum(one.outcomes["done"] for one in results) > 120
     assert set(sum((one.injected for one in results), Counter())) == {
