@@ -19,8 +19,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -117,6 +115,7 @@ class StepStore:
         self._started_s = clock()
         self._lasting: dict[str, int] = {}  # Runs that had not ended, with the time of their stored view.
         self._services: deque[str] = deque(maxlen=PLANS_MAX)  # Their runs, once they had durable work.
+        self._plan_labels: dict[tuple[str, tuple[int, int]], Mapping[str, str]] = {}
         self._is_closed = False
         if self._folder.is_dir():
             self._opened()
@@ -221,9 +220,20 @@ class StepStore:
         """Work that the broker has delivered. Its envelope has neither the labels of its run's plan nor its sender's chain."""
         labels = work.labels
         if lifetime.LABEL not in labels and RUN.match(work.run):
-            labels = {**labels, **await asyncio.to_thread(_kept_by_plan, self._home.root, work.run)}
+            labels = {**labels, **await self._kept_by_plan(work.run)}
         is_private = work.is_private or bool(conversation_owner(labels.get("sender", "")))
         return msgspec.structs.replace(work, labels=labels, is_private=is_private)
+
+    async def _kept_by_plan(self, run: str) -> Mapping[str, str]:
+        """The label with the `transcripts` of a run's plan, if it has one. The update of a service may change it."""
+        from ..records.run_spec import spec_version
+
+        key = run, spec_version(self._home, run)
+        if (labels := self._plan_labels.get(key)) is None:
+            if len(self._plan_labels) >= PLANS_MAX:
+                self._plan_labels.clear()
+            labels = self._plan_labels[key] = await asyncio.to_thread(_read_plan_labels, self._home, run)
+        return labels
 
     async def _append(self, request: Append) -> None:
         id, entry, charge = request.id, request.entry, await self._charge(request)
@@ -536,21 +546,13 @@ class StepStore:
         return [log.work.id for log in changed], gone
 
 
-def _kept_by_plan(home: Path, run: str) -> Mapping[str, str]:
-    """The label with the `transcripts` of a run's plan, if it has one. The update of a service may change it."""
-    from ..records.run_spec import spec_version
-
-    return _kept_by_version(home, run, spec_version(Home(home), run))
-
-
-@lru_cache(PLANS_MAX)
-def _kept_by_version(home: Path, run: str, version: tuple[int, int]) -> Mapping[str, str]:
+def _read_plan_labels(home: Home, run: str) -> Mapping[str, str]:
     from aip.orchestration.parse import parse  # Most shards never read a plan.
 
     from ..records.run_spec import read_spec
 
     try:
-        spec = read_spec(Home(home), run)
+        spec = read_spec(home, run)
     except NotFound:
         return {}
     labels = parse(spec.plan_source, spec.plan_file, DEFAULT_LIMITS).labels

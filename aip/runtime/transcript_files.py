@@ -48,7 +48,7 @@ class TranscriptFiles:
     def path(self, id: str) -> Path:
         if not WORK.match(id):
             raise UsageError(f"not the id of a piece of work: {id[:80]!r}")
-        return self.folder / id[2:4] / id
+        return self.folder / f"{id[2:4]}/{id}"
 
     def read(self, id: str) -> Log | None:
         path = self.path(id)
@@ -120,7 +120,7 @@ class TranscriptFiles:
         return self.path(id).with_suffix(f".{digest}")
 
     def _sync(self, ids: Iterable[str]) -> None:
-        for folder in {self.path(id).parent for id in ids}:
+        for folder in map(self.folder.joinpath, {id[2:4] for id in ids}):
             if folder.is_dir():
                 sync_folder(folder)
 

@@ -101,13 +101,14 @@ class TranscriptIndex:
 
     def add(self, logs: Iterable[Log], now: float) -> None:
         """Enter logs, durably. They come in the order of `filed_us`."""
-        rows: defaultdict[Path, list[bytes]] = defaultdict(list)
+        rows: defaultdict[tuple[int, Key], list[bytes]] = defaultdict(list)
         for log in logs:
             row = _ROW.pack(*row_of(log.work, log.filed_us))
             for key in _keys(log, now):
-                rows[self._path(log.due_s, key)].append(row)
+                rows[log.due_s, key].append(row)
         grown = set()
-        for path, added in rows.items():
+        for place, added in rows.items():
+            path = self._path(*place)
             make_folder(path.parent)
             size_bytes = path.stat().st_size if path.exists() else 0
             if size_bytes % _ROW.size:  # A full disk or a power cut has torn the last row.
