@@ -234,7 +234,8 @@ class CellProcess(Process):
             before, at, used_before_s, used_s = at, time.monotonic(), used_s, runnable_s()
             busy = (used_s - used_before_s) / max(at - before, REPORT_EVERY_S)
             gathers = not self.site.is_control and len(self.cell.host.turns) >= MANY_TURNS
-            self.steps.gather_s = self.ledger.gather_s = GATHER_S if gathers else 0.0
+            gather_s = GATHER_S if gathers else 0.0
+            self.steps.gather_s = self.ledger.gather_s = self.cell.router.frames.gather_s = gather_s
             live = set(self.cell.host.agents)
             started, stopped = sorted(live - known)[:LISTED_MAX], sorted(known - live)[:LISTED_MAX]
             try:

@@ -147,7 +147,7 @@ class Pool:
         self.load: dict[str, int] = {}  # cell -> its number of agents, by its last heartbeat
         self.busy: dict[str, float] = {}  # cell -> the part of the time in which it wanted a processor
         self.waiting = 0  # Calls of its runs at vendor gates.
-        self.vendor_bound_at = now  # When it last had such calls, or enough cells.
+        self.vendor_bound_until: float | None = None  # Until then its number of agents asks for no node.
         self.node_cells: dict[str, float] = {}  # Wanted ones -> when each was last there, or first wanted
         self.local: dict[str, dict[str, str]] = {}  # node -> type -> its node cell
         self.with_sessions: set[str] = set()  # Types of tool servers that keep state for a session.

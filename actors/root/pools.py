@@ -453,6 +453,8 @@ class Pools:
         elsewhere = [pool for pool in self.by_name.values() if not pool.spec.at_control]
         for kind in {pool.spec.node for pool in elsewhere} if staying else ():
             room = int(sum(node["Resources"].get(slots_of(kind), 0) for node in staying))
+            if not kind and self.spreading.short:  # A busy pool waits for the slots of a cell.
+                room -= max(0, max(self.spreading.short.values()) - room)
             make_room([pool for pool in elsewhere if pool.spec.node == kind], room, now)
 
     def staying_nodes(self) -> list[Mapping[str, Any]]:

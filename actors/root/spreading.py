@@ -38,12 +38,14 @@ class Spreading:
         """The cells that a pool's number of agents may ask for: only those that have room, while a vendor is its limit."""
         cells = len(pool.serving())
         if pool.spec.density or pool.spec.at_control or sum(pool.load.values()) <= cells * pool.density:
-            pool.vendor_bound_at = now  # New agents take a moment to reach the gate.
+            pool.vendor_bound_until = None
             return most
         if pool.waiting:
-            pool.vendor_bound_at = now
-        has_vendor = any(one.spec.at_control and not one.runs.isdisjoint(pool.runs) for one in self.pools)
-        if not has_vendor or now - pool.vendor_bound_at > GATE_WITHIN_S:
+            pool.vendor_bound_until = now + 3 * GATE_WITHIN_S  # Also while the agents of an ended run stop.
+        elif pool.vendor_bound_until is None:
+            has_vendor = any(one.spec.at_control and not one.runs.isdisjoint(pool.runs) for one in self.pools)
+            pool.vendor_bound_until = now + has_vendor * GATE_WITHIN_S
+        if now >= pool.vendor_bound_until:
             return most
         return min(most, cells + max(0, self.free_slots(pool.spec.node, nodes)) // pool.density)
 

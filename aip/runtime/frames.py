@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from ..errors import AIPError, to_record
 from ..settings import Limits
-from .envelope import Ack, Envelope, Frame, HandOver, Item, Kind, Progress, Reply, decode_ack, encode
+from .envelope import Ack, Envelope, Frame, HandOver, Item, Kind, Part, Progress, Reply, decode_ack, encode
 from .executor import Tasks
 from .frame_auth import FrameAuth, SenderNotAllowed
 from .peer_identity import PeerIdentity
@@ -151,6 +151,7 @@ class FrameSender:
         self._pumps: dict[str, asyncio.Task[None]] = {}  # By destination.
         self.frames_sent = 0
         self.flush_s = FLUSH_S
+        self.gather_s = 0.0  # After a frame that ends in progress or a part for a run; set by a busy cell on another node.
         self.is_closing = False  # Frames that are queued from now on may not be sent.
 
     def send(self, destination: str, item: Item) -> None:
@@ -196,6 +197,12 @@ class FrameSender:
                     if outbox.is_orphaned:
                         self._router.orphaned(destination, items)
                 outbox.tries, outbox.in_flight = 0, ()
+                if (
+                    self.gather_s
+                    and isinstance(items[-1], Progress | Part)
+                    and destination.startswith("run-")
+                ):
+                    await asyncio.sleep(self.gather_s)
         finally:
             outbox.busy = False
             del self._pumps[destination]

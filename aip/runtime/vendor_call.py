@@ -61,7 +61,7 @@ class VendorCall:
         queue, turn = self.queue, self._turn
         has_waited = self._place is not None
         if self._place is None:
-            self._place = queue.place(self.rank + (self._work not in queue.begun), turn.run)
+            self._place = queue.place(self.rank, turn.run, self._work)
         if has_waited or not queue.try_enter():
             fence, clock = turn.cell.guard.fence, turn.cell.clock
             with self.waiting():
@@ -74,7 +74,7 @@ class VendorCall:
                     while fence.waits(turn.envelope, clock()):  # noqa: ASYNC110 - a fence has no event
                         await asyncio.sleep(HELD_LOOK_S * queue.crowding)
             fence.begin(turn.envelope, clock())
-        queue.begun[self._work] = None
+        queue.begun[self._work] = self._place
 
     def give_back(self) -> None:
         """Leave a slot in which nothing was sent."""

@@ -1,6 +1,6 @@
 """The calls of one cell that wait at vendor gates (`vendor_gate.py`), and the cell's reports to the gates.
 
-Calls go by rank. Within a rank runs take turns, so that a small run does not wait for a whole batch. A call that the vendor
+Calls go by rank. With new work runs take turns, so that a small run does not wait for a whole batch. A call that the vendor
 refuses keeps its place. While the gates do not answer, the cell keeps its slots.
 """
 
@@ -43,7 +43,7 @@ class LaneQueue:
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
         self.tolerance = 0.0  # Refusals that do not pause the gate.
-        self.begun: OrderedDict[str, None] = OrderedDict()
+        self.begun: OrderedDict[str, Place] = OrderedDict()  # Work, and the place of its first call.
         self._hurry = hurry
         self._slots_max = min(CONNECTIONS_MAX, (open_files_max(os.getpid()) or 2 * CONNECTIONS_MAX) // 2)
         self._slots = self.running = 0
@@ -77,7 +77,11 @@ class LaneQueue:
     def is_urgent(self) -> bool:
         return any(self._waiting) and (self.is_paced or not self._slots) and self.pause_s < QUIET_REPORT_S
 
-    def place(self, rank: int, run: str) -> Place:
+    def place(self, rank: int, run: str, work: str) -> Place:
+        """Work that has begun has `rank`, and goes in the order in which it began. New work has the next rank."""
+        if (first := self.begun.get(work)) is not None:
+            return rank, first[1], first[2]
+        rank += 1
         turn = self._turns[rank, run] = max(self._served[rank], self._turns.get((rank, run), 0)) + 1
         return rank, turn, next(self._numbers)
 
