@@ -131,7 +131,7 @@ class Sequencer:
             case "parked":
                 del self._parked[slot]
         slot.state = state
-        if not slot.timer or lane.records.due:
+        if not slot.timer or slot.place:  # A heartbeat is no progress.
             self._active_s = self._loop.time()
         self._poke()
 
@@ -324,22 +324,7 @@ class Sequencer:
             if waited_s < self._limit_s(PATIENCE_S) or not (lane.held or records.due):
                 return False
             lane.is_impatient = True
-        movable = {one: None for one in new if records.elsewhere(one.asked)}
-        # A branch that waits for something else may yet ask for its own record.
-        owners = {
-            one.asked.origin.branch for one in lane.slots if one not in movable and one.timer != "timeout"
-        }
-        for slot in movable:
-            step = records.elsewhere(slot.asked)
-            if step and (
-                step.begun.branch in lane.moved
-                or not any(is_related(one, step.begun.branch) for one in owners)
-            ):
-                slot.record = records.use(step)
-                lane.moved.add(slot.asked.origin.branch)
-        if not any(one.record for one in movable):
-            for slot in new:
-                slot.record = None if slot in movable else records.similar(slot.asked)
+        movable = _match(lane, new)
         if self._give(*(one for one in new if one.record is not None)):
             return True
         return self._give_ready(lane) or self._depart(
@@ -371,10 +356,8 @@ class Sequencer:
         )
         if self._give(*(one for one in in_the_way if one.timer != "timeout" or first is None)):
             return True
-        is_busy = any(
-            one.state in ("running", "ready") and one.timer != "timeout" and not _is_graph_tool(one)
-            for one in lane.slots
-        )
+        busy = [one for one in lane.slots if one.state in ("running", "ready") and not _is_graph_tool(one)]
+        is_busy = any(one.timer in ("", "wake") or (one.timer == "sleep" and is_patient) for one in busy)
         if is_busy and (first or lane.records.has_acts) and is_patient:
             return False
         if first is not None:
@@ -422,6 +405,26 @@ class Sequencer:
         self._turn.stop(
             fatal or (waits.combined(errors) if errors else Cancelled("the work has cancelled itself"))
         )
+
+
+def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
+    """Find records for held steps by rules 2 and 3 of `replay.py`. Returns the steps that have one in another branch."""
+    records = lane.records
+    movable = {one: None for one in new if records.elsewhere(one.asked)}
+    # A branch that waits for something else may yet ask for its own record.
+    waiting = (one for one in lane.slots if one.timer in ("", "wake") or (one.timer == "sleep" and one.place))
+    owners = {one.asked.origin.branch for one in waiting if one not in movable}
+    for slot in movable:
+        step = records.elsewhere(slot.asked)
+        if step and (
+            step.begun.branch in lane.moved or not any(is_related(one, step.begun.branch) for one in owners)
+        ):
+            slot.record = records.use(step)
+            lane.moved.add(slot.asked.origin.branch)
+    if not any(one.record for one in movable):
+        for slot in new:
+            slot.record = None if slot in movable else records.similar(slot.asked)
+    return movable
 
 
 def _was_recorded_before(slot: Slot) -> bool:

@@ -349,6 +349,24 @@ async def test_a_call_that_fills_a_cache_may_come_and_go(p, is_cached_later: boo
     assert book == ["once", "shipped"]
 
 
+async def test_a_heartbeat_does_not_hold_up_a_replay_that_has_stalled(p, monkeypatch) -> None:
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 0.1)
+
+    async def cached(ctx):
+        if book:
+            await ctx.call("bank", "login")
+        await pay(ctx, "once")
+
+    async def beating(ctx):
+        task = asyncio.create_task(cached(ctx))
+        while not task.done():
+            ctx.progress()
+            await asyncio.sleep(0.01)
+
+    await across_a_question(p, beating)
+    assert book == ["once", "shipped"]
+
+
 async def test_a_value_that_changes_in_a_function_s_closure_is_no_other_effect(p) -> None:
     await across_a_question(p, lambda ctx: mail(ctx, f"at {next(chance)}"))
     assert len(book) == 2
