@@ -46,11 +46,12 @@ _NO_STATE = (*_NO_DATA, logging.Logger, asyncio.AbstractEventLoop)
 class StateLabels:
     """The labels of one activation's state."""
 
-    __slots__ = ("_facts", "_of_class", "_own", "_suspects")
+    __slots__ = ("_facts", "_of_class", "_own", "_settled", "_suspects")
 
     def __init__(self, instance: Agent) -> None:
         kind: type = type(instance)
         self._own, self._of_class = fingerprint(_own_data(instance)), _at_first_turn(kind)
+        self._settled: object = None  # Stands for the last turn, if it had no label that the state lacks.
         self._facts = 0  # Of the node's labels, when all running turns were last looked at.
         self._suspects: Sequence[CellTurn] = ()  # Running turns with labels that the state lacks.
 
@@ -70,6 +71,10 @@ class StateLabels:
         services, activation = turn.cell.services, turn.activation
         if not (facts := services.label_facts()) or (instance := activation.instance) is None:
             return
+        sent = turn.envelope
+        alike = facts, sent.conversation, sent.run, sent.chain[:1], sent.credential, sent.labels
+        if alike == self._settled:
+            return
         state, module = _sessions(turn.agent, type(instance).__module__)
         kept = services.seen_labels(state, ())
         running = activation.turns if facts != self._facts else self._suspects
@@ -79,6 +84,7 @@ class StateLabels:
             facts,
             tuple(one for one in lacking if begins or saves or one is not turn),
         )
+        self._settled = None if lacking else alike
         if lacking:
             labels = {label for one in lacking if not (begins and one is turn) for label in lacking[one]}
             if not saves and getattr(instance, "_is_sandboxed", False):
