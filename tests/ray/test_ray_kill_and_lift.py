@@ -10,8 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from ray_kit import CommandLine, until
 
+from aip.cli.framework.session import Session
+from aip.cli.main import aip as command
 from aip.client import Platform, connect
 from aip.errors import AIPError, InputNeeded, Killed, UsageError
 from aip.settings import Home
@@ -180,6 +183,8 @@ def test_a_killed_service_has_no_agents_and_only_the_lift_resumes_it(shop: Shop)
     platform.call(ADA, "till.add")
     platform.kill("plan:drill", "a drill")
     assert "a drill" in shop.becomes("paused")["reason"]
+    shown = CliRunner().invoke(command, ["run", "show", shop.run], obj=Session(home=platform.home))
+    assert "next  aip kill --list" in shown.output
     with pytest.raises(Killed):
         platform.resume(shop.run)
     until(lambda: not platform.agents(shop.run) and shop.run not in platform.status()["active_runs"])

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
 from ...errors import InvalidPayload, UsageError
-from ...orchestration.run_lifecycle import RunState
+from ...orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from ..framework import text
 from ..framework.arguments import RUN, RUN_OR_TASK, RunAddress
 from ..framework.command import Command
@@ -102,6 +103,8 @@ def show(session: Session, address: RunAddress) -> None:
             from .view import read
 
             view = read(json)
+            if json.get("moved_by") == BY_KILL_ORDER:
+                view = replace(view, moved_by=BY_KILL_ORDER)
             session.out.print(RunScreen(view, session.clock(), height=LINES_MAX), soft_wrap=False)
             explain(session, known, view)
 
