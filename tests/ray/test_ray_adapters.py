@@ -169,7 +169,7 @@ def test_what_a_model_does_wrong_is_contained_and_told_by_its_code(run):
                     if len(body["messages"]) > 2
                     else Say(calls=(("book_burn", {"title": "Omoo"}),))
                 )
-        return Status(429, message="too many of you")
+        return Status(429, {"retry-after": "200000"}, message="too many of you")
 
     prompts = ("loop", "obey", "busy")
     view, server = run(endpoint, "".join(ask(f"{p}_{name}", name, p) for p in prompts for name in FRAMEWORKS))
