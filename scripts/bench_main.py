@@ -27,6 +27,7 @@ from bench_rows import (
     durable,
     economy,
     effects,
+    fleet,
     gateway,
     guard,
     health,
@@ -123,6 +124,24 @@ def looping(options: Options) -> Iterator[Plain]:
             return loop.rows(platform)
 
     yield from plain(peers.in_turns(ours, peers.PEERS["loop"], options.turns) if options.peers else ours())
+
+
+def fleets(options: Options) -> Iterator[Plain]:
+    with fleet.endpoint() as url:
+        with stage() as platform:
+            say("fleets of agents that call a model")
+            yield from plain(ours := list(fleet.size_rows(fleet.Fleet(platform, url), large=options.large)))
+        for peer in peers.PEERS["fleet"] if options.peers else ():
+            say(f"asking {peer.name} the same")
+            yield from plain(peers.rows(peer, ours, peer.name, url))
+        with stage(fleet.NODES) as platform:
+            say("a fleet on three nodes, then under a rate limit")
+            yield from plain(list(fleet.node_rows(on_nodes := fleet.Fleet(platform, url))))
+            yield from plain(list(fleet.limit_rows(on_nodes)))
+        if options.large:
+            with stage(fleet.FROM_ZERO) as platform:
+                say("a fleet for which nodes have to come")
+                yield from plain(list(fleet.autoscaling_rows(fleet.Fleet(platform, url))))
 
 
 def killing(options: Options) -> Iterator[Plain]:
@@ -241,6 +260,7 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "runs": many_runs,
     "idle": idling,
     "loop": looping,
+    "fleet": fleets,
     "breaker": lambda _: iter(breaker.rows()),
     "journal": lambda _: iter(journal.rows()),
     "shard": lambda options: plain(

@@ -60,6 +60,7 @@ ASK = "ask in one cell, {} (no budget set)"
 STEPS = "{} of 1,000 steps, as the client sees it"
 STEPS_AGAIN = "{} of 1,000 steps submitted again, as the client sees it"
 SMALL_RUNS = "small runs, 32 under way, as the client sees it"
+FLEET = "CPU of a step, 100 agents"
 LOOP = "step of a model's loop, as the client sees it"
 
 
@@ -129,6 +130,15 @@ PEERS: Mapping[str, tuple[Peer, ...]] = {
             ("pydantic-ai-slim[openai,dbos]==2.*",),
             {"alone": Beside(LOOP, 0.5), "with DBOS": Beside(LOOP)},
         ),
+    ),
+    "fleet": (
+        Peer(
+            "pydantic-ai",
+            "peer_fleet.py",
+            ("pydantic-ai-slim[openai,dbos]==2.*",),
+            {"alone": Beside(FLEET, 0.35)},
+        ),
+        Peer("aiohttp", "peer_fleet.py", ("aiohttp==3.*",), {"alone": Beside(FLEET)}),
     ),
     "memory": (
         Peer(
