@@ -323,6 +323,7 @@ class Pools:
             reach = await asyncio.to_thread(
                 slots_in_reach, self.process.site.home, self.staying_nodes(), kind
             )
+            has_new_nodes = False
             while run in pool.runs and time.monotonic() < until and not pool.spec.together:
                 nodes, starting = self._staying(), pool.serving() - pool.members.keys()
                 coming, room = pool.coming(self.cells_max()), self.spreading.cells_with_room(pool, nodes)
@@ -332,7 +333,10 @@ class Pools:
                 fit = max(0, self.spreading.free_slots(kind, nodes) + to_come) // pool.density
                 # A hint for more than the autoscaler may start has no effect. Cells that wait for a node have.
                 is_hinted = coming <= fit and not kind
-                if more := min(coming, fit if to_come and not is_hinted else 0 if starting else room):
+                # Cells spread best once the nodes of the others are known, but a new node ends if it stays empty.
+                has_new_nodes |= bool(to_come) and room < coming + len(starting)
+                placed = max(0, room - len(starting)) if has_new_nodes or not starting else 0
+                if more := min(coming, fit if to_come and not is_hinted else placed):
                     pool.grow(more)
                     self._reconcile(pool)
                 elif not (starting and (to_come or room)) and not (to_come and coming and fit):
