@@ -80,7 +80,7 @@ from ..runtime.model_tools import (
     offered,
     result_text,
 )
-from ..runtime.recorder import ENDS_THE_ATTEMPT
+from ..runtime.recorder import ENDS_THE_ATTEMPT, WAITS
 from ..runtime.tool_list import ToolList, ends_the_ask
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
@@ -265,8 +265,10 @@ class LLMAgent(Agent):
                         if "answer" in part:
                             await self._report(ctx, spent)
                         yield part
-        except AIPError:
-            await self._report(ctx, spent)
+        except (AIPError, asyncio.CancelledError) as error:
+            # Work that waits is suspended by a cancellation.
+            if isinstance(error, AIPError) or isinstance(getattr(turn_of(ctx), "stopped", None), WAITS):
+                await self._report(ctx, spent)
             raise
 
     async def _report(self, ctx: Context, spent: _Spent) -> None:

@@ -21,7 +21,6 @@ from typing import TypeVar
 
 from ..errors import AgentFailed, AIPError, plain
 from . import codec
-from .unknown_outcome import UNKNOWN, leaves_unknown
 from .waits import WAITS, combined
 
 V = TypeVar("V", list[object], dict[str, object])
@@ -57,6 +56,8 @@ def agent_error(error: BaseException, code_root: str) -> AIPError:
         location=sendable(_location(first, code_root)),
         traceback=sendable("".join(lines[-FRAMES_MAX:])),
     )
+    from .unknown_outcome import UNKNOWN, leaves_unknown  # Clients do without it.
+
     if leaves_unknown(error):
         failed.details[UNKNOWN] = True
     return failed

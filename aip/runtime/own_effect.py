@@ -28,12 +28,12 @@ from .doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt
 from .envelope import OWN, Envelope, Kind
 from .guard import RULED
 from .terms import PLAIN, Terms
+from .turn import CURRENT, CellTurn, person_detail
 from .turn_rules import judge_effect
 from .unknown_outcome import leaves_unknown
 
 if TYPE_CHECKING:
     from ..agent import Capability
-    from .turn import CellTurn
 
 
 async def perform(
@@ -202,8 +202,6 @@ def _as_message(turn: CellTurn, name: str, key: str | None) -> Envelope:
 
 
 async def _act(turn: CellTurn, action: Callable[[], Any], timeout_s: float | None) -> Any:
-    from .turn import CURRENT  # That module imports this one.
-
     def check() -> None:
         # There may have been a wait for the thread: an order that came meanwhile still comes in time (K1).
         if (refusal := turn.cell.guard.fence.effect(turn.envelope, turn.cell.clock())) is not None:
@@ -243,9 +241,3 @@ async def of_capability(turn: CellTurn, act: Callable[[], Awaitable[Any]], spec:
     timeout_s = None if spec is None else spec.timeout_s
     done = await turn.keys.effect(name, action, lambda key: turn.effect(name, action, key, False, timeout_s))
     return turn._reply(done)
-
-
-def person_detail(envelope: Envelope) -> dict[str, str]:
-    """The person behind a message that the guard has admitted, as a detail of an audit entry."""
-    person = person_of(envelope.credential)
-    return {"person": person} if person else {}

@@ -31,7 +31,7 @@ from ..errors import (
     UsageError,
 )
 from ..ids import WELL_KNOWN, base_type, check_address, is_channel, is_well_known, project_of, well_known
-from . import approval, codec, own_effect, question
+from . import approval, codec, question
 from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
 from .agent_error import sendable
@@ -47,6 +47,7 @@ from .succession import MOVES_MAX
 from .terms import Terms
 from .turn_keys import TurnKeys
 from .turn_rules import judge_call, judge_tell
+from .waits import WAITS
 
 if TYPE_CHECKING:
     from .cell import Cell
@@ -248,9 +249,7 @@ class CellTurn:
         if spec is None:
             name = envelope.capability
             if terms.effect:
-                return await own_effect.of_capability(
-                    self, lambda: instance.handle(name, given, self.context), None
-                )
+                return await self._as_effect(lambda: instance.handle(name, given, self.context), None)
             if envelope.kind == Kind.STREAM:
                 return await self._send_parts(_unchecked, instance.handle_stream(name, given, self.context))
             return self._reply(await instance.handle(name, given, self.context))
@@ -276,14 +275,17 @@ class CellTurn:
             return await self._send_parts(spec.promised, method(**arguments))
         if spec.terms.effect:
             act = functools.partial(method, **arguments)
-            return await own_effect.of_capability(
-                self, act if spec.kind == "async" else lambda: self.in_thread(act), spec
-            )
+            return await self._as_effect(act if spec.kind == "async" else lambda: self.in_thread(act), spec)
         if spec.kind == "async":
             result = await method(**arguments)
         else:
             result = await self.in_thread(lambda: method(**arguments))
         return self._reply(spec.promised(result))
+
+    async def _as_effect(self, act: Callable[[], Awaitable[Any]], spec: Capability | None) -> bytes:
+        from . import own_effect  # Clients do without it.
+
+        return await own_effect.of_capability(self, act, spec)
 
     def in_thread(self, action: Callable[[], Any]) -> Awaitable[Any]:
         """Run blocking code of the agent."""
@@ -612,6 +614,8 @@ class CellTurn:
     async def effect(
         self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
     ) -> Any:
+        from . import own_effect
+
         self._check_on_record()
         return await own_effect.perform(self, name, action, key, idempotent, timeout_s)
 
@@ -651,7 +655,8 @@ class CellTurn:
     async def note(
         self, kind: str, detail: Mapping[str, Any], person: str, personal: Mapping[str, Any]
     ) -> None:
-        self._check_running()
+        if not isinstance(self.stopped, WAITS):  # Work that is being suspended may still write one.
+            self._check_running()
         cell, envelope = self.cell, self.envelope
         told, size_bytes = audit_note(kind, detail, person, personal, cell.limits)
         if (wait_s := self.activation.note(size_bytes, cell.clock(), cell.limits)) > 0:
@@ -813,9 +818,15 @@ def note_refusal(audit: Audit, envelope: Envelope, refusal: AIPError) -> None:
         "id": envelope.id,
         "run": envelope.run,
         **({"tenant": envelope.tenant} if envelope.tenant else {}),
-        **own_effect.person_detail(envelope),
+        **person_detail(envelope),
     }
     audit.note("message.refused", envelope.recipient, detail)
+
+
+def person_detail(envelope: Envelope) -> dict[str, str]:
+    """The person behind a message that the guard has admitted, as a detail of an audit entry."""
+    person = person_of(envelope.credential)
+    return {"person": person} if person else {}
 
 
 def _unchecked(part: Any) -> Any:
