@@ -232,9 +232,9 @@ class Recorder:
             if state != "interrupted":
                 await asyncio.shield(written)
 
-    def _again(self, error: AIPError) -> tuple[int, ...]:
+    def _again(self, error: AIPError) -> tuple[float, ...]:
         """The places of the outcomes that may have made the capability raise, and that a retry need not meet again."""
-        places: list[int] = []
+        places: list[float] = []
         for lane in self._lanes.values():
             failed = [(one, one.error) for one in lane.events if one.error is not None]
             raised = lane.parent and lane.parent.error if error is self._turn.stopped else error
@@ -343,8 +343,8 @@ class Recorder:
                 if slot.timer == "wake"
                 else f"{'.'.join(map(str, asked.origin.branch))} {asked.name}"
             )
-            place = slot.place = lane.records.timers.pop(name, 0)
-            if place:
+            slot.place = lane.records.timers.pop(name, 0)
+            if slot.place:
                 await sequencer.replay(slot)
             else:
                 await sequencer.hold(slot)
@@ -355,19 +355,22 @@ class Recorder:
                     raise sleeping
                 else:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
-            # The timers of a function without steps decide nothing that a replay would see.
-            matters = (lane.has_steps or lane.parent is None) and (
-                slot.timer != "sleep" or self._timers < SLEEPS_MAX
-            )
-            if (not place or lane.has_news) and matters and not self._is_closed:
-                self._timers += not place
-                self._write_parents(lane)
-                place, lane.has_news = self._count, True
-                self._write(TimerFired(lane.name, name, asked.origin.branch))
-            if place:
+            if slot.place:
+                lane.events.append(Event(slot.asked, place=slot.place, is_setback=slot.timer == "timeout"))
+                return
+            if slot.timer != "sleep" or self._timers < SLEEPS_MAX:
+                self._timers += 1
+                lane.unwritten.append((slot, TimerFired(lane.name, name, asked.origin.branch)))
+                self._write_timers(lane)
+            await sequencer.deliver(slot, None)
+
+    def _write_timers(self, lane: Lane) -> None:
+        if (lane.has_steps or lane.parent is None) and lane.unwritten and not self._is_closed:
+            fired, lane.unwritten = lane.unwritten, []
+            self._write_parents(lane)
+            for slot, entry in fired:
+                place, _ = self._write_in(lane, entry)
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
-            if not slot.place:
-                await sequencer.deliver(slot, None)
 
     async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
         """Find the recipient of a step. No outcome is given meanwhile, so the time of this changes no order."""
@@ -394,6 +397,14 @@ class Recorder:
         self._sequencer.enter(slot)
         try:
             yield slot
+        except asyncio.CancelledError:
+            if (
+                slot.timer in ("sleep", "wake") and not self._is_closed
+            ):  # It has no entry, but its branch may act on it.
+                slot.lane.events.append(
+                    Event(identity, place=self._count - 0.5, is_setback=True, is_cancellation=True)
+                )
+            raise
         finally:
             self._sequencer.leave(slot)
 
@@ -423,6 +434,7 @@ class Recorder:
         """Wait for the turn of a step. Returns it, with its outcome if that is replayed."""
         sequencer, lane = self._sequencer, slot.lane
         lane.has_steps = True
+        self._write_timers(lane)
         lane.events.append(slot.start)
         found = slot.record = lane.records.exact(slot.asked)
         if found is None:
@@ -473,10 +485,10 @@ class Recorder:
         if ended.labels:
             self._turn.seen_labels(ended.labels)
         is_new = not found.place or found.cancelled_s is not None
-        is_moved = (is_new or lane.has_news) and not self._is_closed
-        self._note_end(slot, self._count if is_moved else found.place, ended)
-        if is_moved:
-            self._write(StepSeen(found.begun.number))
+        place = found.place
+        if is_new and not self._is_closed:
+            place, _ = self._write_in(lane, StepSeen(found.begun.number))
+        self._note_end(slot, place, ended)
         if is_new:
             await self._sequencer.deliver(slot, None)
 
@@ -566,7 +578,7 @@ class Recorder:
             begun = msgspec.structs.replace(begun, request=request.added_to(base))
             if is_chat and is_answered:  # Another attempt may make a failed step with other arguments.
                 self._request = request
-        written = self._write(begun)
+        _, written = self._write_in(slot.lane, begun)
         slot.is_written = True
         return written
 
@@ -574,7 +586,7 @@ class Recorder:
         parent = lane.parent
         if parent is not None and parent.begun is not None and not parent.is_written:
             self._write_parents(parent.lane)
-            self._write(parent.begun)
+            self._write_in(parent.lane, parent.begun)
             parent.is_written = True
 
     async def _end(
@@ -610,17 +622,16 @@ class Recorder:
             )
             if not slot.is_written:
                 self._write_begun(slot, asked, error is None)
+            place, written = self._write_in(slot.lane, ended)
             if replays:
-                self._note_end(slot, self._count, ended)
-                slot.lane.has_news = True
-            written = self._write(ended)
+                self._note_end(slot, place, ended)
             if isinstance(error, AIPError) and not self._is_for_code(slot, error):
                 raise error
             await self._sequencer.deliver(slot, written)
         except AIPError as failure:
             await self._park(slot, failure)
 
-    def _note_end(self, slot: Slot, place: int, ended: StepEnded) -> None:
+    def _note_end(self, slot: Slot, place: float, ended: StepEnded) -> None:
         error = ended.error
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if (
@@ -652,11 +663,10 @@ class Recorder:
                 await self._sequencer.replay(slot)
             place = slot.place
             lane.records.due.pop(place, None)
-            if not is_recorded or lane.has_news:
+            if not is_recorded:
                 if not slot.is_written:
                     self._write_begun(slot, asked)
-                place = self._count
-                self._write(StepCancelled(begun.number, after_s))
+                place, _ = self._write_in(lane, StepCancelled(begun.number, after_s))
             lane.events.append(Event(slot.asked, place=place, is_setback=True, is_cancellation=True))
             if not is_recorded and not self._is_remote:
                 await self._sequencer.deliver(slot, None)
@@ -679,6 +689,12 @@ class Recorder:
         if not self._is_for_code(slot, error):
             await self._sequencer.park(slot, error)
         raise error
+
+    def _write_in(self, lane: Lane, entry: Entry) -> tuple[float, asyncio.Future[None]]:
+        """Append an entry of a lane, and return its place too."""
+        if place := lane.insertion(self._count):
+            entry = msgspec.structs.replace(entry, place=place)
+        return place or self._count, self._write(entry)
 
     def _write(self, entry: Entry, state: State = "running") -> asyncio.Future[None]:
         """Append an entry. If it fails, so does each later one: waiting for the last is enough."""

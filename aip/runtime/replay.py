@@ -48,15 +48,17 @@ class Records:
     version: str  # The type of the agent, with the digest of its code.
     former: dict[str, list[Step]]  # Older records of all lanes, by name.
     # The branches of the events that the replay has yet to pass, by their places: an outcome, a timer, the start of an act.
-    due: dict[int, Path] = field(default_factory=dict)
-    timers: dict[str, int] = field(default_factory=dict)
+    due: dict[float, Path] = field(default_factory=dict)
+    timers: dict[str, float] = field(default_factory=dict)
     is_strict: bool = False  # Values that differ from the recorded ones may mean another act.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
     _unsure: list[Step] = field(default_factory=list)  # Of these, those that edited code has used.
-    _latest: int = 0  # The place of the latest used outcome.
-    _reached: dict[Path, int] = field(default_factory=dict)  # The place of each branch's latest used record.
+    _latest: float = 0  # The place of the latest used outcome.
+    _reached: dict[Path, float] = field(
+        default_factory=dict
+    )  # The place of each branch's latest used record.
 
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
@@ -83,7 +85,14 @@ class Records:
     def elsewhere(self, asked: Identity) -> Step | None:
         """The record that rule 2 finds."""
         same = (one for one in self._families[asked.family].values() if one.begun.digest == asked.digest)
-        return next((one for one in same if one.is_replayed or one.inner or one.begun.kind in ACTS), None)
+        return next(
+            (
+                one
+                for one in same
+                if (one.is_replayed and one.place in self.due) or one.inner or one.begun.kind in ACTS
+            ),
+            None,
+        )
 
     def similar(self, asked: Identity) -> Step | None:
         """Use the record that rule 3 finds."""
@@ -129,7 +138,7 @@ class Records:
         return bool(self._acts)
 
     @property
-    def last_act_place(self) -> int:
+    def last_act_place(self) -> float:
         return max((one.begun_place for one in self._acts.values()), default=0)
 
     @property
@@ -175,15 +184,19 @@ class Records:
         return next((one for one in edited if one.begun.digest == asked.digest), None)
 
 
+def _order(step: Step) -> float:
+    return step.begun.number if step.begun.lane is None else step.begun_place
+
+
 def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     """The records for the next attempt, which has this version of the code."""
     former: dict[str, list[Step]] = {}
     lanes: defaultdict[str, Records] = defaultdict(lambda: Records(version, former))
-    events: list[tuple[int, str, Path]] = []
+    events: list[tuple[float, str, Path]] = []
     for place, timer in transcript.timers.items():
         lanes[timer.lane].timers[timer.name] = place
         events.append((place, timer.lane, timer.branch))
-    for _, step in sorted(transcript.steps.items()):
+    for step in sorted(transcript.steps.values(), key=_order):
         begun = step.begun
         if step.is_dropped:
             continue
@@ -211,13 +224,13 @@ class Event:
 
     asked: Identity
     is_act: bool = False
-    place: int = 0
+    place: float = 0
     is_setback: bool = False
     is_cancellation: bool = False
     error: ErrorRecord | None = None
 
 
-def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
+def forgettable(events: Sequence[Event], cause: Event | None) -> list[float]:
     """The places of the outcomes that the retry of a failed attempt makes anew. `cause` is the error that has ended it.
 
     Those are the open setbacks, and the steps that have followed them. A step follows a setback if it starts later: in the same
@@ -246,11 +259,11 @@ def forgettable(events: Sequence[Event], cause: Event | None) -> list[int]:
     return sorted(free)
 
 
-def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[int], int]:
+def _open_setbacks(events: Sequence[Event], cause: Event | None) -> tuple[set[float], float]:
     """The setbacks that no act has followed, nor any step after a handled act; and the place up to which none is open."""
     acted: dict[Path, float] = {}
     stepped: dict[Path, float] = {}
-    free: set[int] = set()
+    free: set[float] = set()
     for event in reversed(events):
         origin = event.asked.origin
         for path, born in () if event.place else _ancestry(origin):

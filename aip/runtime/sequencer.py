@@ -19,6 +19,7 @@ Source: Temporal's Python SDK applies the results in a workflow's history in the
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from ..errors import AIPError, Cancelled, Sleeping
 from . import waits
 from .replay import Event, Identity, Path, Records, is_related
-from .transcript import ACTS, Step, StepBegun
+from .transcript import ACTS, Step, StepBegun, TimerFired
 
 if TYPE_CHECKING:
     from .branches import Code
@@ -39,6 +40,7 @@ PATIENCE_S = 10.0  # The wait for a branch that is busy outside of steps, and ma
 PARKED_S_MAX = 60.0
 LOOK_S = 0.02
 MARGIN_S = 1.0
+INSERTIONS = 1_000  # An inserted entry takes less than this part of the gap, so that many more fit.
 
 # `paused`: a stream whose reader has a part, or an error that waits for its neighbours.
 SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "given"]
@@ -54,13 +56,25 @@ class Lane:
     is_in_effect: bool  # An effect cannot be suspended, so its code gets every error.
     slots: dict[Slot, None] = field(default_factory=dict)
     held: dict[Slot, None] = field(default_factory=dict)
-    replayed: dict[int, Slot] = field(default_factory=dict)
+    replayed: dict[float, Slot] = field(default_factory=dict)
     ready: deque[Slot] = field(default_factory=deque)
     events: list[Event] = field(default_factory=list)
     moved: set[Path] = field(default_factory=set)  # Branches that have used the records of others.
     has_steps: bool = False
-    has_news: bool = False  # An outcome of this attempt is on record.
+    # Timers of a function that has made no step yet: they decide nothing that a replay would see until it does.
+    unwritten: list[tuple[Slot, TimerFired]] = field(default_factory=list)
+    has_departed: bool = False  # Steps run before the end of the replay.
+    place: float = 0  # Of the latest outcome in the order.
     is_impatient: bool = False  # A branch was busy for too long, and is not waited for again.
+
+    def insertion(self, index: int) -> float:
+        """The place for the entry of this index, if it belongs before recorded ones; else 0."""
+        if not self.has_departed or not self.records.due:
+            return 0
+        ahead = next(iter(self.records.due))
+        behind = max(self.place, math.ceil(ahead) - 1) if self.place < ahead else math.ceil(ahead) - 1
+        self.place = behind + (ahead - behind) / (INSERTIONS + index)
+        return self.place
 
 
 @dataclass(slots=True, eq=False)
@@ -76,7 +90,7 @@ class Slot:
     record: Step | None = None
     begun: StepBegun | None = None
     is_written: bool = False  # Whether `begun` is in the journal.
-    place: int = 0
+    place: float = 0
     # For a step whose record is a cancellation: the seconds after which that came.
     cancelled_s: float | None = None
     has_code: bool = False
@@ -154,6 +168,7 @@ class Sequencer:
             self.move(slot, "replayed")
             slot.lane.replayed[slot.place] = slot
             await self._wait(slot)
+        slot.lane.place = slot.place
 
     async def deliver(self, slot: Slot, written: asyncio.Future[None] | None) -> None:
         """Wait until a new outcome is written, and those before it are given."""
@@ -203,7 +218,9 @@ class Sequencer:
     def _is_free(self, slot: Slot) -> bool:
         """Whether no record can be of concern to a step any more."""
         records = slot.lane.records
-        return not records.due and (slot.record is not None or next(records.unused(slot.asked), None) is None)
+        if records.due or (slot.asked.kind in ACTS and records.owed(slot.record)):
+            return False
+        return slot.record is not None or next(records.unused(slot.asked), None) is None
 
     def _wait(self, slot: Slot) -> asyncio.Future[None]:
         slot.future = self._loop.create_future()
@@ -305,6 +322,8 @@ class Sequencer:
 
     def _advance(self, lane: Lane) -> bool:
         """Give the next outcome of a lane, or start its held steps."""
+        if lane.has_departed and lane.ready:
+            return self._give_ready(lane)
         if due := lane.records.due:
             slot = lane.replayed.get(next(iter(due)))
             return slot is not None and slot.cancelled_s is None and self._give(slot)
@@ -333,6 +352,7 @@ class Sequencer:
 
     def _depart(self, lane: Lane, first: Slot | None, held: list[Slot]) -> bool:
         """Leave the recorded order, by the smallest step that lets the code go on."""
+        lane.has_departed |= bool(held)
         streams = (one for one in lane.replayed.values() if one.asked.family.endswith(" stream"))
         if (stream := next((one for one in streams if one.cancelled_s is None), None)) is not None:
             return self._give(stream)  # Its reader has made steps before its end.
@@ -351,9 +371,7 @@ class Sequencer:
         }
         if first is None and not lane.records.has_acts:
             behind.add(())
-        in_the_way = (
-            one for one in harmless if any(is_related(one.asked.origin.branch, path) for path in behind)
-        )
+        in_the_way = (one for one in harmless if _is_among(one, behind))
         if self._give(*(one for one in in_the_way if one.timer != "timeout" or first is None)):
             return True
         busy = [one for one in lane.slots if one.state in ("running", "ready") and not _is_graph_tool(one)]
@@ -361,6 +379,11 @@ class Sequencer:
         if is_busy and (first or lane.records.has_acts) and is_patient:
             return False
         if first is not None:
+            added = [one for one in held if one.record is None and not one.timer and _is_among(one, behind)]
+            if added and lane.records.is_behind_other_code:
+                return self._give(*added)
+            for skipped in list(takewhile(lambda one: one != first.place, lane.records.due)):
+                del lane.records.due[skipped]
             return self._give(first)
         if self._give(*(one for one in held if one.record is not None), *harmless):
             return True
@@ -425,6 +448,10 @@ def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
         for slot in new:
             slot.record = None if slot in movable else records.similar(slot.asked)
     return movable
+
+
+def _is_among(slot: Slot, branches: set[Path]) -> bool:
+    return any(is_related(slot.asked.origin.branch, one) for one in branches)
 
 
 def _was_recorded_before(slot: Slot) -> bool:

@@ -8,8 +8,8 @@
     TimerFired       a sleep or a time-out of the code is over
     Outcome          the attempt has ended; missing after a crash
 
-Entries are only appended, and the *place* of one is its index. The code gets outcomes in the order of their places. A step that a
-later attempt makes again has one number, and several pairs of entries.
+Entries are only appended. The code gets outcomes in the order of their *places*: the index of an entry, or a fraction for one
+that changed code has made between earlier ones. A step that a later attempt makes again has one number, and several entries.
 
 A model's request is stored as what it adds to an earlier one, so that bytes grow with the length of a loop, not with its square.
 """
@@ -156,6 +156,7 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     lane: str | None = None  # "#7" within the function of step 7.
     family: str = ""
     branch: tuple[int, ...] = ()
+    place: float = 0
 
 
 class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
@@ -169,21 +170,25 @@ class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
     replays: bool = True  # Whether a later attempt gets this outcome, or makes the step again.
     is_stream: bool = False
     raised: bytes | None = None  # The exception of a function, by `typed_values.pack_error`.
+    place: float = 0
 
 
 class StepCancelled(msgspec.Struct, frozen=True, array_like=True, tag="c"):
     number: int
     after_s: float
+    place: float = 0
 
 
 class StepSeen(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     number: int
+    place: float = 0
 
 
 class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     lane: str
     name: str
     branch: tuple[int, ...]
+    place: float = 0
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
@@ -194,7 +199,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     result: bytes | None = None
     error: ErrorRecord | None = None
     parted: str = ""
-    again: tuple[int, ...] = ()  # The places of the outcomes that the next attempt does not get.
+    again: tuple[float, ...] = ()  # The places of the outcomes that the next attempt does not get.
 
 
 Entry = Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | Outcome
@@ -277,8 +282,8 @@ class Step:
     earlier: list[StepEnded] = field(default_factory=list)
     is_replayed: bool = False  # Whether the next attempt gets `ended`.
     is_dropped: bool = False  # A retry has asked the model anew from here on.
-    begun_place: int = 0
-    place: int = 0  # At which the code got its outcome, or cancelled it; 0 if it has not.
+    begun_place: float = 0
+    place: float = 0  # At which the code got its outcome, or cancelled it; 0 if it has not.
     cancelled_s: float | None = None
     version: str = ""  # The type of the agent that began it, with the digest of its code.
     inner: list[Step] = field(default_factory=list)  # The steps of its function.
@@ -302,8 +307,7 @@ class Transcript:
         self.attempts: list[Attempt] = []
         self.outcomes: dict[int, Outcome] = {}  # By the index of their attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
-        self.timers: dict[int, TimerFired] = {}  # By place.
-        self._timer_places: dict[TimerFired, int] = {}
+        self.timers: dict[float, TimerFired] = {}  # By place.
         self._count = 0
         self._errors: list[Step] = []  # Steps of an older attempt that have failed since one last began.
         for entry in entries:
@@ -315,7 +319,7 @@ class Transcript:
         return self.outcomes.get(len(self.attempts) - 1)
 
     def apply(self, entry: Entry) -> None:
-        place, self._count = self._count, self._count + 1
+        place, self._count = getattr(entry, "place", 0) or self._count, self._count + 1
         match entry:
             case Attempt():
                 if self.attempts and not self.attempts[-1].is_ordered:
@@ -338,13 +342,12 @@ class Transcript:
                 step = self.steps[entry.number]
                 step.place, step.cancelled_s = place, getattr(entry, "after_s", None)
             case TimerFired():
-                self.timers.pop(self._timer_places.get(entry, 0), None)
-                self.timers[place], self._timer_places[entry] = entry, place
+                self.timers[place] = entry
             case Outcome():
                 self.outcomes[len(self.attempts) - 1] = entry
                 self._forget(set(entry.again))
 
-    def _begin(self, entry: StepBegun, place: int) -> None:
+    def _begin(self, entry: StepBegun, place: float) -> None:
         self._errors.clear()  # The work went on with these errors, so it has to meet them again.
         step = self.steps.get(entry.number)
         if step is None:
@@ -360,7 +363,7 @@ class Transcript:
         step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
         step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
 
-    def _forget(self, places: set[int]) -> None:
+    def _forget(self, places: set[float]) -> None:
         for place in places:
             self.timers.pop(place, None)
         for step in self.steps.values() if places else ():

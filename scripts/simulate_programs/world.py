@@ -167,7 +167,8 @@ class World:
         due_s = now() + seconds if is_over else self._asleep.setdefault(site, now() + seconds)
         await ctx.sleep(seconds)
         self.check("W8", now() >= due_s - 1e-6, f"{site} wakes {due_s - now():g} s early")
-        if site not in self._woken and not self.declines:  # A retry after a failure may sleep anew.
+        # A retry after a failure may sleep anew, and an added operation may wait for a person first.
+        if site not in self._woken and not self.declines and ADDED not in self._intents:
             self.check("W8", now() < due_s + LATE_S, f"{site} wakes {now() - due_s:g} s late")
         self._woken.add(site)
 

@@ -15,7 +15,9 @@ from simulate_programs import simulate, tools
 
 
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
-    results = [simulate(seed, shrinks=False) for seed in (*range(200), 420, 813)]
+    results = [
+        simulate(seed, shrinks=False) for seed in (*range(200), 420, 813, 3250, 3889, 4326, 7585, 9791)
+    ]
     assert [(one.seed, one.violations) for one in results if one.violations] == []
     assert sum(one.outcomes["done"] for one in results) > 120
     assert set(sum((one.injected for one in results), Counter())) == {
