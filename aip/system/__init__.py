@@ -165,6 +165,8 @@ def inotify_watches_max() -> int:
 
 def runnable_s() -> float:
     """The time in which this thread has used a processor or, on Linux, waited for one."""
+    if not is_linux():
+        return time.thread_time()
     try:
         return time.thread_time() + int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
     except OSError:
