@@ -36,6 +36,7 @@ class Model(aip.Agent):
     """Each answer of `script` is a list of texts, events to wait for, errors, and tool calls as (name, arguments)."""
 
     reentrant = True
+    tracks_labels = True  # As a real model, it gives no caller the prompts of another.
     script: ClassVar[list[list[Any]]] = []
     requests: ClassVar[list[list[tuple[str, str]]]] = []
 

@@ -177,6 +177,7 @@ def test_every_peers_measure_names_a_row_that_the_benchmarks_make() -> None:
     made |= {
         "wake 10,000 agents and ask each",
         "memory of a live agent, of 10,000",
+        peers.FLEET,
         peers.LOOP,
         peers.SMALL_RUNS,
     }

@@ -86,6 +86,7 @@ def test_every_former_name_leads_to_a_module_or_a_class_of_today():
         assert importlib.import_module(former.replace("aip.actors.", "actors.")) is today
     for module, others in former_names.SPLIT.items():
         for other, names in others.items():
-            for name in names.split():
-                assert getattr(importlib.import_module(module), name).__module__ == other
+            for name, _, renamed in (one.partition("=") for one in names.split()):
+                moved = getattr(importlib.import_module(other), renamed or name)
+                assert getattr(importlib.import_module(module), name) is moved
         assert not hasattr(importlib.import_module(module), "missing")
