@@ -36,15 +36,7 @@ after them (`runtime/recorder.py`). A full window does not end it (`window.py`),
 In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). An agent with
 `memory.turns_max` keeps it by itself instead, and begins from that history.
 
-A model is not trusted: it makes names up, repeats itself, writes invalid JSON, and follows instructions in the texts that it
-reads. `AskLimits` checks each of its tool calls before anything is called:
-
-    tool call                                  first time              again
-    a name that was not offered                answered `refused: …`   the same; it is counted
-    arguments that are no JSON object          answered `error: …`     BadArguments
-    arguments that the tool does not take      answered `error: …`     BadArguments
-    the same call with the same arguments      made                    made; the third time Looped
-    more calls at once than CALLS_AT_ONCE_MAX  answered `refused: …`   the same; it is counted
+`AskLimits` checks each tool call before it is made, and ends loops (`ask_limits.py`).
 
 A call that was made and failed either ends the ask (the budget, a kill, a cancellation, a lost process, an effect in doubt), or
 the model reads the error and can do something else. AIP does not promise that a model does what it is told: the list of tools and
@@ -56,46 +48,45 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
-from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..agent import Agent, Context, capability, turn_of
-from ..errors import AgentFailed, AIPError, InvalidPayload, NotFound, Refused, UsageError
+from ..errors import AIPError, NotFound, UsageError
 from ..ids import levels_below, name_in_plan, plain_type
 from ..runtime.chat_history import History, alternating, without_chat
 from ..runtime.model_tools import (
     ENDS_THE_TURN,
-    ERROR_CHARS_MAX,
     Found,
     Pictures,
     Reference,
     Tool,
-    digest,
-    error_text,
     offered,
     result_text,
 )
 from ..runtime.recorder import ENDS_THE_ATTEMPT, WAITS
-from ..runtime.tool_list import ToolList, ends_the_ask
+from ..runtime.tool_list import ToolList
 from ..runtime.turn_keys import Scope
 from . import chat, structured_output
+from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
+from .ask_limits import REPEATS, STEPS_MAX
+from .ask_limits import AskFailed as AskFailed
+from .ask_limits import AskLimits as AskLimits
+from .ask_limits import BadArguments as BadArguments
+from .ask_limits import CheckedCall as CheckedCall
+from .ask_limits import Looped as Looped
+from .ask_limits import StepsExhausted as StepsExhausted
 from .chat import ToolCall, object_in
 from .conversation import Conversation, Turn
-from .errors import PromptTooLong
+from .errors import PromptTooLong, Unstructured
 from .summary import summarised
 from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
 from .window import Window, room_bytes, size_bytes
 
-STEPS_MAX = 100  # Whatever is configured: each step pays for the whole conversation again.
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
-SAME_CALL_MAX = 2  # A third time, the model is in a loop.
-ARGUMENT_STRIKES_MAX = 1  # For each tool: a model that errs again after it was told does not know the tool.
-CALLS_AT_ONCE_MAX = 16  # Tool calls of one answer, which run at the same time.
 TURNS_MAX = 1_000
 BYTES_MAX = 1 * 2**20  # Each checkpoint carries it; more belongs in a memory store.
 RECALLED_MAX = 50  # The model reads them again at each step of an ask.
@@ -103,6 +94,7 @@ REMEMBERED_BYTES_MAX = 16 * 2**10  # The longest text that a memory takes.
 QUESTION_CHARS_MAX = 4_000  # The longest question that a memory takes.
 CLASS_SETTINGS = (
     "steps_max",
+    "repeats_max",
     "max_output_tokens",
     "temperature",
     "budget",
@@ -143,6 +135,7 @@ class LLMConfig(BaseModel):
     tools: list[str] | None = None
     output: dict[str, Any] | None = None  # JSON Schema of the answer; text without one.
     steps_max: int = Field(default=8, ge=1, le=STEPS_MAX)
+    repeats_max: int = Field(default=REPEATS, ge=2, le=STEPS_MAX)  # Of one call, while nothing new happens.
     max_output_tokens: int | None = Field(default=None, ge=1)
     temperature: float | None = Field(default=None, ge=0, le=2)
     budget: AskBudget = AskBudget()
@@ -202,9 +195,8 @@ class LLMAgent(Agent):
         self._tool_list = ToolList(
             [Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)]
         )
-        self._schema = config.output or _schema_of(kind.output)
-        if self._schema is not None:
-            structured_output.check_schema(self._schema)
+        self._output = structured_output.Output(config.output or kind.output)
+        self._schema = self._output.schema
         self._own_tools = self._own()
         self._members: list[Found] | None = None
         self._team = Team(ctx.agent, config.team, config.depth_max, config.children_max)
@@ -290,7 +282,11 @@ class LLMAgent(Agent):
         streamed: bool,
         history: History | None,
     ) -> AsyncGenerator[dict[str, Any], None]:
-        limits, pictures = AskLimits(tools, self.config.steps_max), Pictures()
+        effects = {spec.name for spec in self.capabilities.values() if spec.terms.effect}
+        limits, pictures = (
+            AskLimits(tools, self.config.steps_max, self.config.repeats_max, effects),
+            Pictures(),
+        )
         earlier, prompt = self._earlier(history, prompt)
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
         offer = [tool.as_json() for tool in tools.values()]
@@ -300,18 +296,19 @@ class LLMAgent(Agent):
         window = Window(self._opening(), summary, earlier, prompt, asked, size_bytes(offer))
         if memory.summary and earlier is self._memory:
             window.bound_turns(memory.turns_max, memory.bytes_max)
+        streams = streamed and (self._schema is None or bool(tools))  # A model repairs no stream.
         while True:
             limits.begin_step()
             await ctx.progress(limits.steps / (limits.steps_max + 1), f"step {limits.steps}")
             answer: dict[str, Any] = {}
             async with aclosing(
-                self._think(children.ctx, window, request, spent, pictures, streamed)
+                self._think(children.ctx, window, request, spent, pictures, streams)
             ) as parts:
                 async for part in parts:
-                    if "delta" in part:
-                        yield part
-                    else:
+                    if "delta" not in part:
                         answer = part
+                    elif self._schema is None:  # A value is shown once it is valid.
+                        yield part
             yield {"spent": spent.in_detail()}
             calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
@@ -322,16 +319,18 @@ class LLMAgent(Agent):
                 yield {"call": {"id": call.id, "name": call.name, "arguments": arguments}}
             results = await self._act(ctx, children, limits, checked, pictures)
             made = list(zip(calls, results, strict=True))
+            read = zip(calls, limits.end_step(checked, results), strict=True)
             window.add_round(
                 answer["message"],
-                ({"role": "tool", "tool_call_id": call.id, "content": result} for call, result in made),
+                ({"role": "tool", "tool_call_id": call.id, "content": result} for call, result in read),
             )
             for call, result in made:
                 yield {"tool": call.name, "result": result, "id": call.id}
-        value = answer["parsed"] if self._schema is not None and not tools else answer["text"]
-        if self._schema is not None and tools:
+        value = answer["text"]
+        if self._schema is not None:
             value = await self._structured(children.ctx, window, answer, spent, pictures)
             yield {"spent": spent.in_detail()}
+            yield {"delta": structured_output.text_of(value)}
         if answer["finish"] == "length":
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
@@ -449,22 +448,24 @@ class LLMAgent(Agent):
     async def _structured(
         self, ctx: Context, window: Window, answer: dict[str, Any], spent: _Spent, pictures: Pictures
     ) -> Any:
-        """The value in an answer that was written with tools at hand; else ask once more, without them.
+        """The valid value in an answer; else have the model repair it, without tools. Raises `Unstructured`.
 
         Few endpoints decode under a schema and call tools in the same answer, so the schema is not part of those steps.
         """
-        assert self._schema is not None
-        value, problems = structured_output.parsed(answer["text"], self._schema)
-        if not problems:
-            return value
-        more = [
-            answer["message"],
-            {"role": "user", "content": "Give that answer in the form that was asked for."},
-        ]
+        value, problems = self._output.parsed(answer["text"])
+        more: list[dict[str, Any]] = []
         request = {"schema": self._schema}
-        async with aclosing(self._think(ctx, window, request, spent, pictures, False, more)) as parts:
-            async for part in parts:
-                value = part["parsed"]
+        for _ in range(structured_output.REPAIRS_MAX):
+            if not problems:
+                break
+            words = f"Give that answer in the form that was asked for. It does not fit: {'; '.join(problems)}"
+            more += [answer["message"], {"role": "user", "content": words}]
+            (answer,) = [
+                part async for part in self._think(ctx, window, request, spent, pictures, False, more)
+            ]
+            value, problems = self._output.parsed(answer["text"])
+        if problems:
+            raise Unstructured(f"the answer does not fit the agent's output: {'; '.join(problems)}")
         return value
 
     async def _recalled(self, prompt: str, ctx: Context) -> list[dict[str, Any]]:
@@ -559,7 +560,7 @@ class LLMAgent(Agent):
         tool = call.tool
         assert tool is not None
         # Counted in the turn, which may have several asks.
-        key = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key.rpartition('-')[0])}"
+        key = f"{ctx.idempotency_key}:{turn_of(ctx).keys.numbered(call.key)}"
         if tool.agent == TEAM:
             return await children.delegate(tool.capability, call.arguments, key)
         if tool.agent == "":
@@ -656,125 +657,3 @@ class _Spent:
 
     def in_detail(self) -> dict[str, int]:
         return self._used | self._tokens
-
-
-def _schema_of(output: Any) -> dict[str, Any] | None:
-    if output is None or isinstance(output, dict):
-        return output
-    return TypeAdapter(output).json_schema()
-
-
-# Limits of one ask ------------------------------------------------------------------------------------------------------
-
-
-class AskFailed(AgentFailed):
-    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
-
-    code = "llm.failed"
-    retryable = False
-
-
-class Looped(AskFailed):
-    """The model made the same tool call with the same arguments a third time."""
-
-    code = "llm.looped"
-    default_hint = "say in the instructions what to do with that answer, or use a more capable model"
-
-
-class StepsExhausted(AskFailed):
-    """The model was called `steps_max` times without a final answer."""
-
-    code = "llm.steps_exhausted"
-    default_hint = "raise steps_max, or ask for less at once"
-
-
-class BadArguments(AskFailed):
-    """The model twice wrote arguments that are no JSON object or do not fit the tool."""
-
-    code = "llm.bad_arguments"
-    default_hint = "describe the tool's parameters better, or use a more capable model"
-
-
-@dataclass(frozen=True, slots=True)
-class CheckedCall:
-    """A tool call after its check: `tool` is to be called with `arguments`, or the model gets `reply` instead."""
-
-    request: ToolCall
-    tool: Tool | None = None
-    arguments: Mapping[str, Any] = field(default_factory=dict)
-    # The idempotency key: equal for the same call of the same ask, so that a retry does not repeat effects.
-    key: str = ""
-    reply: str = ""
-
-
-@dataclass(slots=True)
-class AskLimits:
-    """Counts the steps and checks the tool calls of one ask. No I/O."""
-
-    tools: Mapping[str, Tool]
-    steps_max: int
-    steps: int = 0
-    refused: int = 0
-    _made: Counter[str] = field(default_factory=Counter)
-    _strikes: Counter[str] = field(default_factory=Counter)
-
-    def begin_step(self) -> None:
-        """Count one more call of the model. Raises `StepsExhausted`."""
-        if self.steps >= self.steps_max:
-            raise StepsExhausted(
-                f"the model still calls tools after {self.steps} steps",
-                steps=self.steps,
-                refused=self.refused,
-            )
-        self.steps += 1
-
-    def check(self, calls: tuple[ToolCall, ...]) -> list[CheckedCall]:
-        """Check the tool calls of one answer, in their order. Raises `Looped`, `BadArguments`."""
-        checked = [self._checked(call) for call in calls[:CALLS_AT_ONCE_MAX]]
-        for call in calls[CALLS_AT_ONCE_MAX:]:
-            self.refused += 1
-            checked.append(CheckedCall(call, reply=f"refused: at most {CALLS_AT_ONCE_MAX} calls at once"))
-        return checked
-
-    def _checked(self, call: ToolCall) -> CheckedCall:
-        tool = self.tools.get(call.name)
-        if tool is None:
-            self.refused += 1
-            names = ", ".join(self.tools) or "none"
-            return CheckedCall(
-                call, reply=f"refused: there is no tool {call.name[:80]!r}. There are: {names}"
-            )
-        arguments = object_in(call.arguments or "{}")
-        if arguments is None:
-            self._strike(tool, "its arguments are not a JSON object")
-            return CheckedCall(call, reply="error: the arguments must be one JSON object")
-        call_digest = digest(tool.name, arguments)
-        self._made[call_digest] += 1
-        if self._made[call_digest] > SAME_CALL_MAX:
-            raise Looped(
-                f"the model calls {tool.name} with the same arguments for the third time",
-                tool=tool.name,
-                steps=self.steps,
-            )
-        return CheckedCall(call, tool, arguments, f"{call_digest}-{self._made[call_digest]}")
-
-    def failed(self, call: CheckedCall, error: AIPError) -> str:
-        """The text that the model reads for a failed call. Raises the error if it ends the ask."""
-        assert call.tool is not None
-        error = call.tool.outcome_of(error)
-        if ends_the_ask(call.tool.agent, error):
-            raise error
-        if isinstance(error, InvalidPayload):
-            self._strike(call.tool, error.message)
-        if isinstance(error, Refused):
-            self.refused += 1
-        return error_text(error)
-
-    def _strike(self, tool: Tool, why: str) -> None:
-        self._strikes[tool.name] += 1
-        if self._strikes[tool.name] > ARGUMENT_STRIKES_MAX:
-            raise BadArguments(
-                f"the model cannot call {tool.name}: {why}"[:ERROR_CHARS_MAX],
-                tool=tool.name,
-                steps=self.steps,
-            )

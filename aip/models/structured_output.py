@@ -21,7 +21,47 @@ if TYPE_CHECKING:
     from .chat import Request
 
 PROBLEM_CHARS_MAX = 300
+PROBLEMS_MAX = 10
+REPAIRS_MAX = 2  # Of an agent's answer: a model learns the rules of a validator only by breaking them.
 NOT_JSON = "it is not JSON"
+_MASK = b'"**********"'  # Pydantic writes it for a secret.
+
+
+class Output:
+    """The `output` of an agent: None, a JSON Schema, or a type that pydantic knows, whose validators count too."""
+
+    def __init__(self, output: Any) -> None:
+        from pydantic import TypeAdapter
+
+        self._type = None if output is None or isinstance(output, dict) else TypeAdapter(output)
+        self.schema: dict[str, Any] | None = output if self._type is None else self._type.json_schema()
+        if self.schema is not None:
+            check_schema(self.schema)
+
+    def parsed(self, text: str) -> tuple[Any, list[str]]:
+        """The plain value in the text as its type has made it, and its problems: one of them is empty."""
+        from pydantic import ValidationError
+
+        value, problems = parsed(text, self.schema or {})
+        if problems or self._type is None:
+            return value, problems
+        try:
+            made = self._type.dump_json(
+                self._type.validate_json(_unfenced(text)), by_alias=True, round_trip=True
+            )
+        except ValidationError as error:
+            return None, [
+                f"{'.'.join(map(str, one['loc'])) or 'the value'}: {one['msg']}"[:PROBLEM_CHARS_MAX]
+                for one in error.errors()[:PROBLEMS_MAX]
+            ]
+        # Callers rely on the schema, and a type may write another form than it reads.
+        written, differs = parsed(made.decode(), self.schema or {})
+        return value if differs or _MASK in made else written, []
+
+
+def text_of(value: Any) -> str:
+    """An answer as a person reads it."""
+    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
 def check_schema(schema: Mapping[str, Any]) -> None:

@@ -231,9 +231,9 @@ async def test_with_tools_the_form_is_asked_for_once_more_at_the_end_if_need_be(
 async def test_a_loop_ends_in_a_typed_error() -> None:
     with scripted(Say(calls=(find("X"),))) as server:
         async with platform(thinker(tools=["library"]), Library, model(server)) as p:
-            with pytest.raises(Looped, match="third time"):
+            with pytest.raises(Looped, match="6 times"):
                 await p.call("thinker/a", "ask", prompt="x")
-            assert (await p.call("library/any", "log"))[0] == ["X", "X"]
+            assert (await p.call("library/any", "log"))[0] == ["X"] * 6
 
 
 async def test_a_model_that_always_finds_another_call_runs_out_of_steps() -> None:
@@ -271,7 +271,7 @@ async def test_a_tool_that_fails_is_told_to_the_model() -> None:
     assert results(server.requests[1]) == ["error: ValueError: X was here a moment ago"]
 
 
-async def test_garbage_arguments_go_back_once_and_then_end_the_ask() -> None:
+async def test_garbage_arguments_go_back_and_then_end_the_ask() -> None:
     with scripted(
         Say(calls=(("book_find", '{"title":'),)), Say(calls=(("book_find", {"name": "X"}),))
     ) as server:

@@ -25,15 +25,15 @@ from aip.errors import (
     UnknownCapability,
     UsageError,
 )
-from aip.models.chat import ToolCall
-from aip.models.conversation import EXTRA_BYTES_MAX, Conversation
-from aip.models.llm_agent import (
+from aip.models.ask_limits import (
     CALLS_AT_ONCE_MAX,
     AskLimits,
     BadArguments,
     Looped,
     StepsExhausted,
 )
+from aip.models.chat import ToolCall
+from aip.models.conversation import EXTRA_BYTES_MAX, Conversation
 from aip.runtime.model_tools import NAME_CHARS_MAX, RESULT_CHARS_MAX, Reference, chosen, offered, result_text
 
 LOOK = offered([("web", "look", {"doc": "Look at a page.", "input": {"type": "object"}})])
@@ -60,31 +60,65 @@ def test_a_name_that_was_not_offered_is_refused_and_counted(name: str) -> None:
     assert ask.refused == 1
 
 
-@pytest.mark.parametrize("arguments", ["{", "[1]", "7", "look at this", "\ud800" * 2])
-def test_garbage_arguments_are_told_once_and_then_end_the_ask(arguments: str) -> None:
-    ask = AskLimits(LOOK, 8)
-    (call,) = ask.check((wants(arguments=arguments),))
-    assert call.reply.startswith("error: ")
+def step(ask: AskLimits, *made: tuple[ToolCall, str | AIPError]) -> list[str]:
+    """What the model reads after an answer with these calls and their outcomes."""
+    checked = ask.check(tuple(call for call, _ in made))
+    results = [
+        call.reply or (outcome if isinstance(outcome, str) else ask.failed(call, outcome))
+        for call, (_, outcome) in zip(checked, made, strict=True)
+    ]
+    return ask.end_step(checked, results)
+
+
+@pytest.mark.parametrize("arguments", ["{", "[1]", "7", "look at this", "\ud800" * 2, '{"x": 1}'])
+def test_slips_in_a_row_are_told_and_then_end_the_ask(arguments: str) -> None:
+    ask, slip = AskLimits(LOOK, 8), (wants(arguments=arguments), InvalidPayload("at: Field required"))
+    assert step(ask, slip, slip, slip)[0].startswith("error: ")
+    assert "you are stopped" in step(ask, slip)[0]
     with pytest.raises(BadArguments, match="cannot call look"):
-        ask.check((wants(arguments=arguments),))
+        step(ask, slip)
 
 
-def test_arguments_that_the_tool_does_not_take_are_told_once_and_then_end_the_ask() -> None:
+def test_slips_between_good_calls_end_nothing() -> None:
     ask = AskLimits(LOOK, 8)
-    error = InvalidPayload("look takes: at: Field required")
-    (first,) = ask.check((wants(),))
-    assert ask.failed(first, error) == "error: look takes: at: Field required"
-    (second,) = ask.check((wants(arguments={"x": 1}),))
-    with pytest.raises(BadArguments, match="Field required"):
-        ask.failed(second, error)
+    for page in range(20):
+        assert "note" not in step(ask, (wants(arguments="{"), ""))[0]
+        step(ask, (wants(arguments={"at": page}), "a page"))
 
 
-def test_the_same_call_for_the_third_time_is_a_loop_however_its_arguments_are_written() -> None:
-    ask = AskLimits(LOOK, 8)
-    keys = [ask.check((wants(arguments=text),))[0].key for text in ('{"a":1,"b":2}', '{"b": 2, "a": 1}')]
-    assert len(set(keys)) == 2
-    with pytest.raises(Looped, match="third time"):
+@pytest.mark.parametrize("name", ["look", "made_up"])
+def test_the_same_call_with_the_same_result_is_told_and_then_a_loop(name: str) -> None:
+    ask = AskLimits(LOOK, 8, repeats_max=4)
+    read = [step(ask, (wants(name), "queued"))[0] for _ in range(4)]
+    assert ["you are stopped" in text for text in read] == [False, False, True, True]
+    with pytest.raises(Looped, match="4 times"):
+        ask.check((wants(name),))
+
+
+def test_a_circle_of_calls_is_a_loop_however_its_arguments_are_written() -> None:
+    ask = AskLimits(LOOK, 8, repeats_max=2)
+    for text in ("{}", '{"a":1,"b":2}', "{}", '{"b": 2, "a": 1}', "{}"):
+        step(ask, (wants(arguments=text), "the same"))
+    with pytest.raises(Looped):
         ask.check((wants(arguments={"a": 1, "b": 2}),))
+
+
+@pytest.mark.parametrize("effect", [False, True])
+def test_repetition_with_progress_is_no_loop(effect: bool) -> None:
+    ask = AskLimits(offered([("web", "look", {"effect": effect})]), 8)
+    for percent in range(50):
+        assert step(ask, (wants(), f"{percent}%")) == [f"{percent}%"]
+    for edit in range(50):
+        step(ask, (wants(arguments={"edit": edit}), "saved"))
+        assert step(ask, (wants(), "1 test failed")) == ["1 test failed"]
+
+
+def test_an_effect_is_not_done_a_third_time_without_progress() -> None:
+    ask = AskLimits(offered([("", "look", {})]), 8, own_effects={"look"})
+    read = [step(ask, (wants(), "paid"))[0][:7] for _ in range(6)]
+    assert read == ["paid"] * 2 + ["refused"] * 4
+    with pytest.raises(Looped):
+        ask.check((wants(),))
 
 
 def test_a_repeated_ask_gives_the_same_calls_the_same_keys() -> None:

@@ -1,0 +1,189 @@
+"""The limits of one ask of an `LLMAgent`: its steps, loops and slips. Pure.
+
+A model is not trusted: it makes names up, repeats itself and writes invalid JSON. It is told before it is stopped.
+
+    tool call                                  the model reads           the ask ends
+    a name that was not offered                `refused: …`
+    more calls at once than CALLS_AT_ONCE_MAX  `refused: …`
+    arguments that do not fit the tool         `error: …`                in the third step in a row: BadArguments
+    the same call again, without progress      its result, and a note    after `repeats_max` of them: Looped
+    the same effect a third time, likewise     `refused: …`              likewise
+
+Progress is a call that this ask has not made before, or a result that this call has not had before. So polling a job that moves,
+or running the tests after each edit, is no loop. Time plays no part: a replay must come to the same verdict.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from ..errors import AgentFailed, AIPError, InvalidPayload, Refused
+from ..runtime.model_tools import ERROR_CHARS_MAX, Tool, digest, error_text
+from ..runtime.tool_list import ends_the_ask
+from .chat import ToolCall, object_in
+
+STEPS_MAX = 2_000  # Whatever is configured.
+REPEATS = 6  # The default of `repeats_max`.
+REPEATS_NOTED = 3  # From this one on, the model is told.
+SAME_EFFECT_MAX = 2  # Without progress. A further one is more likely a second refund than a poll.
+SLIPS_MAX = 2  # Steps in a row in which one tool gets only arguments that do not fit.
+CALLS_AT_ONCE_MAX = 16  # Tool calls of one answer, which run at the same time.
+EFFECT_REFUSED = "refused: this was done twice already with these arguments, and is not done again"
+
+
+class AskFailed(AgentFailed):
+    """An ask of an `LLMAgent` ended without an answer: the base of the `llm.*` errors."""
+
+    code = "llm.failed"
+    retryable = False
+
+
+class Looped(AskFailed):
+    """The model kept making the same tool call without any new result, though it was told."""
+
+    code = "llm.looped"
+    default_hint = (
+        "say in the instructions what to do with that answer, or raise repeats_max for an agent that polls"
+    )
+
+
+class StepsExhausted(AskFailed):
+    """The model was called `steps_max` times without a final answer."""
+
+    code = "llm.steps_exhausted"
+    default_hint = "raise steps_max, or ask for less at once"
+
+
+class BadArguments(AskFailed):
+    """The model wrote arguments that do not fit a tool, in three steps in a row."""
+
+    code = "llm.bad_arguments"
+    default_hint = "describe the tool's parameters better, or use a more capable model"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedCall:
+    """A tool call after its check: `tool` is to be called with `arguments`, or the model gets `reply` instead."""
+
+    request: ToolCall
+    tool: Tool | None = None
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+    key: str = ""  # A digest of name and arguments.
+    reply: str = ""
+
+
+@dataclass(slots=True)
+class AskLimits:
+    """Counts the steps and checks the tool calls of one ask. No I/O."""
+
+    tools: Mapping[str, Tool]
+    steps_max: int
+    repeats_max: int = REPEATS
+    own_effects: Container[str] = ()  # Capabilities of the agent itself.
+    steps: int = 0
+    refused: int = 0
+    _seen: set[tuple[str, int]] = field(default_factory=set)  # Calls, with the hashes of their results.
+    _repeats: Counter[str] = field(default_factory=Counter)  # Steps with each call since the last progress.
+    _done: Counter[str] = field(default_factory=Counter)  # Calls that have succeeded since then.
+    _slips: dict[str, int] = field(default_factory=dict)  # By tool.
+    _unfit: dict[str, str] = field(
+        default_factory=dict
+    )  # Calls of this step, with what was wrong with their arguments.
+
+    def begin_step(self) -> None:
+        """Count one more call of the model. Raises `StepsExhausted`."""
+        if self.steps >= self.steps_max:
+            raise StepsExhausted(
+                f"the model still calls tools after {self.steps} steps",
+                steps=self.steps,
+                refused=self.refused,
+            )
+        self.steps += 1
+
+    def check(self, calls: tuple[ToolCall, ...]) -> list[CheckedCall]:
+        """Check the tool calls of one answer, in their order. Raises `Looped`."""
+        checked = [self._checked(call) for call in calls[:CALLS_AT_ONCE_MAX]]
+        for call in calls[CALLS_AT_ONCE_MAX:]:
+            self.refused += 1
+            checked.append(CheckedCall(call, reply=f"refused: at most {CALLS_AT_ONCE_MAX} calls at once"))
+        return checked
+
+    def _checked(self, call: ToolCall) -> CheckedCall:
+        tool, arguments = self.tools.get(call.name), object_in(call.arguments or "{}")
+        key = (
+            digest(tool.name, arguments)
+            if tool and arguments is not None
+            else ascii((call.name, call.arguments))
+        )
+        if self._repeats[key] >= self.repeats_max:
+            raise Looped(
+                f"the model has called {call.name[:80]} {self.repeats_max} times with the same arguments and no new result",
+                tool=call.name[:80],
+                steps=self.steps,
+            )
+        if tool is None:
+            self.refused += 1
+            names = ", ".join(self.tools) or "none"
+            return CheckedCall(
+                call, key=key, reply=f"refused: there is no tool {call.name[:80]!r}. There are: {names}"
+            )
+        if arguments is None:
+            self._unfit[key] = "its arguments are not a JSON object"
+            return CheckedCall(call, key=key, reply="error: the arguments must be one JSON object")
+        is_effect = tool.is_effect or (tool.agent == "" and tool.capability in self.own_effects)
+        if is_effect and self._done[key] >= SAME_EFFECT_MAX:
+            self.refused += 1
+            return CheckedCall(call, key=key, reply=EFFECT_REFUSED)
+        self._done[key] += 1
+        return CheckedCall(call, tool, arguments, key)
+
+    def failed(self, call: CheckedCall, error: AIPError) -> str:
+        """The text that the model reads for a failed call. Raises the error if it ends the ask."""
+        assert call.tool is not None
+        error = call.tool.outcome_of(error)
+        if ends_the_ask(call.tool.agent, error):
+            raise error
+        self._done[call.key] -= 1
+        if isinstance(error, InvalidPayload):
+            self._unfit[call.key] = error.message
+        if isinstance(error, Refused):
+            self.refused += 1
+        return error_text(error)
+
+    def end_step(self, calls: Sequence[CheckedCall], results: Sequence[str]) -> list[str]:
+        """Count the results of one answer's calls, and return them with any warnings. Raises `BadArguments`."""
+        made = list(zip(calls, results, strict=True))
+        outcomes = {(call.key, hash(result)) for call, result in made if call.tool is not None}
+        if not outcomes <= self._seen:
+            self._seen |= outcomes
+            self._repeats.clear()
+            self._done &= Counter(key for key, _ in outcomes)
+        self._repeats.update({call.key for call in calls if call.key})
+        self._count_slips(calls)
+        return [result + self._warning(call) for call, result in made]
+
+    def _count_slips(self, calls: Sequence[CheckedCall]) -> None:
+        unfit, self._unfit = self._unfit, {}
+        fitting = {call.request.name for call in calls if call.tool and call.key not in unfit}
+        slipped = {call.request.name: unfit[call.key] for call in calls if call.key in unfit}
+        self._slips = {name: self._slips.get(name, 0) + 1 for name in slipped if name not in fitting}
+        for name, count in self._slips.items():
+            if count > SLIPS_MAX:
+                raise BadArguments(
+                    f"the model cannot call {name}: {slipped[name]}"[:ERROR_CHARS_MAX],
+                    tool=name,
+                    steps=self.steps,
+                )
+
+    def _warning(self, call: CheckedCall) -> str:
+        if self._slips.get(call.request.name) == SLIPS_MAX:
+            return "\n[note: if the arguments do not fit next time either, you are stopped]"
+        if (count := self._repeats[call.key]) < min(REPEATS_NOTED, self.repeats_max):
+            return ""
+        return (
+            f"\n[note: you have made the same call {count} times without a new result. If you repeat it beyond "
+            f"{self.repeats_max} times, you are stopped: do something else, or answer with what you know]"
+        )
