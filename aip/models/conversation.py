@@ -15,7 +15,7 @@ Turn = tuple[str, str, dict[str, Any]]  # Question, answer, and the answer's ext
 
 
 def messages_of(turns: Iterable[Turn]) -> Iterator[dict[str, Any]]:
-    for asked, answered, own in turns:
+    for asked, answered, own, *_ in turns:
         yield {"role": "user", "content": asked}
         yield {"role": "assistant", "content": answered, **own}
 
@@ -59,7 +59,7 @@ class Conversation:
         self._count(self._turns.popleft(), -1)
         self._forgotten += 1
 
-    def add(self, asked: str, answered: str, own: dict[str, Any] | None = None) -> None:
+    def add(self, asked: str, answered: str, own: dict[str, Any] | None = None, *_: Any) -> None:
         """Remember a turn. One that is too large by itself is forgotten, with all that came before it."""
         turn = (asked, answered, own or {})
         self._append(turn, zlib.compress(msgspec.msgpack.encode(turn if own else turn[:2])))

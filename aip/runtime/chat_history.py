@@ -3,16 +3,28 @@
     [{"role": "user", "content": "Where is A17?"}, {"role": "assistant", "content": "On its way.", "extra": {…}}]
 
 `extra` has the fields that a model's endpoint wants back beside its answer (docs/guides/models.md).
+
+For `LLMAgent` and adapted agents, an answer also has `turn`, with the rest of what the conversation's log knows
+(`aip/messaging/chat_context.py`): the fields of `Details`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+import msgspec
 
 from ..errors import InvalidPayload
 
 History = list[dict[str, Any]]
+
+
+class Details(msgspec.Struct, frozen=True, omit_defaults=True):
+    number: int = 0  # In the log, from 1; 0 for a turn that another has replaced.
+    at_s: float = 0.0
+    work: list[dict[str, Any]] = []  # Its tool calls, each with a result, as messages of chat completions.
+    state: dict[str, Any] = {}  # In the last turn: the latest that the agent has yielded.
 
 
 class Exchange(NamedTuple):
@@ -21,11 +33,12 @@ class Exchange(NamedTuple):
     prompt: str
     answer: str
     extra: dict[str, Any]
+    details: Details = Details()
 
 
 def exchanges(history: Iterable[Mapping[str, Any]]) -> list[Exchange]:
     """A history in pairs: each message of the user with the answers after it. Raises `InvalidPayload`."""
-    found: list[tuple[str, list[str], dict[str, Any]]] = []
+    found: list[tuple[str, list[str], dict[str, Any], list[Details]]] = []
     for place, message in enumerate(history):
         role, content, extra = message.get("role"), message.get("content"), message.get("extra") or {}
         if role not in ("user", "assistant") or not isinstance(content, str) or not isinstance(extra, dict):
@@ -34,11 +47,33 @@ def exchanges(history: Iterable[Mapping[str, Any]]) -> list[Exchange]:
                 hint='write {"role": "user" or "assistant", "content": TEXT}',
             )
         if role == "user" or not found:
-            found.append((content if role == "user" else "", [], {}))
+            found.append((content if role == "user" else "", [], {}, []))
         if role == "assistant":
             found[-1][1].append(content)
             found[-1][2].update(extra)
-    return [Exchange(prompt, _joined(answers), extra) for prompt, answers, extra in found]
+            found[-1][3].append(_details(message))
+    return [Exchange(prompt, _joined(answers), extra, *more[-1:]) for prompt, answers, extra, more in found]
+
+
+class _Worked(msgspec.Struct):
+    role: Literal["assistant", "tool"]
+    content: str | None
+    tool_calls: list[dict[str, Any]] = []
+
+
+def _details(message: Mapping[str, Any]) -> Details:
+    """A caller's own field of that name is ignored, as any other is. It cannot bring in a system message."""
+    try:
+        found = msgspec.convert(message.get("turn", {}), Details)
+        msgspec.convert(found.work, list[_Worked])
+    except msgspec.ValidationError:
+        return Details()
+    return found
+
+
+def state_of(history: Sequence[Mapping[str, Any]] | None) -> dict[str, Any]:
+    """The latest `{"state": …}` that the agent has yielded in this conversation, in any branch."""
+    return _details(history[-1]).state if history else {}
 
 
 def alternating(history: Iterable[Mapping[str, Any]], prompt: str) -> tuple[list[Exchange], str]:
@@ -65,11 +100,24 @@ def messages_of(earlier: Iterable[Exchange]) -> History:
     ]
 
 
+def model_messages(earlier: Iterable[Exchange]) -> History:
+    """Pairs as messages of chat completions, with tool calls, whole results and extra fields."""
+    return [
+        message
+        for one in earlier
+        for message in (
+            {"role": "user", "content": one.prompt},
+            *one.details.work,
+            {"role": "assistant", "content": one.answer, **one.extra},
+        )
+    ]
+
+
 def without_chat(part: dict[str, Any]) -> dict[str, Any]:
     """A part of `ask_stream` for a caller without a history, who knows only texts, results and the answer; else empty."""
     if "delta" in part:
         return part
-    return {name: value for name, value in part.items() if name not in ("call", "spent", "id", "extra")}
+    return {name: value for name, value in part.items() if name not in ("call", "spent", "id", "extra", "state")}
 
 
 def _joined(texts: Iterable[str]) -> str:
