@@ -1,32 +1,31 @@
 """Chat in the broker: requests about a person's conversations, and the delivery of their turns.
 
     send       conversation and message in one write → fsync → the turn
-    deliver    `ask_stream(prompt, history)` → each part into the turn's log, in memory → the log into the journal
+    deliver    `ask_stream(prompt, history)` → each part into the turn's log, and the journal (`live_turns.py`)
     events     a reader asks for what lies behind its cursor, and waits up to `WAIT_S` for it
 
-The log is journaled whenever an attempt ends. If the broker dies before, the next attempt says the same again as far as its steps
-are on record (`aip/messaging/turn_log.py`). `aip/messaging/chats.py` has the order of turns and the limits.
+`aip/messaging/chats.py` has the order of turns and the limits.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
+from collections.abc import Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from aip.errors import AIPError, ApprovalDenied, NotFound, UsageError
 from aip.ids import new_id, unversioned
-from aip.messaging import Message, NewMessage, QueueFull, State, chat_views, chats
-from aip.messaging.chat_output import Answering
-from aip.messaging.chats import OPEN, WAITS, Chat, Output, Turn
-from aip.messaging.messages import RETRY_AFTER_S, Progress
-from aip.messaging.turn_log import Cursor, TurnLog
+from aip.messaging import Messages, NewMessage, QueueFull, State, chat_branches, chat_views, chats
+from aip.messaging.chat_branches import Place
+from aip.messaging.chat_log import OPEN, WAITS, Chat, Turn, size_of
+from aip.messaging.messages import KEPT_S, RETRY_AFTER_S, Progress
+from aip.messaging.turn_log import Cursor
 from aip.results.chat import ConversationRow, ConversationView, Interrupt, TurnEvent, TurnView
 from aip.runtime import codec
-from aip.runtime.chat_history import exchanges
+from aip.runtime.chat_history import Exchange, exchanges
 from aip.runtime.conversations import conversation_key
 from aip.runtime.question import decode_answers, encode_answers
 
@@ -41,77 +40,7 @@ if TYPE_CHECKING:
     from .process import Broker, ProjectMessages
 
 CAPABILITY = "ask_stream"
-# Of the turns in one answer. Those that were open at the limit may have added to it.
-VIEW_BYTES_MAX = 16 * 2**20
-
-
-class LiveTurns:
-    """The turns of one project that are at work, and the readers that wait for news of a conversation."""
-
-    def __init__(self, project: ProjectMessages) -> None:
-        self._project = project
-        self._chats = project.messages.chats
-        self._answering: dict[str, Answering] = {}
-        self._readers: dict[tuple[str, str], set[asyncio.Future[None]]] = {}
-        self._chats.on_change = self._wake
-
-    def arguments(self, message: Message, manifest: Mapping[str, Any]) -> bytes:
-        """The arguments of a turn's attempt. An agent that takes no `history` remembers by itself."""
-        if "history" not in manifest["capabilities"].get(CAPABILITY, {}).get("input", {}).get(
-            "properties", {}
-        ):
-            return message.payload
-        if "history" in (given := codec.decode(message.payload)):  # It continues the work of an earlier turn.
-            return message.payload
-        return codec.encode({**given, "history": self._chats.history(message.id)})
-
-    async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
-        """Log the parts of an attempt, and return its answer."""
-        chat, turn = self._chats.turn(id)
-        answering = self._answering[id] = Answering(turn.output)
-        try:
-            async with aclosing(parts):
-                async for part in parts:
-                    answering.add(part)
-                    self._wake(chat)
-            answering.log.finish()
-        finally:
-            del self._answering[id]
-            if id in self._chats and (output := answering.output()) != turn.output:
-                self._project.delivery.write(self._chats.say(id, output))
-        return turn.output.answer or codec.encode(turn.said)
-
-    def output(self, turn: Turn) -> Output:
-        answering = self._answering.get(turn.id)
-        return answering.output() if answering else turn.output
-
-    def log(self, turn: Turn) -> TurnLog:
-        answering = self._answering.get(turn.id)
-        return answering.log if answering else TurnLog(turn.output.events)
-
-    def _wake(self, chat: Chat) -> None:
-        for reader in self._readers.pop((chat.sender, chat.id), ()):
-            _release(reader)
-
-    async def change(self, chat: Chat, until: float) -> None:
-        """Return at the next news of a conversation, and at this time of the loop at the latest."""
-        loop, key = asyncio.get_running_loop(), (chat.sender, chat.id)
-        reader: asyncio.Future[None] = loop.create_future()
-        readers = self._readers.setdefault(key, set())
-        readers.add(reader)
-        timer = loop.call_at(until, _release, reader)
-        try:
-            await reader
-        finally:
-            timer.cancel()
-            readers.discard(reader)
-            if not readers and self._readers.get(key) is readers:
-                del self._readers[key]
-
-
-def _release(reader: asyncio.Future[None]) -> None:
-    if not reader.done():
-        reader.set_result(None)
+VIEW_BYTES_MAX = 16 * 2**20  # Of the turns in one answer.
 
 
 class BrokerChat:
@@ -141,6 +70,9 @@ class BrokerChat:
         context: str = "",
         branch: bool = False,
         fresh: bool = False,
+        user: str = "",
+        tool_choice: str = "",
+        run: str = "",
     ) -> TurnView:
         broker, (project, sender) = self._broker, self._own(who)
         messages, prompt, given = project.messages, codec.decode(message.payload), exchanges(history)
@@ -157,69 +89,86 @@ class BrokerChat:
                 f"{agent} cannot be chatted with: it has no stream `ask_stream(prompt)`",
                 hint="choose an LLMAgent, or an agent of an adapter",
             )
+        payload = codec.encode({"prompt": asked, **_choice(agent, record.manifest, tool_choice)})
         # From here to the write nothing is awaited: of two requests with one history, the second begins a branch.
-        if fresh and message.id not in messages:  # Else this request is repeated.
-            messages.release_key(message.key)
-        if not (id := self._sent_before(project, message.key, prompt, agent, "" if branch else conversation)):
-            now, trunk = broker.clock(), None
-            if conversation:
-                chat = messages.chats.find(sender, chats.check_id(conversation))
-                if chat and branch and not (chat.agent == agent and chats.has_history(chat, given)):
-                    trunk, chat, conversation = chat, None, ""
-            else:
-                chat = messages.chats.with_history(sender, agent, given) if given else None
-            if chat is None:
+        now = broker.clock()
+        is_new = message.id not in messages  # Else this request is repeated.
+        known = None if fresh and is_new else _sent_before(messages, sender, message.key, now)
+        if known and run and is_new and (last := known[1]).state not in OPEN:
+            known = (
+                known
+                if last.state == State.DONE and (last.run == run or last.id in project.turns.left)
+                else None
+            )
+        if known is None:
+            place, trunk = _place(
+                messages.chats, sender, user, agent, conversation, given, prompt, branch, now
+            )
+            if place is None:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
                 address = f"{record.name}/{conversation_key(who.person, f'chat {made}')}"
-                labels = broker.guard.policy.labels
-                if trunk is not None:  # Its answers are in the history.
-                    labels.pass_on(unversioned(trunk.address), unversioned(address))
-                for origins in (
-                    messages.chats.origins(sender, given) if given and labels.store.count() else ()
-                ):
-                    labels.pass_on_common(map(unversioned, origins), unversioned(address))
                 title = chats.first_title([*(one.prompt for one in given), prompt])
-                turns = chats.given_turns(given, now)
-                chat = Chat(sender, conversation or made, agent, address, title, now, now, temporary, turns)
+                id = made if trunk else conversation or made
+                place = Place(Chat(sender, id, agent, address, title, now, now, temporary, user=user))
+            chat = place.chat
             _check_next(chat, agent)
+            self._pass_labels(project, chat, trunk, given[place.known :])
             addressed = msgspec.structs.replace(
                 message,
                 sender=sender,
                 recipient=f"{record.name}/{chat.key}",
-                payload=codec.encode({"prompt": asked}),
+                payload=payload,
                 capability=CAPABILITY,
                 tenant=who.tenant,
                 conversation=chat.id,
             )
-            id = self._accept(project, chat, prompt, addressed)
-        chat, turn = messages.chats.turn(id)
-        line = messages.get(id)[0].line
+            turn = Turn("", prompt, now, is_detailed=chats.has_model_loop(record.manifest), run=run)
+            known = self._accept(project, place, given[place.known :], turn, addressed)
+            _give_way(project, known[0], is_front_end=branch, is_named=bool(conversation))
+        chat, turn = known
+        if (turn.prompt, chat.agent) != (prompt, agent) or not (branch or conversation in ("", chat.id)):
+            raise _key_taken(turn.id)
+        project.turns.attend(turn.id)
         await project.journal.durable()
-        project.delivery.serve(line)
+        if turn.id in messages:
+            project.delivery.serve(messages.get(turn.id)[0].line)
         return self._whole(who, project, chat, turn)
 
-    def _accept(self, project: ProjectMessages, chat: Chat, prompt: str, given: NewMessage) -> str:
-        (message,) = self._broker.guard.admit([given])
+    def _pass_labels(
+        self, project: ProjectMessages, chat: Chat, trunk: Chat | None, given: Sequence[Exchange]
+    ) -> None:
+        """Give a conversation the labels of those whose answers a client brings into it."""
+        labels, to = self._broker.guard.policy.labels, unversioned(chat.address)
+        if trunk is not None:
+            labels.pass_on(unversioned(trunk.address), to)
+        if given and labels.store.count():
+            for origins in chat_branches.origins(project.messages.chats, chat.sender, given):
+                labels.pass_on_common(map(unversioned, origins), to)
+
+    def _accept(
+        self, project: ProjectMessages, place: Place, given: Sequence[Exchange], turn: Turn, new: NewMessage
+    ) -> tuple[Chat, Turn]:
+        (message,) = self._broker.guard.admit([new])
         if isinstance(message, AIPError):
             raise message
-        turn = Turn(message.id, prompt, message.accepted_at)
-        written = project.messages.chats.send(chat, message.recipient, turn)
-        project.delivery.write(*project.messages.accept(message), *written)
-        return message.id
+        messages, count, now = project.messages, len(place.chat.turns), message.accepted_at
+        turn.id, turn.key = message.id, message.key
+        turns = [*chats.given_turns(given, now, count + 1), turn]
+        turns[0].back, turn.reach = count - place.after, place.reach and place.reach + len(given)
+        written = messages.chats.send(place.chat, message.recipient, *turns)
+        project.delivery.write(*messages.accept(message), *written)
+        project.delivery.write(*messages.surplus())
+        return messages.chats.turn(message.id)
 
-    def _sent_before(self, project: ProjectMessages, key: str, prompt: str, agent: str, id: str) -> str:
-        """The turn that has this idempotency key; "" for none. Raises `UsageError` if it is another message."""
-        known = project.messages.with_key(key)
-        if known in project.messages.chats:
-            chat, turn = project.messages.chats.turn(known)
-            if (turn.prompt, chat.agent) == (prompt, agent) and id in ("", chat.id):
-                return known
-        if known:
-            raise UsageError(
-                f"this idempotency key belongs to another message, {known}", hint="send with a new key"
-            )
-        return ""
+    @handles(BrokerClient.chat_leave)
+    async def _leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
+        project, chat = self._find(who, conversation)
+        found = _turn_of(chat, turn)
+        if all(chat.turns[at] is not found for at in chat.branch()):
+            project.turns.stop(turn)
+        else:
+            project.turns.leave(chat, found, stops)
 
     @handles(BrokerClient.chat_events)
     async def _events(
@@ -227,12 +176,14 @@ class BrokerChat:
     ) -> ChatNews:
         loop, cursor = asyncio.get_running_loop(), Cursor.parse(after)
         until = loop.time() + WAIT_S
+        project, chat = self._find(who, conversation)
+        project.turns.attend(_turn_of(chat, turn).id)
         while True:
-            project, chat = self._find(who, conversation)
             found, now_told = self._news(who, project, chat, _turn_of(chat, turn), cursor, told, wait)
-            if found or loop.time() >= until:
+            if found or loop.time() >= until or turn in project.turns.left:
                 break
             await project.turns.change(chat, until)
+            project, chat = self._find(who, conversation)
         if found and found[-1]["type"] in ("end", "interrupt"):
             await project.journal.durable()
         return {"events": found, "told": now_told}
@@ -344,8 +295,7 @@ class BrokerChat:
     async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
         for one in [_turn_of(chat, turn)] if turn else chat.open_turns():
-            if one.state in OPEN:
-                project.delivery.cancel(one.id)
+            project.turns.stop(one.id)
         await project.journal.durable()
         return chat_views.conversation(chat)
 
@@ -354,18 +304,20 @@ class BrokerChat:
     @handles(BrokerClient.chat_list)
     async def _list(self, who: Who, agent: str, limit: int, before: str) -> list[ConversationRow]:
         project, sender = self._own(who)
-        found = list(project.messages.chats.of(sender))
-        if before:
-            found = found[[one.id for one in found].index(self._find(who, before)[1].id) + 1 :]
-        found = [one for one in found if agent in ("", one.agent)]
-        return [chat_views.conversation(one) for one in found[: max(0, min(limit, LISTED_MAX))]]
+        heads = project.messages.chats.of(sender, self._find(who, before)[1] if before else None)
+        found = (one for one in heads if agent in ("", one.agent))
+        return list(map(chat_views.conversation, islice(found, max(0, min(limit, LISTED_MAX)))))
+
+    @handles(BrokerClient.chat_turns)
+    async def _turns(self, who: Who, conversation: str) -> list[str]:
+        return [one.id for one in self._find(who, conversation)[1].turns]
 
     @handles(BrokerClient.chat_show)
     async def _show(self, who: Who, conversation: str, last: int) -> ConversationView:
         project, chat = self._find(who, conversation)
         turns, size_bytes = list[TurnView](), 0
-        for turn in reversed(chat.turns):
-            if len(turns) >= last or (size_bytes := size_bytes + chats.size_of(turn)) > VIEW_BYTES_MAX:
+        for turn in (chat.turns[at] for at in reversed(chat.branch())):
+            if len(turns) >= last or (size_bytes := size_bytes + size_of(turn)) > VIEW_BYTES_MAX:
                 break
             turns.append(self._whole(who, project, chat, turn))
         return {**chat_views.conversation(chat), "turns": turns[::-1]}
@@ -389,6 +341,76 @@ class BrokerChat:
         project.delivery.write(messages.chats.delete(chat))
         await project.delivery.erase(ids)
         await project.journal.compact()
+
+
+def _sent_before(messages: Messages, sender: str, key: str, now: float) -> tuple[Chat, Turn] | None:
+    """The turn that has this idempotency key. Raises `UsageError` if another kind of message has it."""
+    if not (id := messages.with_key(key)):
+        return messages.chats.with_key(sender, key, now - KEPT_S)
+    if id not in messages.chats:
+        raise _key_taken(id)
+    return messages.chats.turn(id)
+
+
+def _key_taken(id: str) -> UsageError:
+    return UsageError(f"this idempotency key belongs to another message, {id}", hint="send with a new key")
+
+
+def _choice(agent: str, manifest: Any, tool_choice: str) -> dict[str, str]:
+    if tool_choice and "tool_choice" in chats.parameters(manifest):
+        return {"tool_choice": tool_choice}
+    if tool_choice and chats.has_model_loop(manifest):
+        raise UsageError(
+            f"{agent} cannot answer without its tools: its `ask_stream` has no parameter `tool_choice`",
+            hint="leave tool_choice out, or add that parameter and `aip submit --update` the service",
+            param="tool_choice",
+        )
+    return {}
+
+
+def _place(
+    known: chats.Chats,
+    sender: str,
+    user: str,
+    agent: str,
+    id: str,
+    given: Sequence[Exchange],
+    prompt: str,
+    branch: bool,
+    now: float,
+) -> tuple[Place | None, Chat | None]:
+    """The place of a new turn; or None, with the conversation from which its new one forks."""
+    if id:
+        chat = known.find(sender, chats.check_id(id))
+        if chat is None or (branch and (chat.agent, chat.user or user) != (agent, user)):
+            return None, chat
+        return chat_branches.place_in(chat, given) if branch else Place(
+            chat, len(chat.turns) - 1, len(given)
+        ), None
+    place = chat_branches.find(known, sender, user, agent, given, prompt, now) if given else None
+    if place is None:
+        return None, None
+    # A program that forks a conversation goes on with each part by its id.
+    goes_on = branch or (
+        place.known == len(given) and not place.reach and (place.is_last or place.repeats(prompt))
+    )
+    is_full = place.reach and not chats.has_room(place.chat, place.after, 1, chats.PROMPT_BYTES_MAX)
+    return (place, None) if goes_on and not is_full else (None, place.chat)
+
+
+def _give_way(project: ProjectMessages, chat: Chat, *, is_front_end: bool, is_named: bool) -> None:
+    """Stop the turns that the user has left for the newest one. One that has told of its wait goes on, unless it is replaced."""
+    earlier = chat.open_turns()[:-1]
+    own = {chat.turns[at].id for at in chat.branch()} if earlier else ()
+    for turn in earlier:
+        is_left = turn.id in project.turns.left
+        if turn.id in own:
+            if is_front_end and (is_left or not turn.has_waited):
+                project.turns.stop(turn.id)
+        elif is_left or is_named or turn.has_waited or not is_front_end:
+            project.turns.stop(turn.id)
+        else:  # A program may have asked for several answers at once, and still reads this one.
+            project.turns.leave(chat, turn, stops=True)
 
 
 def _doubt_of(project: ProjectMessages, turn: Turn) -> dict[str, Any] | None:

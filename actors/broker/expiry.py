@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from aip.ids import is_standing, type_of
-from aip.messaging.chats import Chat
+from aip.messaging.chat_log import Chat
 from aip.messaging.messages import ENDED, Messages, State
 from aip.runtime.conversations import HASH_CHARS, conversation_owner
 from aip.runtime.frame_auth import SenderNotAllowed
@@ -52,32 +53,36 @@ class BrokerExpiry:
         }
 
     @handles(BrokerClient.idle_chats)
-    async def _idle_chats(self, before_s: float) -> list[str]:
+    async def _idle_chats(self, before_s: float, limit: int | None = None) -> list[str]:
         _only(OrchestratorClient.process)
-        return [_mark(chat) for one in self._projects.values() for chat in _idle(one.messages, before_s)]
+        idle = (chat for one in self._projects.values() for chat in _idle(one.messages, before_s))
+        return list(map(_mark, islice(idle, limit)))
 
     @handles(BrokerClient.expire_chats)
     async def _expire_chats(self, marks: list[str], before_s: float) -> list[str]:
         _only(OrchestratorClient.process)
-        gone = set(marks)
+        left = set(marks)
         for project in list(self._projects.values()):
             messages = project.messages
-            if idle := [chat for chat in _idle(messages, before_s) if _mark(chat) in gone]:
+            meant = (chat for chat in _idle(messages, before_s) if _mark(chat) in left)
+            if idle := list(islice(meant, len(left))):
                 expired = set(map(_mark, idle))
+                left -= expired
                 ids = [one.id for one, _ in messages.listed() if _mark_of(one.recipient) in expired]
                 project.delivery.write(*map(messages.chats.delete, idle), *map(messages.forget, ids))
                 await project.journal.compact()
             await project.journal.durable()
-            gone.difference_update(map(_mark, messages.chats.all()))
-        return sorted(gone)
+        # The others were used again, or had expired before a crash.
+        keys = (key for one in self._projects.values() if left for key in one.messages.chats.agent_keys())
+        return sorted(set(marks).difference(key[-HASH_CHARS:] for key in keys))
 
 
 def _idle(messages: Messages, before_s: float) -> Iterator[Chat]:
     """The conversations whose last turn, message and timer had ended by then."""
-    old = [chat for chat in messages.chats.all() if chat.changed_at < before_s and chat.first_open() is None]
+    old = (chat for kind in (True, False) for chat in messages.chats.idle(before_s, is_temporary=kind))
     busy = {
         _mark_of(address)
-        for message, progress in (messages.listed() if old else ())
+        for message, progress in messages.listed()
         if progress.state not in ENDED or progress.at >= before_s
         for address in (message.sender, message.recipient)
     }

@@ -54,7 +54,7 @@ from aip.messaging.addresses import is_url
 from aip.messaging.messages import FORM, Line, folder, progress_then
 from aip.messaging.webhooks import Webhooks
 from aip.projects import DEFAULT
-from aip.runtime import codec
+from aip.runtime import codec, history_refs
 from aip.runtime.approval import APPROVED, Grant, digest, label
 from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
@@ -81,17 +81,19 @@ from ..clients.worker import WorkerClient
 from ..ipc.platform_keys import prover_of
 from ..ipc.request import handlers_of, handles
 from .approvals import BrokerApprovals
-from .chat import BrokerChat, LiveTurns
+from .chat import BrokerChat
 from .expiry import BrokerExpiry
 from .guard import ATTEMPT_S, LOOK_EVERY_S, BrokerGuard, TypeCache
 from .kept_effects import EFFECTS, KeptEffects
 from .kill_orders import OrderWaits
+from .live_turns import LiveTurns
 from .requests import BrokerRequests
 from .webhooks import WebhookSender, form_named, request
 
 AT_ONCE = 100  # Messages of different senders that one recipient has at the same time. Its mailbox has room for more.
 UPKEEP_EVERY_S = 5.0
 EXPIRE_EVERY_S = 600.0
+EXPIRE_PAUSE_S = 0.1  # Between two batches, for other work and a snapshot.
 LEAVE_AFTER_S = 30.0  # Without a message that waits.
 
 _timer_of = attrgetter("timer")
@@ -261,8 +263,9 @@ class Broker(Process):
             await asyncio.sleep(EXPIRE_EVERY_S)
 
     async def _expire(self, project: ProjectMessages) -> None:
-        if written := project.messages.outdated(self.clock()):
+        while written := project.messages.outdated(self.clock()):
             project.delivery.write(*written)
+            await asyncio.sleep(EXPIRE_PAUSE_S)
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:
@@ -384,6 +387,7 @@ class Broker(Process):
             if is_turn := message.id in project.messages.chats:
                 await self.types.read([message.recipient])
                 payload = project.turns.arguments(message, self.types.manifest(type_of(message.recipient)))
+                labels += history_refs.labels(payload)
             if approved:
                 labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
             updates = project.updates

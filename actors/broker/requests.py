@@ -13,7 +13,8 @@ from aip.errors import AIPError, NotFound, UsageError
 from aip.ids import QUEUE, TOPIC, base_type, check_address, new_id, type_of
 from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
-from aip.messaging.chats import Turn
+from aip.messaging.chat_log import Turn
+from aip.messaging.chats import REMOVED_AT_ONCE_MAX
 from aip.messaging.messages import Message, Progress, State
 from aip.messaging.topics import Subscription
 from aip.results.messages import (
@@ -218,7 +219,8 @@ class BrokerRequests:
             if is_of(message.recipient, person) or (message.timer and is_of(message.sender, person))
         ]
         chats = project.messages.chats
-        project.delivery.write(*map(chats.delete, chats.of(sender_of(person))))
+        while some := list(itertools.islice(chats.of(sender_of(person)), REMOVED_AT_ONCE_MAX)):
+            project.delivery.write(*map(chats.delete, some))
         await project.delivery.erase(ids)
         await project.journal.compact()
         return len(ids)

@@ -281,7 +281,7 @@ class BrokerClient(OnDemandClient):
         """The ids of the messages that may be tried again, by the broker or by a person."""
 
     @idempotent
-    async def idle_chats(self, before_s: float) -> list[str]: ...
+    async def idle_chats(self, before_s: float, limit: int | None = ...) -> list[str]: ...
 
     @idempotent
     async def expire_chats(self, marks: list[str], before_s: float) -> list[str]:
@@ -299,12 +299,25 @@ class BrokerClient(OnDemandClient):
         context: str = ...,
         branch: bool = ...,
         fresh: bool = ...,
+        user: str = ...,
+        tool_choice: str = ...,
+        run: str = ...,
     ) -> TurnView:
         """Accept a turn. `message` has no recipient, and the prompt as its payload.
 
-        `context` stands before the prompt for this turn alone. With `branch`, `conversation` goes on only if it has this
-        `history`. With `fresh`, the message's key passes from an earlier turn to a new one, which has the message's `id`.
+        `context` stands before the prompt for this turn alone. With `branch`, a front end sends it: it follows the end of
+        `history`, and stops the turns that its user has left. With `fresh`, the message's key passes from an earlier turn to a
+        new one, which has the message's `id`. A `run` is fresh if that turn has failed, or was read to its end by another run.
+        A `user` continues only conversations that the same one has begun.
         """
+
+    @idempotent
+    async def chat_leave(self, who: Who, conversation: str, turn: str, stops: bool) -> None:
+        """The reader of a turn has hung up. Unless one comes back, it `stops` soon, or else with the next message."""
+
+    @idempotent
+    async def chat_turns(self, who: Who, conversation: str) -> list[str]:
+        """The ids of the turns of all branches."""
 
     @idempotent
     async def chat_events(

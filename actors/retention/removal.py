@@ -198,10 +198,10 @@ class Remover:
         while self._root.has_broker:
             async with self._lock:
                 await self._complete()
-                idle = await self._root.broker.idle_chats(before_s)
+                idle = await self._root.broker.idle_chats(before_s, CONVERSATIONS_MAX)
                 if not idle:
                     break
-                removal = Removal(by, before_s, conversations=tuple(idle[:CONVERSATIONS_MAX]))
+                removal = Removal(by, before_s, conversations=tuple(idle))
                 self._root.write(Kind.REMOVAL, _encode(removal))
                 count += await self._complete()
         return count

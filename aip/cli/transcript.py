@@ -31,9 +31,9 @@ def transcripts_of(session: Session) -> Iterator[TranscriptSource]:
     """The transcripts of this machine, from their files, or those behind a gateway."""
     _, place = session.place
     if place is None:
-        from ..runtime.transcript_reader import TranscriptReader
+        from ..stored_runs.transcripts import transcript_reader
 
-        yield TranscriptReader(session.home.state, now=session.clock())
+        yield transcript_reader(session.home, now=session.clock())
         return
     from ..client import RemotePlatform
 

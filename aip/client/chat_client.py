@@ -39,6 +39,9 @@ class How(TypedDict, total=False):
     context: str
     branch: bool
     fresh: bool
+    user: str
+    run: str
+    tool_choice: str
 
 
 class ChatClient:
@@ -62,7 +65,7 @@ class ChatClient:
     ) -> TurnView:
         if not isinstance(text, str):
             raise InvalidPayload(f"a message is a text, not {type(text).__name__}")
-        id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") else ""
+        id = new_id("m", time.time(), random.SystemRandom()) if how.get("fresh") or how.get("run") else ""
         message = self._cell.new_message("", text, by=self._who.person, key=key, id=id, **self._rights)
         given = codec.decode(codec.encode(_read(history or (), list[dict[str, Any]], "history")))
         return await _sent(
@@ -91,6 +94,9 @@ class ChatClient:
     async def stop(self, conversation: str, turn: str) -> ConversationRow:
         return await _sent(self._broker.chat_stop(self._who, conversation, turn))
 
+    async def leave(self, conversation: str, turn: str, stops: bool) -> None:
+        await self._broker.chat_leave(self._who, conversation, turn, stops)
+
     async def conversations(self, agent: str, limit: int, before: str) -> list[ConversationRow]:
         return await _sent(self._broker.chat_list(self._who, agent, limit, before))
 
@@ -102,10 +108,12 @@ class ChatClient:
 
     async def delete(self, conversation: str) -> None:
         """The broker's record goes last, so that a repetition finds the rest."""
-        await self.stop(conversation, "")
-        found = await self.conversation(conversation, TURNS)
+        found = await self.stop(conversation, "")
         (tenant, person, _), shard = self._who, ShardClient(self._cell.peers, timeout_s=ASK_TIMEOUT_S)
-        mark, turns = found["address"].rpartition("+")[2], [one["turn"] for one in found["turns"]]
+        mark, turns = (
+            found["address"].rpartition("+")[2],
+            await self._broker.chat_turns(self._who, conversation),
+        )
         await shard.erase_conversations(person, tenant, by=person, mark=mark)
         await shard.erase_transcripts(person, tenant, by=person, messages=turns)
         try:

@@ -89,9 +89,9 @@ class StoredRuns(TaskReader):
         return self._transcripts().transcript(id, whole=whole)
 
     def _transcripts(self) -> TranscriptReader:
-        from ..runtime.transcript_reader import TranscriptReader
+        from ..stored_runs.transcripts import transcript_reader
 
-        return TranscriptReader(self._home.state)
+        return transcript_reader(self._home)
 
 
 class _Details(TypedDict, total=False):

@@ -19,6 +19,7 @@ _MOVED = {
     ("aip", "aip.crypto"): "key_pair sealed_box",
     ("aip", "aip.formats"): "amounts canonical_json json_schema pattern spelling text_file uri_template",
     ("aip", "aip.runtime"): "backoff model_tools notifications terms",
+    ("aip.models", "aip.runtime"): "window",
     ("aip", "aip.system"): "extras private_file",
     ("aip.actors", "aip.actors.bank"): "paid_calls sales slot_payments stakes",
     ("aip.actors", "aip.actors.base"): "metrics process supervisor",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from typing import TYPE_CHECKING, Unpack
 
 from aip.actors.records.deployed_types import TypeRecord
@@ -126,6 +126,11 @@ class CallersChat:
 
     async def stop(self, conversation: str, turn: str = "") -> ConversationRow:
         return shown(self._caller, await self._client().stop(conversation, turn))
+
+    async def leave(self, conversation: str, turn: str, *, stops: bool) -> None:
+        """Say that the client has hung up (`actors/broker/live_turns.py`)."""
+        with suppress(NotFound):
+            await self._client().leave(conversation, turn, stops)
 
     async def conversations(
         self, *, agent: str = "", limit: int = LISTED, before: str = ""

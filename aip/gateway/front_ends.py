@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -88,16 +88,24 @@ async def _complete(chat: CallersChat, request: Request) -> ASGIApp:
     is_retry = request.headers.get("x-stainless-retry-count", "0") != "0"
     reply = await completion_turns.begin(chat, asked, idempotency_key(request), is_retry, time.time())
     turn = reply.turns[-1]
+    # A whole answer is mostly left by a time-out, and asked for again.
+    stops = bool(asked.stream) and not idempotency_key(request)
+    leave = partial(chat.leave, turn["conversation"], turn["turn"], stops=stops)
 
     async def answer(scope: Scope, receive: Receive, send: Send) -> None:
         try:
             if asked.stream:
-                stream = PartStream(_chunks(asked, reply), end=b"data: [DONE]\n\n", problem=_error_chunk)
+                stream = PartStream(
+                    _chunks(asked, reply), end=b"data: [DONE]\n\n", problem=_error_chunk, on_hang_up=leave
+                )
                 await stream(scope, receive, send)
             else:
                 text = await while_connected(request, reply.whole())
                 whole = completions.completion(turn, asked.model, text, reply.usages)
                 await json_response(whole)(scope, receive, send)
+        except ClientDisconnect:
+            await leave()
+            raise
         except AIPError as error:
             if not reply.has_failed:
                 raise
@@ -131,9 +139,12 @@ async def _ag_ui(chat: CallersChat, request: Request) -> ASGIApp:
         raise NotFound("the URL names no agent", hint=f"post to {AG_UI_PATH}/AGENT")
     _only("POST", request)
     given = ag_ui.read_input(await request.body())
-    turns = await ag_ui.begin(chat, agent, given, time.time())
+    turns = await ag_ui.begin(chat, agent, given)
     return PartStream(
-        ag_ui.events(chat, given, turns), end=b"", problem=lambda error: _event(ag_ui.run_error(error))
+        ag_ui.events(chat, given, turns),
+        end=b"",
+        problem=lambda error: _event(ag_ui.run_error(error)),
+        on_hang_up=partial(chat.leave, turns[-1]["conversation"], turns[-1]["turn"], stops=True),
     )
 
 

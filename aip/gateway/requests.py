@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, TypeVar
 
@@ -160,11 +160,13 @@ class PartStream(Response):
         end: bytes = END,
         problem: Callable[[AIPError], bytes] = _problem_event,
         id_key: str = "",
+        on_hang_up: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`end` and `problem` are the last event after the parts, and after an error. `id_key` names a part's `id`."""
         super().__init__()
         self._parts = parts
         self._id_key = id_key
+        self._on_hang_up = on_hang_up
         self._end = end
         self._problem = problem
         self._has_begun = False
@@ -174,6 +176,8 @@ class PartStream(Response):
             await while_connected(Request(scope, receive), self._send_parts(send))
             last = self._end
         except ClientDisconnect:
+            if self._on_hang_up is not None:
+                await self._on_hang_up()
             if not self._has_begun:
                 raise
             return

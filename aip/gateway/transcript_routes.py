@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from ..projects import Role
 from ..runtime.transcript_reader import LISTED, LISTED_MAX, TranscriptReader, Viewer
+from ..stored_runs.transcripts import transcript_reader
 from .openapi import Operation, Parameter
 from .requests import bool_parameter, caller_of, int_parameter, json_response, service_of
 
@@ -23,7 +24,7 @@ def _reader(request: Request) -> TranscriptReader:
         has_tasks="runs" in scopes,
         has_calls="agents" in scopes,
     )
-    return TranscriptReader(service_of(request).home.state, viewer)
+    return transcript_reader(service_of(request).home, viewer)
 
 
 async def transcripts(request: Request) -> Response:

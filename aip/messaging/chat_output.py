@@ -1,9 +1,10 @@
 """The parts of `ask_stream` as the output of a turn. Pure.
 
     "…" or {"delta": "…"}                             text
-    {"call": {"id", "name", "arguments"}}             a tool call begins
+    {"call": {"id", "name", "arguments"}, "extra"}    a tool call begins
     {"tool": NAME, "result": "…", "id"}               its result
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
+    {"state": {…}}                                    what the agent wants back with the next turn
     {"answer": …, "usage", "extra"}                   the answer
 
 Any agent can stream anything, so parts of another form are left out.
@@ -17,52 +18,86 @@ import msgspec
 
 from ..errors import InvalidPayload
 from ..runtime import codec
-from .chats import Output
-from .turn_log import TurnLog
+from ..runtime.model_tools import cut
+from .chat_log import Output, squeezed
+from .turn_log import TurnLog, text_of
 
 UNITS = ("input_tokens", "output_tokens", "tokens", "usd_micro", "requests")
-OUTPUT_BYTES_MAX = 4 * 2**20  # Of the events of one turn, and of its answer.
-RESULT_CHARS_MAX = 16_000  # Are shown of a tool's result. The transcript has all of it.
+OUTPUT_BYTES_MAX = 4 * 2**20  # Of a turn's answer with its state; its events may have twice as many.
+LATE_RESULT_CHARS = 500  # Once the events have `OUTPUT_BYTES_MAX`. The transcript has all of a result.
 NAME_CHARS_MAX = 200
 
 
 class Answering:
-    """One attempt at a turn, after those that have left `before`."""
+    """One attempt at a turn, after those that have left `before`. `state` is the agent's after the earlier turns."""
 
-    def __init__(self, before: Output) -> None:
+    def __init__(self, before: Output, state: bytes = b"") -> None:
         self.log = TurnLog(before.events)
+        self._taken = self.log.end
         self._usage = dict(before.usage)
         self._answer = self._extra = b""
+        self._state = self._taken_state = before.state
+        self._earlier_state = state
         self._has_text = False
 
     def output(self) -> Output:
-        return Output(self.log.events(), dict(self._usage), self._answer, self._extra)
+        return Output(self.log.events(), dict(self._usage), self._answer, self._extra, self._state)
 
-    def add(self, part: Any) -> None:
-        """Raises `InvalidPayload` at the limit."""
+    def saved(self) -> None:
+        self._taken, self._taken_state = self.log.end, self._state
+
+    def unsaved(self) -> tuple[Output, bool]:
+        """The output for the journal, and whether it has only what is new since it was `saved`."""
+        added, state = self.log.after(self._taken), b"" if self._state == self._taken_state else self._state
+        if added is None:
+            return self.output(), False
+        return Output(
+            tuple(one for one, _ in added), dict(self._usage), self._answer, self._extra, state
+        ), True
+
+    def add(self, part: Any) -> bool:
+        """Returns whether the log has a new call or result. Raises `InvalidPayload` at the limit."""
+        end = None
         match part:
             case str(text) | {"delta": str(text)}:
                 self._has_text |= bool(text)
                 self.log.add_text(text)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
-                self.log.add_call(id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX], _json(arguments))
+                end = self.log.end
+                self.log.add_call(id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX], _json(arguments), _extra(part))
             case {"tool": str(name), "result": result}:
-                id = str(part.get("id") or "")[:NAME_CHARS_MAX]
-                self.log.add_result(id, name[:NAME_CHARS_MAX], _cut(_text(result)))
+                id, end = str(part.get("id") or "")[:NAME_CHARS_MAX], self.log.end
+                chars = max(LATE_RESULT_CHARS, (OUTPUT_BYTES_MAX - self.log.size_bytes) // 4)
+                self.log.add_result(id, name[:NAME_CHARS_MAX], cut(_text(result), chars))
             case {"answer": answer}:
                 self._count(part.get("usage"))
                 self._answer = codec.encode(answer)
                 extra = part.get("extra")
                 self._extra = codec.encode(extra) if extra and isinstance(extra, dict) else b""
-                if not self._has_text and answer is not None:
-                    self.add(_text(answer))
+                self._show(answer)
             case {"spent": usage}:
                 self._count(usage)
-        if max(self.log.size_bytes, len(self._answer) + len(self._extra)) > OUTPUT_BYTES_MAX:
-            self._answer = self._extra = b""
+            case {"state": dict(state)}:
+                if (encoded := codec.encode(state)) != (self._state or self._earlier_state):
+                    self._state = encoded
+        if (
+            max(self.log.size_bytes // 2, len(self._answer) + len(self._extra) + len(self._state))
+            > OUTPUT_BYTES_MAX
+        ):
+            self._answer, self._extra, self._state = b"", b"", self._taken_state
             raise InvalidPayload(
                 f"the answer exceeds the limit of {OUTPUT_BYTES_MAX} bytes", hint="write files instead"
             )
+        return end is not None and end != self.log.end
+
+    def _show(self, answer: Any) -> None:
+        """Have the text contain the answer: most clients show nothing else."""
+        if not self._has_text and answer is not None:
+            self.add(_text(answer))
+        elif isinstance(answer, str):
+            self.log.finish()
+            if squeezed(answer) not in squeezed(text_of(self.log.events())):
+                self.add(f"\n\n{answer}")
 
     def _count(self, usage: Any) -> None:
         """A repeated attempt counts its recorded answers again, from nought."""
@@ -79,6 +114,14 @@ def _text(value: Any) -> str:
     return value if isinstance(value, str) else _json(value)
 
 
-def _cut(text: str) -> str:
-    more = len(text) - RESULT_CHARS_MAX
-    return text if more <= 0 else f"{text[:RESULT_CHARS_MAX]}\n[cut: {more} more characters]"
+def _extra(part: dict[str, Any]) -> bytes:
+    match part.get("extra"):
+        case dict(extra):
+            message, call = extra.get("message", {}), extra.get("call", {})
+            if (
+                isinstance(message, dict)
+                and isinstance(call, dict)
+                and isinstance(call.get("function", {}), dict)
+            ):
+                return codec.encode({"message": message, "call": call}) if message or call else b""
+    return b""

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from ..errors import ErrorRecord
-from ..ids import capability_name
 from ..results.chat import ConversationRow, Interrupt, TurnEvent, TurnOutcome, TurnView
 from ..results.messages import WaitingMessage
 from ..runtime import codec
+from ..runtime.model_tools import cut
+from .chat_log import DONE, Chat, Output, Turn, call_of
 from .chat_output import UNITS
-from .chats import DONE, Chat, Output, Turn
 from .turn_log import Cursor, Event, text_of
+
+RESULT_CHARS_MAX = 16_000  # Are shown of a tool's result.
 
 
 def conversation(chat: Chat) -> ConversationRow:
@@ -25,10 +27,11 @@ def conversation(chat: Chat) -> ConversationRow:
         "title": chat.title,
         "created_at_s": chat.created_at,
         "changed_at_s": chat.changed_at,
-        "turn_count": len(chat.turns),
-        "state": (chat.first_open() or chat.turns[-1]).state,
-        "usage": _usage([one.output.usage for one in chat.turns]),
+        "turn_count": chat.turn_count,
+        "state": chat.state,
+        "usage": _usage(chat.usage),
         "temporary": chat.is_temporary,
+        "user": chat.user,
     }
 
 
@@ -38,7 +41,7 @@ def outcome(turn: Turn, output: Output, interrupts: list[Interrupt]) -> TurnOutc
         "turn": turn.id,
         "state": turn.state,
         "answer": answer if turn.state == DONE else None,
-        "usage": _usage([output.usage]),
+        "usage": _usage(output.usage),
         "error": error(turn.error),
         "interrupts": interrupts,
     }
@@ -54,6 +57,7 @@ def whole(chat: Chat, turn: Turn, output: Output, interrupts: list[Interrupt]) -
         "at_s": turn.at,
         "text": text_of(output.events),
         "events": events,
+        "decisions": [msgspec.structs.asdict(one) for one in turn.decisions],
         "cursor": str(cursor),
     }
 
@@ -64,7 +68,7 @@ def event(one: Event, cursor: Cursor) -> TurnEvent:
     shown: TurnEvent = {"type": one.kind, "cursor": str(cursor), "id": one.id, "name": one.name}
     if one.kind == "tool_call":
         return {**shown, "arguments": msgspec.json.decode(one.text)}
-    return {**shown, "result": one.text}
+    return {**shown, "result": cut(one.text, RESULT_CHARS_MAX)}
 
 
 def error(record: ErrorRecord | None) -> dict[str, Any] | None:
@@ -85,7 +89,7 @@ def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interru
             "arguments": waiting["arguments"],
             "approvers": waiting["approvers"],
             "mine": waiting["mine"],
-            "tool_call": _call_of(waiting, events),
+            "tool_call": call_of(waiting["capability"], waiting["arguments"], events),
             "expires_at_s": waiting["expires_at"],
         }
 
@@ -99,21 +103,5 @@ def interrupts(waiting: WaitingMessage, events: Sequence[Event]) -> list[Interru
     return [interrupt(waiting["approval"], question, None)]
 
 
-def _call_of(waiting: WaitingMessage, events: Sequence[Event]) -> str:
-    """The id of the call without a result that waits; "" if that is not clear."""
-    answered = {one.id for one in events if one.kind == "tool_result"}
-    calls = [one for one in events if one.kind == "tool_call" and one.id not in answered]
-    if len(calls) > 1 and waiting["capability"]:
-        calls = [one for one in calls if capability_name(one.name).endswith(waiting["capability"])]
-    if len(calls) > 1 and isinstance(asked := waiting["arguments"], dict):
-        calls = [one for one in calls if _is_part(msgspec.json.decode(one.text), asked)]
-    return calls[0].id if len(calls) == 1 else ""
-
-
-def _is_part(given: Any, whole: Mapping[str, Any]) -> bool:
-    return isinstance(given, dict) and all(whole.get(name) == value for name, value in given.items())
-
-
-def _usage(each: Iterable[Mapping[str, int]]) -> dict[str, int]:
-    found = list(each)
-    return {unit: sum(one.get(unit, 0) for one in found) for unit in UNITS}
+def _usage(usage: Mapping[str, int]) -> dict[str, int]:
+    return {unit: usage.get(unit, 0) for unit in UNITS}

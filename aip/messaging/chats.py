@@ -7,43 +7,65 @@ events and answer stay here when the message is forgotten, until the conversatio
 turns before it never change again, and each of its attempts gets the same `history`: the attempts are one piece of durable work,
 and the agent needs no state to remember.
 
-`Chats` is pure, as `Messages` is, whose journal has its records.
+**Storage.** `Chats` is pure, as `Messages` is, whose journal has its records. Memory has the conversations with open turns and
+those used last. All are in a map on the journal's pages, in which those of a person are neighbours:
+
+    p PERSON                            the number and bytes of the person's conversations
+    p PERSON c ID 0                     a conversation without its turns
+    p PERSON c ID 0 PLACE               a turn
+    p PERSON r -CHANGED ID              for the person's list
+    p PERSON t TAG -CREATED ID          the conversation has this prompt, answer or idempotency key
+    e TEMPORARY CHANGED PERSON ID       for expiry, with the key of its agent
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections import Counter
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from struct import Struct
 from typing import Any
 
 import msgspec
 
 from ..errors import ErrorRecord, InvalidPayload, NotFound, Refused, UsageError
-from ..runtime import codec
 from ..runtime.chat_history import Exchange, History
-from .turn_log import EVENT_BYTES, Event, text_of
+from ..runtime.paged_map import PagedMap, Root
+from . import chat_context
+from .chat_log import (
+    CANCELLED,
+    DONE,
+    GIVEN,
+    OPEN,
+    WAITS,
+    Chat,
+    Decision,
+    Output,
+    Turn,
+    output_bytes,
+    size_of,
+    squeezed,
+)
+from .turn_log import Event, merged, text_of
 
 PROMPT_BYTES_MAX = 256 * 2**10  # Some 60,000 tokens.
 GIVEN_BYTES_MAX = 2 * 2**20  # Of a history that a client gives.
-HISTORY_BYTES_MAX = 512 * 2**10  # Of the turns that an agent gets with each new one.
-TURNS_MAX = 1_000  # Of one conversation.
+TURNS_MAX = 1_000  # Of one branch.
+LOG_TURNS_MAX = 5_000  # Of all branches of a conversation.
 OPEN_MAX = 20  # Turns of one conversation that have not ended.
-CONVERSATIONS_MAX = 10_000  # Of one person.
-CONVERSATION_BYTES_MAX = 8 * 2**20  # One answer to a client has all of it.
-PERSON_BYTES_MAX = 32 * 2**20
-PROJECT_BYTES_MAX = 256 * 2**20  # They are in memory.
-OVERHEAD_BYTES = 500  # Of a turn in memory beside its texts.
+CONVERSATIONS_MAX = 1_000_000  # Of one person, who may be a front end.
+CONVERSATION_BYTES_MAX = 64 * 2**20  # It is in memory during a turn.
+PERSON_BYTES_MAX = 4 * 2**30
+CACHED_BYTES_MAX = 16 * 2**20  # Of conversations without an open turn.
+TAGGED_MAX = 200  # The newest conversations with a tag are found.
+REMOVED_AT_ONCE_MAX = 1_000
 TITLE_CHARS_MAX = 200
 FIRST_TITLE_CHARS = 60
-BEGINNING_CHARS = 60
 TEMPORARY_S = 7 * 86_400.0
 
 CHAT = 32  # The kind of its records.
-GIVEN = "h-"  # Begins the ids of the turns of a given history.
-DONE, CANCELLED = "done", "cancelled"
-WAITS = frozenset({"asking", "held", "scheduled"})
-OPEN = WAITS | {"accepted", "working"}
 
 Written = tuple[int, bytes]
 _ID = re.compile(r"(?!\.+\Z)[A-Za-z0-9_.:-]{1,128}")  # `..` is no part of a URL's path.
@@ -56,58 +78,6 @@ class ChatLimit(Refused):
     default_hint = "delete conversations that are no longer needed"
 
 
-class Output(msgspec.Struct, frozen=True, array_like=True):
-    """All that an agent has said in a turn. `answer` and `extra` (`chat_history.py`) are encoded."""
-
-    events: tuple[Event, ...] = ()
-    usage: dict[str, int] = {}
-    answer: bytes = b""
-    extra: bytes = b""
-
-
-class Turn(msgspec.Struct, array_like=True):
-    id: str
-    prompt: str
-    at: float
-    state: str = "accepted"
-    output: Output = Output()
-    error: ErrorRecord | None = None  # That has ended it.
-    has_waited: bool = False  # For a person or a time, or behind a turn that did.
-
-    @property
-    def said(self) -> str:
-        """The answer as later turns remember it. That of a stopped turn is its text so far."""
-        answer = codec.decode(self.output.answer) if self.output.answer else None
-        if answer is None:
-            return text_of(self.output.events)
-        return answer if isinstance(answer, str) else msgspec.json.encode(answer).decode()
-
-
-class Chat(msgspec.Struct, array_like=True, tag="begun"):
-    sender: str
-    id: str
-    agent: str  # By the name that people call it.
-    address: str  # Of its last turn's recipient.
-    title: str
-    created_at: float
-    changed_at: float
-    is_temporary: bool = False
-    turns: list[Turn] = []
-    size_bytes: int = 0
-
-    @property
-    def key(self) -> str:
-        """The key of its agent."""
-        return self.address.partition("/")[2]
-
-    def open_turns(self) -> list[Turn]:
-        """A turn that was stopped while it waited may lie between them."""
-        return [turn for turn in self.turns if turn.state in OPEN]
-
-    def first_open(self) -> Turn | None:
-        return next((turn for turn in self.turns if turn.state in OPEN), None)
-
-
 class _Sent(msgspec.Struct, array_like=True, tag="sent"):
     sender: str
     id: str
@@ -118,6 +88,7 @@ class _Sent(msgspec.Struct, array_like=True, tag="sent"):
 class _Said(msgspec.Struct, array_like=True, tag="said"):
     turn: str
     output: Output
+    is_added: bool = False  # Its events follow those that the turn has.
 
 
 class _Renamed(msgspec.Struct, array_like=True, tag="renamed"):
@@ -139,26 +110,79 @@ def _record(change: _Change) -> Written:
     return CHAT, msgspec.msgpack.encode(change)
 
 
+class Stored(msgspec.Struct, array_like=True):
+    """The conversations in a snapshot."""
+
+    root: Root = msgspec.field(default_factory=Root)
+    turns: dict[str, tuple[str, str, int]] = {}
+
+
+_encode = msgspec.msgpack.encode
+_head = msgspec.msgpack.Decoder(Chat).decode
+_turn = msgspec.msgpack.Decoder(Turn).decode
+_USE = Struct(">qq")
+
+
 class Chats:
     def __init__(self) -> None:
-        self._by_sender: dict[str, dict[str, Chat]] = {}  # Each by id, the one that was used last at the end.
-        self._turns: dict[str, tuple[Chat, Turn]] = {}  # Those that are messages.
-        self._sizes: Counter[str] = Counter()  # By sender.
-        self.size_bytes = 0
+        self.map = PagedMap()
+        self._turns: dict[
+            str, tuple[str, str, int]
+        ] = {}  # Those that are messages: sender, conversation, place.
+        self._open: dict[tuple[str, str], Chat] = {}
+        self._cached: OrderedDict[tuple[str, str], tuple[Chat, int]] = OrderedDict()
+        self._cached_bytes = 0
+        self._unstored: dict[str, None] = {}  # Open turns that the map has an older form of.
         self.on_change: Callable[[Chat], None] = lambda chat: None
 
     def __contains__(self, turn: str) -> bool:
         return turn in self._turns
 
-    def all(self) -> list[Chat]:
-        return [chat for chats in self._by_sender.values() for chat in chats.values()]
+    def head(self, sender: str, id: str) -> Chat | None:
+        """A conversation without its turns."""
+        found = None if "\0" in id else self.map.get(_key(sender, id))
+        return None if found is None else _head(found)
 
-    def of(self, sender: str) -> Iterator[Chat]:
-        """The conversations of a person, the one that was used last first."""
-        return reversed(self._by_sender.get(sender, {}).values())
+    def of(self, sender: str, before: Chat | None = None) -> Iterator[Chat]:
+        """The heads of a person's conversations, the one that was used last first."""
+        prefix = _person(sender) + b"r"
+        for key, _ in self.map.scan(prefix, _listed(before)[0] + b"\0" if before else b""):
+            yield _head(self.map.get(_key(sender, key[len(prefix) + 8 :].decode())) or b"")
+
+    def idle(self, before_s: float, *, is_temporary: bool) -> Iterator[Chat]:
+        """The heads of the conversations without an open turn or one since then, the oldest first."""
+        for key, _ in self.map.scan(b"e%d" % is_temporary):
+            head = _head(self.map.get(key[10:27] + b"c" + key[27:] + b"\0") or b"")
+            if head.changed_at >= before_s:
+                return
+            if head.state not in OPEN:
+                yield head
+
+    def agent_keys(self) -> Iterator[str]:
+        """Those of all conversations."""
+        return (value.decode() for _, value in self.map.scan(b"e"))
+
+    def tagged(self, sender: str, tag: bytes) -> list[str]:
+        """The ids of a person's conversations with this tag, the newest first."""
+        prefix = _person(sender) + b"t" + tag
+        return [key[len(prefix) + 8 :].decode() for key, _ in islice(self.map.scan(prefix), TAGGED_MAX)]
+
+    def with_key(self, sender: str, key: str, since: float) -> tuple[Chat, Turn] | None:
+        """The latest turn with this idempotency key. Its message may be forgotten."""
+        chats = [self.get(sender, id) for id in self.tagged(sender, _digest("key", key))[:2]]
+        found = [(chat, turn) for chat in chats for turn in chat.turns if turn.key == key and turn.at > since]
+        return max(found, key=lambda one: one[1].at, default=None)
 
     def find(self, sender: str, id: str) -> Chat | None:
-        return self._by_sender.get(sender, {}).get(id)
+        if chat := self._open.get((sender, id)):
+            return chat
+        if (sender, id) in self._cached:
+            self._cached.move_to_end((sender, id))
+            return self._cached[sender, id][0]
+        if chat := self.head(sender, id):
+            chat.turns = [_turn(one) for _, one in islice(self.map.scan(_key(sender, id)), 1, None)]
+            self._hold(chat)
+        return chat
 
     def get(self, sender: str, id: str) -> Chat:
         """Raises `NotFound`, also for the conversation of another person."""
@@ -166,104 +190,61 @@ class Chats:
             raise NotFound(f"you have no conversation {id[:80]!r}", hint="list yours, or begin a new one")
         return chat
 
+    def place(self, id: str) -> tuple[Chat, int]:
+        sender, conversation, place = self._turns[id]
+        return self.get(sender, conversation), place
+
     def turn(self, id: str) -> tuple[Chat, Turn]:
-        return self._turns[id]
+        chat, place = self.place(id)
+        return chat, chat.turns[place]
 
     def is_behind(self, id: str) -> bool:
         """Whether a message is a turn that waits for an earlier one."""
-        found = self._turns.get(id)
-        return found is not None and found[0].first_open() is not found[1]
+        if id not in self._turns:
+            return False
+        chat, turn = self.turn(id)
+        return chat.first_open() is not turn
 
     def history(self, id: str) -> History:
-        """The turns before this one, for its agent.
-
-        Beyond the limit the older half is left out at once, so that the next turns begin alike, for a model's prompt cache.
-        """
-        chat, turn = self._turns[id]
-        kept: list[tuple[int, History]] = []
-        size_bytes = first = 0
-        for earlier in chat.turns:
-            if earlier is turn:
-                break
-            if not _is_remembered(earlier):
-                continue
-            said, extra = earlier.said, earlier.output.extra
-            answer = {
-                "role": "assistant",
-                "content": said,
-                **({"extra": codec.decode(extra)} if extra else {}),
-            }
-            size = len(earlier.prompt.encode()) + len(said.encode()) + len(extra)
-            kept.append((size, [{"role": "user", "content": earlier.prompt}, answer]))
-            size_bytes += size
-            if size_bytes > HISTORY_BYTES_MAX:
-                while size_bytes > HISTORY_BYTES_MAX // 2 and first < len(kept) - (size <= HISTORY_BYTES_MAX):
-                    size_bytes, first = size_bytes - kept[first][0], first + 1
-        return [one for _, pair in kept[first:] for one in pair if one["content"]]
-
-    def with_history(self, sender: str, agent: str, given: Sequence[Exchange]) -> Chat | None:
-        """The person's conversation that a client has shown as this history; none if another one began alike."""
-        alike = [
-            one for one in self.of(sender) if one.agent == agent and has_history(one, given, or_more=True)
-        ]
-        return alike[0] if len(alike) == 1 and has_history(alike[0], given) else None
-
-    def origins(self, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
-        """For each answer in a client's history that is known, the addresses of the person's conversations that have it.
-
-        The answer to a turn that has waited is shown with a note, so it is known by its prompt.
-        """
-        answers = {_squeezed(one.answer): set[str]() for one in given if one.answer.strip()}
-        prompts = {_squeezed(one.prompt): set[str]() for one in given}
-        for chat in self.of(sender):
-            for turn in chat.turns:
-                for text in {turn.said, text_of(turn.output.events)}:
-                    answers.get(_squeezed(text), set()).add(chat.address)
-                if turn.has_waited:
-                    prompts.get(_squeezed(turn.prompt), set()).add(chat.address)
-        return [one for one in (*answers.values(), *prompts.values()) if one]
+        """The turns before this one, for its agent."""
+        return chat_context.history(*self.place(id))
 
     # Decisions ------------------------------------------------------------------------------------------------------
 
-    def send(self, chat: Chat, address: str, turn: Turn) -> list[Written]:
-        """Add a turn to a conversation, which may be new. Temporary ones make room for it. Raises `ChatLimit`."""
+    def send(self, chat: Chat, address: str, *turns: Turn) -> list[Written]:
+        """Add turns to a conversation, which may be new. Temporary ones make room for them. Raises `ChatLimit`."""
         is_new = self.find(chat.sender, chat.id) is None
-        size_bytes = size_of(turn) + (sum(map(size_of, chat.turns)) if is_new else 0)
-        if len(chat.turns) >= TURNS_MAX or chat.size_bytes + size_bytes > CONVERSATION_BYTES_MAX:
+        size_bytes, branch = sum(map(size_of, turns)), chat.branch(len(chat.turns) - turns[0].back)
+        if not has_room(chat, len(chat.turns) - turns[0].back, len(turns), size_bytes):
             raise ChatLimit(
                 f"this conversation is full: the limits are {TURNS_MAX} turns and {CONVERSATION_BYTES_MAX >> 20} MiB",
                 hint="begin a new one",
             )
         written = [self.delete(one) for one in self._in_the_way(chat, is_new, size_bytes)]
-        turn.has_waited = any(one.has_waited for one in chat.open_turns())
+        turns[-1].has_waited = any(
+            chat.turns[at].has_waited and chat.turns[at].state in OPEN for at in branch
+        )
         return [
             *written,
             *([_record(chat)] if is_new else []),
-            _record(_Sent(chat.sender, chat.id, address, turn)),
+            *(_record(_Sent(chat.sender, chat.id, address, one)) for one in turns),
         ]
 
-    def _in_the_way(self, chat: Chat, is_new: bool, size_bytes: int) -> list[Chat]:
-        own = self._by_sender.get(chat.sender, {})
-        count = len(own) + is_new - CONVERSATIONS_MAX
-        excess = self._sizes[chat.sender] + size_bytes - PERSON_BYTES_MAX
-        dropped = {id(one): one for one in _freeing(own.values(), chat, count, excess)}
-        freed = sum(one.size_bytes for one in dropped.values())
-        if len(dropped) < count or freed < excess:
-            raise ChatLimit(
-                f"you have reached the limit of {CONVERSATIONS_MAX} conversations, or of {PERSON_BYTES_MAX >> 20} MiB in them"
-            )
-        if (excess := self.size_bytes + size_bytes - freed - PROJECT_BYTES_MAX) <= 0:
-            return list(dropped.values())
-        others = sorted((one for one in self.all() if id(one) not in dropped), key=lambda one: one.changed_at)
-        more = list(_freeing(others, chat, 0, excess))
-        if sum(one.size_bytes for one in more) < excess:
-            raise ChatLimit(
-                f"the conversations of this project take {PROJECT_BYTES_MAX >> 20} MiB, the limit"
-            )
-        return [*dropped.values(), *more]
+    def _in_the_way(self, chat: Chat, is_new: bool, size_bytes: int) -> Iterator[Chat]:
+        count, held_bytes = self._use(chat.sender)
+        count, excess = count + is_new - CONVERSATIONS_MAX, held_bytes + size_bytes - PERSON_BYTES_MAX
+        oldest = islice(self.idle(float("inf"), is_temporary=True), 10 * REMOVED_AT_ONCE_MAX)
+        own = (one for one in oldest if one.sender == chat.sender and one.id != chat.id)
+        while count > 0 or excess > 0:
+            if (one := next(own, None)) is None:
+                raise ChatLimit(
+                    f"you have reached the limit of {CONVERSATIONS_MAX} conversations, or of {PERSON_BYTES_MAX >> 30} GiB in them"
+                )
+            count, excess = count - 1, excess - one.size_bytes
+            yield one
 
-    def say(self, turn: str, output: Output) -> Written:
-        return _record(_Said(turn, output))
+    def say(self, turn: str, output: Output, is_added: bool = False) -> Written:
+        return _record(_Said(turn, output, is_added))
 
     def rename(self, chat: Chat, title: str) -> Written:
         """Raises `UsageError`."""
@@ -278,10 +259,10 @@ class Chats:
         return _record(_Deleted(chat.sender, chat.id))
 
     def outdated(self, now: float) -> list[Written]:
-        """Forget the temporary conversations that are no longer used."""
-        return [
-            self.delete(one) for one in self.all() if now - one.changed_at >= TEMPORARY_S and _may_go(one)
-        ]
+        """Forget some of the temporary conversations that are no longer used."""
+        return list(
+            map(self.delete, islice(self.idle(now - TEMPORARY_S, is_temporary=True), REMOVED_AT_ONCE_MAX))
+        )
 
     # The journal ----------------------------------------------------------------------------------------------------
 
@@ -289,55 +270,194 @@ class Chats:
         change = _decode(payload)
         if isinstance(change, Chat):
             self.add(change)
-            return
-        if isinstance(change, _Said):
-            chat, turn = self._turns[change.turn]
-            before, turn.output = size_of(turn), change.output
-            self._grow(chat, size_of(turn) - before)
-            return
-        chats = self._by_sender[change.sender]
-        chat = chats[change.id]
-        if isinstance(change, _Renamed):
+        elif isinstance(change, _Said):
+            self._say(change)
+        elif isinstance(change, _Deleted):
+            self._remove(self.get(change.sender, change.id))
+        elif isinstance(change, _Renamed):
+            chat = self.get(change.sender, change.id)
             chat.title = change.title
-        elif isinstance(change, _Sent):
-            chat.address, chat.changed_at = change.address, change.turn.at
-            chat.turns.append(change.turn)
-            chats[chat.id] = chats.pop(chat.id)
-            self._turns[change.turn.id] = chat, change.turn
-            self._grow(chat, size_of(change.turn))
+            self._store(chat)
         else:
-            self._remove(chat)
+            chat = self.get(change.sender, change.id)
+            for key in _listed(chat):
+                self.map.put(key, None)
+            chat.address, chat.changed_at = change.address, change.turn.at
+            self._append(chat, change.turn)
 
     def add(self, chat: Chat) -> None:
-        self._by_sender.setdefault(chat.sender, {})[chat.id] = chat
-        self._turns.update({one.id: (chat, one) for one in chat.turns if not one.id.startswith(GIVEN)})
-        chat.size_bytes = 0
-        self._grow(chat, sum(map(size_of, chat.turns)))
+        """Add a new conversation, or one of a snapshot that has them whole, as up to version 5."""
+        turns, chat.turns, chat.size_bytes = chat.turns, [], 0
+        self._grow(chat, 0, 1)
+        self._append(chat, *turns)
+
+    def _append(self, chat: Chat, *turns: Turn) -> None:
+        for place, turn in enumerate(turns, len(chat.turns)):
+            chat.turns.append(turn)
+            if not turn.is_given:
+                self._turns[turn.id] = chat.sender, chat.id, place
+            self._grow(chat, size_of(turn))
+            _add_usage(chat, {}, turn.output.usage)
+            self._store_turn(chat, place)
+        chat.turn_count = len(chat.branch())
+        for key, value in zip(_listed(chat), (b"", chat.key.encode()), strict=True):
+            self.map.put(key, value)
+        self._store(chat)
+
+    def _say(self, change: _Said) -> None:
+        chat, turn = self.turn(change.turn)
+        self._untag(chat, turn)
+        before, turn.output = turn.output, change.output
+        if change.is_added:
+            events = (*before.events[:-1], *merged((*before.events[-1:], *change.output.events)))
+            turn.output = msgspec.structs.replace(
+                change.output, events=events, state=change.output.state or before.state
+            )
+            before = msgspec.structs.replace(before, events=(), state=change.output.state and before.state)
+        self._grow(chat, output_bytes(change.output) - output_bytes(before))
+        _add_usage(chat, before.usage, turn.output.usage)
+        self._changed(chat, turn)
+
+    def changed(
+        self, id: str, state: str, error: ErrorRecord | None, decisions: Sequence[Decision] = ()
+    ) -> None:
+        """Take over the new state of a turn's message."""
+        chat, turn = self.turn(id)
+        turn.state, turn.error = state, None if state in OPEN or state == CANCELLED else error
+        turn.decisions += tuple(decisions)
+        for one in chat.open_turns() if state in WAITS else ():
+            one.has_waited = True
+            self._store_turn(chat, self._turns[one.id][2])
+        self._changed(chat, turn)
+        self.on_change(chat)
+
+    def _changed(self, chat: Chat, turn: Turn) -> None:
+        if turn.state in OPEN:  # It may have thousands of steps.
+            self._unstored[turn.id] = None
+        else:
+            self._store_turn(chat, self._turns[turn.id][2])
+        self._store(chat)
+
+    def forget(self, id: str) -> None:
+        """A message is forgotten. Its turn stays."""
+        self._turns.pop(id, None)
 
     def _remove(self, chat: Chat) -> None:
-        self._grow(chat, -chat.size_bytes)
+        self._release(chat)
+        self._grow(chat, -chat.size_bytes, -1)
+        keys = [key for key, _ in self.map.scan(_key(chat.sender, chat.id))]
+        for key in (*keys, *_listed(chat), *(key for turn in chat.turns for key in _tags(chat, turn))):
+            self.map.put(key, None)
         for turn in chat.turns:
             self._turns.pop(turn.id, None)
-        del self._by_sender[chat.sender][chat.id]
-        if not self._by_sender[chat.sender]:
-            del self._by_sender[chat.sender], self._sizes[chat.sender]
+            self._unstored.pop(turn.id, None)
         self.on_change(chat)
 
-    def _grow(self, chat: Chat, size_bytes: int) -> None:
+    def stored(self) -> Stored:
+        for id in list(self._unstored):
+            self._store_turn(*self.place(id))
+        return Stored(self.map.root, self._turns)
+
+    def restore(self, stored: Stored) -> None:
+        self.map.restore(stored.root)
+        self._turns = stored.turns
+
+    # The map and the cache ------------------------------------------------------------------------------------------
+
+    def _store(self, chat: Chat) -> None:
+        chat.state = (chat.first_open() or chat.turns[-1]).state if chat.turns else DONE
+        self.map.put(_key(chat.sender, chat.id), _encode(msgspec.structs.replace(chat, turns=[])))
+        self._hold(chat)
+
+    def _store_turn(self, chat: Chat, place: int) -> None:
+        turn = chat.turns[place]
+        self._unstored.pop(turn.id, None)
+        self.map.put(_key(chat.sender, chat.id) + place.to_bytes(4), _encode(turn))
+        for key in _tags(chat, turn):
+            self.map.put(key, b"")
+
+    def _untag(self, chat: Chat, turn: Turn) -> None:
+        """The last words of a stopped turn come after its end, and change its tags."""
+        if turn.state not in OPEN:
+            for key in _tags(chat, turn).difference(
+                *(_tags(chat, one) for one in chat.turns if one is not turn)
+            ):
+                self.map.put(key, None)
+
+    def _use(self, sender: str) -> tuple[int, ...]:
+        return _USE.unpack(self.map.get(_person(sender)) or bytes(_USE.size))
+
+    def _grow(self, chat: Chat, size_bytes: int, more: int = 0) -> None:
+        count, held_bytes = self._use(chat.sender)
+        self.map.put(
+            _person(chat.sender), _USE.pack(count + more, held_bytes + size_bytes) if count + more else None
+        )
         chat.size_bytes += size_bytes
-        self._sizes[chat.sender] += size_bytes
-        self.size_bytes += size_bytes
 
-    def changed(self, id: str, state: str, error: ErrorRecord | None) -> None:
-        """Take over the new state of a message, if it is a turn."""
-        if (found := self._turns.get(id)) is None:
+    def _hold(self, chat: Chat) -> None:
+        self._release(chat)
+        if chat.state in OPEN:
+            self._open[chat.sender, chat.id] = chat
             return
-        chat, turn = found
-        turn.state, turn.error = state, None if state in OPEN or state == CANCELLED else error
-        if state in WAITS:
-            for one in chat.open_turns():
-                one.has_waited = True
-        self.on_change(chat)
+        while self._cached_bytes > CACHED_BYTES_MAX:
+            self._cached_bytes -= self._cached.popitem(last=False)[1][1]
+        self._cached[chat.sender, chat.id] = chat, chat.size_bytes
+        self._cached_bytes += chat.size_bytes
+
+    def _release(self, chat: Chat) -> None:
+        self._open.pop((chat.sender, chat.id), None)
+        self._cached_bytes -= self._cached.pop((chat.sender, chat.id), (None, 0))[1]
+
+
+def _add_usage(chat: Chat, before: dict[str, int], after: dict[str, int]) -> None:
+    for unit, amount in after.items():
+        chat.usage[unit] = chat.usage.get(unit, 0) + amount - before.get(unit, 0)
+
+
+def _digest(*texts: str) -> bytes:
+    return hashlib.sha256(_encode(texts)).digest()[:16]
+
+
+def _person(sender: str) -> bytes:
+    return b"p" + _digest(sender)
+
+
+def _key(sender: str, id: str) -> bytes:
+    return b"%sc%s\0" % (_person(sender), id.encode())
+
+
+def _time(at: float) -> bytes:
+    return (2**63 + round(at * 1e6)).to_bytes(8)
+
+
+def _listed(chat: Chat) -> tuple[bytes, bytes]:
+    person, id, at = _person(chat.sender), chat.id.encode(), chat.changed_at
+    return b"%sr%s%s" % (person, _time(-at), id), b"e%d%s%s%s" % (chat.is_temporary, _time(at), person, id)
+
+
+def prompt_tag(user: str, agent: str, prompt: str) -> bytes:
+    return _digest("prompt", user, agent, squeezed(prompt))
+
+
+def answer_tag(text: str, *, has_waited: bool = False) -> bytes:
+    """The answer to a turn that has waited is shown with a note, so it is known by its prompt."""
+    return _digest("waited" if has_waited else "answer", squeezed(text))
+
+
+def _tags(chat: Chat, turn: Turn) -> set[bytes]:
+    tags = [prompt_tag(chat.user, chat.agent, turn.prompt)]
+    tags += [_digest("key", turn.key)] if turn.key else []
+    tags += [answer_tag(turn.prompt, has_waited=True)] if turn.has_waited else []
+    if turn.state not in OPEN:
+        tags += [answer_tag(text) for text in {turn.said, text_of(turn.output.events)} if text.strip()]
+    person, rest = _person(chat.sender), _time(-chat.created_at) + chat.id.encode()
+    return {b"%st%s%s" % (person, tag, rest) for tag in tags}
+
+
+def has_room(chat: Chat, after: int, count: int, size_bytes: int) -> bool:
+    """Whether so many turns and bytes may follow the turn at this place."""
+    is_long = len(chat.branch(after)) + count > TURNS_MAX or len(chat.turns) + count > LOG_TURNS_MAX
+    return not is_long and chat.size_bytes + size_bytes <= CONVERSATION_BYTES_MAX
 
 
 def check_id(id: str) -> str:
@@ -367,7 +487,7 @@ def check_given(given: Sequence[Exchange]) -> None:
         )
 
 
-def given_turns(given: Sequence[Exchange], now: float) -> list[Turn]:
+def given_turns(given: Sequence[Exchange], now: float, first: int = 1) -> list[Turn]:
     """The turns of a history that a client gives. Fields for the model's endpoint are not taken from clients."""
     return [
         Turn(
@@ -377,7 +497,7 @@ def given_turns(given: Sequence[Exchange], now: float) -> list[Turn]:
             DONE,
             Output((Event("text", one.answer),) if one.answer else ()),
         )
-        for number, one in enumerate(given, 1)
+        for number, one in enumerate(given, first)
     ]
 
 
@@ -390,66 +510,16 @@ def _one_line(text: str) -> str:
     return " ".join(re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", text).split())
 
 
-def _is_remembered(turn: Turn) -> bool:
-    """Failed turns are not, nor are those that were stopped before their agent said anything."""
-    return turn.state == DONE or (turn.state == CANCELLED and bool(turn.output.events))
+def parameters(manifest: Any) -> Any:
+    """Those of `ask_stream`, by name."""
+    return manifest["capabilities"].get("ask_stream", {}).get("input", {}).get("properties", {})
 
 
-def has_history(chat: Chat, given: Sequence[Exchange], *, or_more: bool = False) -> bool:
-    """A client may or may not show a turn that is not remembered.
-
-    Its answer to a turn that has waited has a note on that, and the next answer may begin with the outcome.
-    """
-    if len(chat.turns) < len(given):
-        return False
-    place, is_after_wait = 0, False
-    for turn in chat.turns:
-        shown = given[place] if place < len(given) else None
-        is_noted = is_after_wait or turn.has_waited or (turn.state != DONE and turn.state not in OPEN)
-        if (
-            shown is not None
-            and _same(shown.prompt, turn.prompt)
-            and (
-                is_noted or _same(shown.answer, text_of(turn.output.events)) or _same(shown.answer, turn.said)
-            )
-        ):
-            place, is_after_wait = place + 1, turn.has_waited
-        elif turn.state in OPEN or _is_remembered(turn):
-            return or_more and shown is None
-    return place == len(given)
-
-
-def _squeezed(text: str) -> str:
-    return text.replace(" ", "").replace("\n", "").replace("\r", "").replace("\t", "")
-
-
-def _same(one: str, other: str) -> bool:
-    """Without white space. The beginnings first, since each request compares all conversations of its person."""
-    if one == other:
-        return True
-    begun, other_begun = "".join(one[:BEGINNING_CHARS].split()), "".join(other[:BEGINNING_CHARS].split())
-    is_alike = begun.startswith(other_begun) or other_begun.startswith(begun)
-    return is_alike and "".join(one.split()) == "".join(other.split())
-
-
-def _may_go(chat: Chat) -> bool:
-    return chat.is_temporary and chat.first_open() is None
-
-
-def _freeing(chats: Iterable[Chat], kept: Chat, count: int, size_bytes: int) -> Iterator[Chat]:
-    """The first temporary conversations, until they are so many and so large."""
-    for chat in chats:
-        if count <= 0 and size_bytes <= 0:
-            return
-        if chat is not kept and _may_go(chat):
-            count, size_bytes = count - 1, size_bytes - chat.size_bytes
-            yield chat
-
-
-def size_of(turn: Turn) -> int:
-    output = turn.output
-    events = sum(EVENT_BYTES + len(one.text.encode()) for one in output.events)
-    return OVERHEAD_BYTES + len(turn.prompt.encode()) + events + len(output.answer) + len(output.extra)
+def has_model_loop(manifest: Any) -> bool:
+    """Whether a type is an `LLMAgent` or an adapted agent. Their settings show that also in manifests of earlier versions."""
+    return {"model", "tools", "steps_max", "budget"} <= set(
+        (manifest.get("config") or {}).get("properties", ())
+    )
 
 
 def is_for_chat(manifest: Any) -> bool:

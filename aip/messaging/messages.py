@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import StrEnum
@@ -44,18 +44,29 @@ from typing import Any, Literal
 
 import msgspec
 
-from ..errors import AIPError, ErrorRecord, InputNeeded, Refused, UsageError, from_record, to_record
+from ..errors import (
+    AIPError,
+    ApprovalDenied,
+    ErrorRecord,
+    InputNeeded,
+    Refused,
+    UsageError,
+    from_record,
+    to_record,
+)
 from ..ids import QUEUE, new_id
 from ..runtime import notifications
-from ..runtime.approval import Grant
+from ..runtime.approval import Asked, Grant
 from ..runtime.backoff import Backoff, asked_in
 from ..runtime.journal_format import Form, Lift, Record
+from ..runtime.journal_pages import Pages
 from ..runtime.new_message import Timer as Timer
 from ..runtime.question import decode_answers, questions_in
 from ..settings import Home
 from . import topics, webhooks
 from .addresses import is_url, unversioned
-from .chats import CHAT, Chat, Chats
+from .chat_log import Chat, Decision, Turn, call_of
+from .chats import CHAT, Chats, Stored
 from .topics import Subscription, Topics
 from .webhooks import Webhooks
 
@@ -63,14 +74,17 @@ WAITING_MAX = 10_000  # For one recipient. More is a recipient that is too slow 
 KEPT_EFFECTS_MAX = 100_000  # For one connector: a sale every six seconds for a week.
 SIZE_BYTES_MAX = 256 * 2**20  # Of all messages of a project, which are in memory.
 OVERHEAD_BYTES = 1_000  # Of a message in memory beside its content.
+ANSWERED_BYTES_MAX = (
+    16 * 2**20
+)  # Of the messages of answered turns. Their conversations have all that they say.
 FAILURES_MAX = 5  # The attempts after which a message is a dead letter.
 BACKOFF = Backoff(initial_s=1.0, factor=4.0)  # 1, 4, 16 and 60 s: the restart of a process fits into it.
 KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its end until it is forgotten.
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
-# 5 several waits of one message.
-FORM = Form((Lift(), Lift(), Lift(), Lift()))
+# 5 several waits of one message, 6 conversations with branches, in pages.
+FORM = Form((Lift(), Lift(), Lift(), Lift(), Lift()))
 
 Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
@@ -212,7 +226,8 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     order: list[str]  # Ended messages, and those in each line.
     webhooks: webhooks.Snapshot = webhooks.Snapshot()
     subscriptions: list[Subscription] = []
-    chats: list[Chat] = []
+    chats: list[Chat] = []  # Up to version 5.
+    stored: Stored = msgspec.field(default_factory=Stored)
 
 
 _snapshot = msgspec.msgpack.Decoder(_Snapshot)
@@ -240,6 +255,8 @@ class Messages:
         self._by_sender: dict[str, dict[str, None]] = {}
         self.topics = Topics()
         self.chats = Chats()
+        self._answered: OrderedDict[str, int] = OrderedDict()  # Turns that are done, with their sizes.
+        self._answered_bytes = 0
         self.taken: dict[str, None] = {}  # By consumers of queues.
         self.held: dict[str, None] = {}
         self.asking: dict[str, None] = {}
@@ -288,12 +305,8 @@ class Messages:
         return None
 
     def with_key(self, key: str) -> str:
-        """The id of the message with this idempotency key; "" where there is none."""
+        """The id of the latest message with this idempotency key; "" where there is none."""
         return self._by_key.get(key, "")
-
-    def release_key(self, key: str) -> None:
-        """Let the next message have this key. Of two in the journal with one key, the later has it."""
-        self._by_key.pop(key, None)
 
     def next_due(self) -> tuple[float, str] | None:
         """Time and id of the waiting message that is due first."""
@@ -507,6 +520,16 @@ class Messages:
                 written.append(self.move(id, State.EXPIRED, now))
         return written
 
+    def surplus(self) -> list[Written]:
+        """Forget the oldest messages of answered turns."""
+        written, excess = [], self._answered_bytes - ANSWERED_BYTES_MAX
+        for id, size_bytes in self._answered.items():
+            if excess <= 0:
+                break
+            excess -= size_bytes
+            written.append(self.forget(id))
+        return written
+
     def forget(self, id: str) -> Written:
         """Forget a message that has ended, before its time."""
         return _FORGOTTEN, id.encode()
@@ -546,10 +569,13 @@ class Messages:
         # Both maps get and lose each id together, so they have one order.
         kept = list(zip(self._messages.values(), self._progress.values(), strict=True))
         order = list(chain(self._ended, *self._lines.values(), self.held, self.asking, self.scheduled))
-        return _encode(_Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all(), self.chats.all()))
+        return _encode(
+            _Snapshot(kept, order, self.webhooks.snapshot(), self.topics.all(), [], self.chats.stored())
+        )
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshot.decode(snapshot)
+        self.chats.restore(found.stored)
         for message, progress in found.kept:
             self._add([message], progress)
             self.size_bytes += _size(message, progress)
@@ -563,6 +589,27 @@ class Messages:
             self.topics.add(subscription)
         for chat in found.chats:
             self.chats.add(chat)
+            for turn in chat.turns:
+                if turn.id not in self._messages:
+                    self.chats.forget(turn.id)
+
+    @property
+    def pages(self) -> Pages | None:
+        return self.chats.map.pages
+
+    @pages.setter
+    def pages(self, pages: Pages | None) -> None:
+        self.chats.map.pages = pages
+
+    def waiting_bytes(self) -> int:
+        return self.chats.map.waiting_bytes()
+
+    def page_out(self) -> None:
+        self.chats.stored()
+        self.chats.map.page_out()
+
+    def named_pages(self) -> frozenset[int]:
+        return self.chats.map.named_pages()
 
     def _enter(self, alike: list[Message]) -> None:
         """Add a series of new messages. They share the record of their progress, which is immutable."""
@@ -594,10 +641,12 @@ class Messages:
         self.size_bytes += _size(message, progress) - _size(message, before)
         self._progress[id] = progress
         self._place(message, progress)
+        if id in self.chats:
+            decisions = list(_decisions(self.chats.turn(id)[1], before, progress))
+            self.chats.changed(id, progress.state.value, progress.error, decisions)
         if before.waits and before.state is progress.state:
             return  # A decision while it is at work.
         self.webhooks.changed(id, progress.at)
-        self.chats.changed(id, progress.state.value, progress.error)
         self.on_change(id, progress)
 
     def _place(self, message: Message, progress: Progress) -> None:
@@ -626,6 +675,9 @@ class Messages:
                 del self._waiting[message.recipient]
         if progress.state in ENDED:
             self._ended[id] = None
+        if progress.state is State.DONE and id in self.chats:
+            self._answered[id] = _size(message, progress)
+            self._answered_bytes += self._answered[id]
 
     def _place_waiting(self, message: Message, progress: Progress) -> None:
         """Keep track of a message that begins or ends a wait outside its line."""
@@ -656,6 +708,8 @@ class Messages:
         message = self._messages.pop(id)
         self.size_bytes -= _size(message, self._progress.pop(id))
         self._ended.pop(id, None)
+        self._answered_bytes -= self._answered.pop(id, 0)
+        self.chats.forget(id)
         self.webhooks.forget(id)
         sent = self._by_sender[message.sender]
         del sent[id]
@@ -665,6 +719,27 @@ class Messages:
             del self._by_key[message.key]
         if message.timer is not None and self._timers.get(_timer_key(message)) == id:
             del self._timers[_timer_key(message)]
+
+
+def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:
+    """The approvals that a turn no longer waits for."""
+    for wait in before.waits:
+        if wait.kind != "approval" or any(one.name == wait.name for one in after.waits):
+            continue
+        asked, arguments = msgspec.convert(wait.error.details["approval"], Asked), None
+        with suppress(msgspec.DecodeError):
+            arguments = msgspec.json.decode("".join(asked.pieces))
+        about = after.at, asked.capability, call_of(asked.capability, arguments, turn.output.events)
+        denial = decode_answers(after.answers).get(wait.name)
+        if after.error is not None and after.error.code == ApprovalDenied.code:
+            denial = {"denied_by": after.error.details.get("by")}
+        if by := next((one.by for one in after.approved if one.digest == wait.name), ""):
+            yield Decision("approved", by, *about)
+        elif isinstance(denial, dict):
+            by = str(denial.get("denied_by") or "")
+            yield Decision("denied" if by else "expired", by, *about)
+        else:
+            yield Decision("withdrawn", "", *about)
 
 
 def _is_timed(progress: Progress) -> bool:

@@ -37,6 +37,7 @@ class Event(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str
     id: str = ""
     name: str = ""
+    extra: bytes = b""  # Of a call: the fields that its model wants back, encoded.
 
 
 class Cursor(NamedTuple):
@@ -60,7 +61,11 @@ class Cursor(NamedTuple):
     def behind(self, event: Event) -> Cursor:
         if event.kind == "text":
             return Cursor(self.position + len(event.text), zlib.crc32(event.text.encode(), self.checksum))
-        return Cursor(self.position + 1, zlib.crc32(msgspec.msgpack.encode(event), self.checksum))
+        return Cursor(self.position + 1, zlib.crc32(_shown(event), self.checksum))
+
+
+def _shown(event: Event) -> bytes:
+    return msgspec.msgpack.encode((event.kind, event.text, event.id, event.name))
 
 
 class TurnLog:
@@ -70,7 +75,7 @@ class TurnLog:
         self._fill(events)
         self._earlier_text = text_of(self._events)
         self._repeated_chars = 0
-        self._unrepeated = {one.id: one for one in self._events if one.kind == "tool_call"}
+        self._unrepeated = {one.id: _shown(one) for one in self._events if one.kind == "tool_call"}
         self._calls: Counter[str] = Counter()  # Of this attempt, by the model's id.
         self._open: dict[str, list[str]] = {}  # Their ids here, until they have a result.
 
@@ -85,7 +90,9 @@ class TurnLog:
     def _append(self, event: Event) -> None:
         self._events.append(event)
         self._cursors.append(self.end.behind(event))
-        self.size_bytes += len(event.text.encode()) + (0 if event.kind == "text" else EVENT_BYTES)
+        self.size_bytes += len(event.text.encode()) + (
+            0 if event.kind == "text" else EVENT_BYTES + len(event.extra)
+        )
         if event.kind == "tool_result":
             self._results.add(event.id)
 
@@ -94,7 +101,7 @@ class TurnLog:
         return self._cursors[-1]
 
     def events(self) -> tuple[Event, ...]:
-        return tuple(_merged(self._events))
+        return tuple(merged(self._events))
 
     def after(self, cursor: Cursor) -> list[tuple[Event, Cursor]] | None:
         """The events behind a cursor, each with the cursor behind it; None if the reader has something else before it."""
@@ -105,7 +112,7 @@ class TurnLog:
             rest[0] = Event("text", rest[0].text[chars:])
         if before != cursor:
             return None
-        return [(event, cursor := cursor.behind(event)) for event in _merged(rest)]
+        return [(event, cursor := cursor.behind(event)) for event in merged(rest)]
 
     # An attempt -----------------------------------------------------------------------------------------------------
 
@@ -119,7 +126,7 @@ class TurnLog:
             self.finish()
             self._append(Event("text", text))
 
-    def add_call(self, id: str, name: str, arguments: str) -> None:
+    def add_call(self, id: str, name: str, arguments: str, extra: bytes = b"") -> None:
         """Some endpoints count ids from nought in each answer, so a repeated one gets a number."""
         unique = id or "call"
         while self._calls[unique]:
@@ -127,8 +134,8 @@ class TurnLog:
             unique = f"{unique}-{self._calls[unique]}"
         self._calls[unique] = 1
         self._open.setdefault(id, []).append(unique)
-        event = Event("tool_call", arguments, unique, name)
-        if self._unrepeated.get(unique) == event:
+        event = Event("tool_call", arguments, unique, name, extra)
+        if self._unrepeated.get(unique) == _shown(event):
             del self._unrepeated[unique]
         else:
             self.finish()
@@ -161,7 +168,7 @@ def text_of(events: Iterable[Event]) -> str:
     return "".join(one.text for one in events if one.kind == "text")
 
 
-def _merged(events: Iterable[Event]) -> Iterator[Event]:
+def merged(events: Iterable[Event]) -> Iterator[Event]:
     for is_text, alike in groupby(events, lambda one: one.kind == "text"):
         found = list(alike)
         yield from [Event("text", text_of(found))] if is_text else found

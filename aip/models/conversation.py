@@ -1,29 +1,28 @@
-"""The conversation that an `LLMAgent` keeps in its checkpoint."""
+"""The conversation that an `LLMAgent` keeps in its checkpoint, for asks that are no turns of a chat and so have no log."""
 
 from __future__ import annotations
 
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
 
-EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields of all turns together (`chat.py`).
-STATE_VERSION = 3  # Version 2 had no extra fields. `summary`, `room_bytes` and `kept` are optional.
-Turn = tuple[str, str, dict[str, Any]]  # Question, answer, and the answer's extra fields.
+from ..runtime.chat_history import Details, Exchange, model_messages
+from ..runtime.model_tools import cut
+from ..runtime.window import size_bytes
 
-
-def messages_of(turns: Iterable[Turn]) -> Iterator[dict[str, Any]]:
-    for asked, answered, own, *_ in turns:
-        yield {"role": "user", "content": asked}
-        yield {"role": "assistant", "content": answered, **own}
+EXTRA_BYTES_MAX = 1 * 2**20  # The extra fields (`chat.py`) and the tool calls of all turns together.
+WORK_BYTES_MAX = 16 * 2**10  # Of the last tool calls of one turn.
+RESULT_CHARS_MAX = 2_000
+STATE_VERSION = 3  # Version 2 had no extra fields. Details, and all keys but `turns`, are optional.
 
 
 class Conversation:
     """The last turns of a conversation, oldest first, bounded by their number and by bytes.
 
-    A turn is a question and its answer. Tool calls and their results are not kept: they can be made again. An answer's extra
+    A turn is a question and its answer. Its tool calls and its answer's extra
     fields are kept under a bound of their own, since thinking is often longer than the answer: DeepSeek refuses a request with
     tools (400) where one answer in it has lost its `reasoning_content`.
 
@@ -35,7 +34,8 @@ class Conversation:
     def __init__(self, turns_max: int, bytes_max: int) -> None:
         self.summary = ""  # Of the turns that have left, if the agent asks for one.
         self.room_bytes = 0  # The most that fit into the model's window (`window.py`); 0: not known.
-        self._turns: deque[Turn] = deque()
+        self.cleared_at_s = 0.0  # Earlier turns of a chat are not shown either.
+        self._turns: deque[Exchange] = deque()
         self._frames: deque[bytes] = deque()  # The encoded turns, after `_forgotten` older ones.
         self._forgotten = 0
         self._bytes = 0
@@ -46,10 +46,10 @@ class Conversation:
     def __len__(self) -> int:
         return len(self._turns)
 
-    def __iter__(self) -> Iterator[Turn]:
+    def __iter__(self) -> Iterator[Exchange]:
         return iter(self._turns)
 
-    def forget(self, turns: Sequence[Turn]) -> None:
+    def forget(self, turns: Sequence[Exchange]) -> None:
         """Forget these oldest turns, as far as they are still there."""
         for turn in turns:
             if self._turns and self._turns[0] is turn:
@@ -59,12 +59,19 @@ class Conversation:
         self._count(self._turns.popleft(), -1)
         self._forgotten += 1
 
-    def add(self, asked: str, answered: str, own: dict[str, Any] | None = None, *_: Any) -> None:
-        """Remember a turn. One that is too large by itself is forgotten, with all that came before it."""
-        turn = (asked, answered, own or {})
-        self._append(turn, zlib.compress(msgspec.msgpack.encode(turn if own else turn[:2])))
+    def add(
+        self, asked: str, answered: str, own: dict[str, Any] | None = None, details: Details | None = None
+    ) -> None:
+        """Remember a turn. One that would displace most others is cut."""
+        if len(f"{asked}{answered}".encode()) > self._bytes_max * 3 // 4:
+            asked, answered = (
+                cut(text, len(text.encode()[: self._bytes_max // 4].decode(errors="ignore")))
+                for text in (asked, answered)
+            )
+        turn = Exchange(asked, answered, own or {}, _bounded(details or Details()))
+        self._append(turn, zlib.compress(msgspec.msgpack.encode(turn if own or details else turn[:2])))
 
-    def _append(self, turn: Turn, frame: bytes) -> None:
+    def _append(self, turn: Exchange, frame: bytes) -> None:
         self._turns.append(turn)
         self._frames.append(frame)
         self._count(turn, 1)
@@ -80,12 +87,13 @@ class Conversation:
             self._forgotten = 0
 
     def messages(self) -> Iterator[dict[str, Any]]:
-        return messages_of(self._turns)
+        return iter(model_messages(self._turns))
 
     def to_state(self) -> dict[str, Any]:
         # The parts that change with each turn stand together.
         return {
             "version": STATE_VERSION,
+            "cleared_at_s": self.cleared_at_s,
             "summary": self.summary,
             "room_bytes": self.room_bytes,
             "kept": len(self._turns),
@@ -96,13 +104,28 @@ class Conversation:
         """Restore the result of `to_state`, within today's bounds."""
         if isinstance(state, dict) and state.get("version") in (2, STATE_VERSION):
             self.summary, self.room_bytes = state.get("summary", ""), state.get("room_bytes", 0)
+            self.cleared_at_s = state.get("cleared_at_s", 0.0)
             for frame in reversed(state["turns"]):
-                asked, answered, *own = msgspec.msgpack.decode(zlib.decompress(frame))
-                self._append((asked, answered, own[0] if own else {}), frame)
+                turn = [*msgspec.msgpack.decode(zlib.decompress(frame)), {}, {}][:4]
+                self._append(msgspec.convert(turn, Exchange), frame)
             while len(self._turns) > state.get("kept", len(self._turns)):
                 self._forget_oldest()
 
-    def _count(self, turn: Turn, sign: int) -> None:
-        asked, answered, own = turn
+    def _count(self, turn: Exchange, sign: int) -> None:
+        asked, answered, own, details = turn
         self._bytes += sign * (len(asked.encode()) + len(answered.encode()))
-        self._extra_bytes += sign * (len(msgspec.json.encode(own)) if own else 0)
+        self._extra_bytes += sign * size_bytes(own, details.work)
+
+
+def _bounded(details: Details) -> Details:
+    work = [
+        {**one, "content": cut(one["content"] or "", RESULT_CHARS_MAX)} if one["role"] == "tool" else one
+        for one in details.work
+    ]
+    first, held_bytes = len(work), 0
+    for place in reversed(range(len(work))):
+        if (held_bytes := held_bytes + size_bytes(work[place])) <= WORK_BYTES_MAX and work[place][
+            "role"
+        ] != "tool":
+            first = place
+    return Details(details.number, details.at_s, work[first:])

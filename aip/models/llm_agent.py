@@ -30,11 +30,11 @@ model answers or an error ends the ask. Tool calls are messages of this agent, a
 decides about each. The caller's budget pays for each model call, within what is left of the ask's own budget.
 
 An ask is durable: after a crash, a question or an approval it gets the recorded answers of its model and its tools, and continues
-after them (`runtime/recorder.py`). A full window does not end it (`window.py`), nor a tool server that is down
+after them (`runtime/recorder.py`). A full window does not end it (`runtime/window.py`), nor a tool server that is down
 (`runtime/tool_list.py`).
 
-In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). An agent with
-`memory.turns_max` keeps it by itself instead, and begins from that history.
+In a chat the broker keeps the conversation, and `ask_stream` gets it as `history` (docs/guides/chat.md). `memory.turns_max`
+bounds what the model sees of it. With that setting, other asks remember too (`conversation.py`).
 
 `AskLimits` checks each tool call before it is made, and ends loops (`ask_limits.py`).
 
@@ -48,18 +48,22 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+import time
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..agent import Agent, Context, capability, turn_of
 from ..errors import AIPError, NotFound, UsageError
 from ..ids import levels_below, name_in_plan, plain_type
-from ..runtime.chat_history import History, alternating, without_chat
+from ..runtime.chat_history import Details, Exchange, History, alternating, state_of, without_chat
+from ..runtime.conversations import conversation_owner
 from ..runtime.model_tools import (
     ENDS_THE_TURN,
+    KEPT_CHARS_MAX,
+    TOOLS_MAX,
     Found,
     Pictures,
     Reference,
@@ -70,6 +74,7 @@ from ..runtime.model_tools import (
 from ..runtime.recorder import ENDS_THE_ATTEMPT, WAITS
 from ..runtime.tool_list import ToolList
 from ..runtime.turn_keys import Scope
+from ..runtime.window import READ, READ_TOOL, WINDOW_BYTES_MAX, Window, room_bytes, size_bytes
 from . import chat, structured_output
 from .ask_limits import CALLS_AT_ONCE_MAX as CALLS_AT_ONCE_MAX
 from .ask_limits import REPEATS, STEPS_MAX
@@ -80,11 +85,10 @@ from .ask_limits import CheckedCall as CheckedCall
 from .ask_limits import Looped as Looped
 from .ask_limits import StepsExhausted as StepsExhausted
 from .chat import ToolCall, object_in
-from .conversation import Conversation, Turn
+from .conversation import Conversation
 from .errors import PromptTooLong, Unstructured
 from .summary import summarised
 from .team import CHILDREN_MAX, DEPTH_MAX, TEAM, AskBudget, Children, Members, Team
-from .window import Window, room_bytes, size_bytes
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 TURNS_MAX = 1_000
@@ -204,6 +208,7 @@ class LLMAgent(Agent):
         self._memory = self._new_conversation()
         self._memory.restore(ctx.restored)
         self._has_talked = ctx.restored is not None
+        self._refused_bytes = 0  # Of the last request that was too long for the model, and then shortened.
         self._is_set_up = True
 
     def _new_conversation(self) -> Conversation:
@@ -223,10 +228,16 @@ class LLMAgent(Agent):
 
     @capability(durable=True)
     async def ask_stream(
-        self, prompt: str, ctx: Context, history: list[dict[str, Any]] | None = None
+        self,
+        prompt: str,
+        ctx: Context,
+        history: list[dict[str, Any]] | None = None,
+        tool_choice: Literal["auto", "none"] = "auto",
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage", "steps"}` last."""
-        async with aclosing(self._ask(prompt, ctx, streamed=True, history=history)) as parts:
+        async with aclosing(
+            self._ask(prompt, ctx, streamed=True, history=history, acts=tool_choice != "none")
+        ) as parts:
             async for part in parts:
                 if history is not None:
                     yield part
@@ -239,19 +250,20 @@ class LLMAgent(Agent):
         turns = len(self._memory)
         if self.config.memory.turns_max:  # Else the checkpoint is the author's.
             empty = self._new_conversation()
+            empty.cleared_at_s = time.time()
             await ctx.checkpoint(empty.to_state())
             self._memory, self._has_talked = empty, True
         return turns
 
     async def _ask(
-        self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None
+        self, prompt: str, ctx: Context, *, streamed: bool, history: History | None = None, acts: bool = True
     ) -> AsyncGenerator[dict[str, Any], None]:
         tools, spent = await self._tools(ctx), _Spent(self.config.budget)
         children = await Children.open(self._team, ctx, self.config.budget)
         try:
             with children.within_budget():
                 async with aclosing(
-                    self._loop(prompt, ctx, tools, children, spent, streamed, history)
+                    self._loop(prompt, ctx, tools, children, spent, streamed, history, acts)
                 ) as parts:
                     async for part in parts:
                         if "answer" in part:
@@ -281,21 +293,28 @@ class LLMAgent(Agent):
         spent: _Spent,
         streamed: bool,
         history: History | None,
+        acts: bool,
     ) -> AsyncGenerator[dict[str, Any], None]:
         effects = {spec.name for spec in self.capabilities.values() if spec.terms.effect}
-        limits, pictures = (
-            AskLimits(tools, self.config.steps_max, self.config.repeats_max, effects),
-            Pictures(),
+        allowed, pictures = dict(tools) if acts else {}, Pictures()
+        limits = AskLimits(allowed, self.config.steps_max, self.config.repeats_max, effects)
+        memory, offer = self.config.memory, [tool.as_json() for tool in tools.values()]
+        own = self._is_own(history, ctx)
+        earlier, prompt, kept = (
+            self._own_turns(history, prompt) if own else self._given_turns(history or [], prompt)
         )
-        earlier, prompt = self._earlier(history, prompt)
         asked = with_remembered(prompt, await self._recalled(prompt, ctx))
-        offer = [tool.as_json() for tool in tools.values()]
         request: dict[str, Any] = {"tools": offer} if tools else {"schema": self._schema}
-        memory = self.config.memory
-        summary = self._memory.summary if memory.summary else ""
-        window = Window(self._opening(), summary, earlier, prompt, asked, size_bytes(offer))
-        if memory.summary and earlier is self._memory:
-            window.bound_turns(memory.turns_max, memory.bytes_max)
+        request |= {"tool_choice": "none"} if tools and not acts else {}
+        window = Window(
+            self._opening(), kept.summary if memory.summary else "", earlier, prompt, asked, size_bytes(offer)
+        )
+        if memory.summary or not own:
+            turns_max = memory.turns_max if "turns_max" in memory.model_fields_set else len(earlier)
+            bytes_max = (
+                memory.bytes_max if own or "bytes_max" in memory.model_fields_set else WINDOW_BYTES_MAX
+            )
+            window.bound_turns(turns_max, bytes_max, halves=memory.summary)
         streams = streamed and (self._schema is None or bool(tools))  # A model repairs no stream.
         while True:
             limits.begin_step()
@@ -313,19 +332,27 @@ class LLMAgent(Agent):
             calls = tuple(ToolCall(**call) for call in answer["tool_calls"])
             if not calls:
                 break
-            checked = limits.check(calls)
-            for call in calls:
-                arguments = object_in(call.arguments or "{}") or {}
-                yield {"call": {"id": call.id, "name": call.name, "arguments": arguments}}
-            results = await self._act(ctx, children, limits, checked, pictures)
-            made = list(zip(calls, results, strict=True))
+            if acts and any(call.name == READ for call in calls):
+                allowed.setdefault(READ, _READ)
+            checked, results = limits.check(calls), [""] * len(calls)
+            for place, call in enumerate(calls):
+                told = {
+                    "id": call.id,
+                    "name": call.name,
+                    "arguments": object_in(call.arguments or "{}") or {},
+                }
+                yield {"call": told, **_extra_of(answer["message"], place)}
+            async with aclosing(self._act(ctx, children, limits, checked, pictures, window)) as ended:
+                async for place, results[place] in ended:
+                    if history is not None:  # At once: a turn that is stopped keeps what it has told.
+                        yield {"tool": calls[place].name, "result": results[place], "id": calls[place].id}
             read = zip(calls, limits.end_step(checked, results), strict=True)
             window.add_round(
                 answer["message"],
                 ({"role": "tool", "tool_call_id": call.id, "content": result} for call, result in read),
             )
-            for call, result in made:
-                yield {"tool": call.name, "result": result, "id": call.id}
+            for call, result in zip(calls, results, strict=True) if history is None else ():
+                yield {"tool": call.name, "result": result_text(result)}
         value = answer["text"]
         if self._schema is not None:
             value = await self._structured(children.ctx, window, answer, spent, pictures)
@@ -335,29 +362,45 @@ class LLMAgent(Agent):
             ctx.log.warning("the answer was cut at the model's limit of output tokens")
         # Endpoints refuse missing extra fields only in requests with tools.
         extra = chat.extra_fields(answer["message"]) if tools else {}
-        await self._remember(ctx, window, prompt, value, extra)
+        details = Details(at_s=time.time() if own else 0.0, work=window.work())
+        await self._remember(ctx, window, Exchange(prompt, result_text(value), extra, details))
+        if not own and (self._memory.room_bytes or window.summary):
+            last_summed = max(
+                (one.details for one in window.forgotten), key=lambda one: one.number, default=kept
+            )
+            until = (last_summed.number, last_summed.at_s) if window.summary else (0, 0.0)
+            yield {"state": {"window": _Kept(window.summary, *until, self._memory.room_bytes)._asdict()}}
         last = {"answer": value, "usage": spent.as_json(), "steps": limits.steps, "refused": limits.refused}
         last |= {"extra": extra} if extra else {}
         yield {**last, "model": answer["model"]} if answer.get("instead_of") else last
 
-    def _earlier(self, history: History | None, prompt: str) -> tuple[Iterable[Turn], str]:
-        """The turns before this ask, and its prompt with those that had no answer."""
-        memory, has_talked = self.config.memory, self._has_talked
+    def _is_own(self, history: History | None, ctx: Context) -> bool:
+        """Whether the earlier turns are those of the checkpoint. Outside a chat, a given history only begins them."""
+        return history is None or (bool(self.config.memory.turns_max) and not conversation_owner(ctx.agent))
+
+    def _own_turns(self, history: History | None, prompt: str) -> tuple[list[Exchange], str, _Kept]:
+        for turn in () if self._has_talked else alternating(history or (), prompt)[0]:
+            self._memory.add(*turn)
         self._has_talked = True
-        is_own = bool(memory.turns_max) or "turns_max" in memory.model_fields_set
-        if history is None or (is_own and has_talked):
-            return self._memory, prompt
-        given, with_unanswered = alternating(history, prompt)
-        if is_own:
-            for turn in given:
-                self._memory.add(*turn)
-            return self._memory, prompt
-        if "bytes_max" in memory.model_fields_set:
-            bounded = Conversation(TURNS_MAX, memory.bytes_max)
-            for turn in given:
-                bounded.add(*turn)
-            return bounded, with_unanswered
-        return given, with_unanswered
+        return list(self._memory), prompt, _Kept(self._memory.summary)
+
+    def _given_turns(self, history: History, prompt: str) -> tuple[list[Exchange], str, _Kept]:
+        """The turns after the summary, and the prompt with those that had no answer."""
+        given, prompt = alternating(history, prompt)
+        kept, cleared_at_s = _Kept(**state_of(history).get("window", {})), self._memory.cleared_at_s
+        self._memory.room_bytes = self._memory.room_bytes or kept.room_bytes
+        numbers = [one.details.number for one in given if one.details.number]
+        is_of_branch = kept.number in numbers or kept.number < min(numbers, default=0)
+        if not (self.config.memory.summary and is_of_branch and kept.at_s > cleared_at_s):
+            kept = _Kept()
+        if beside := [one for one in self._memory if one.details.at_s]:  # Asks of a timer, say.
+            given = sorted([*given, *beside], key=lambda one: one.details.at_s)
+        since = max((kept.at_s, kept.number), (cleared_at_s, 0))
+        return (
+            [one for one in given if (one.details.at_s, one.details.number) > since or not any(since)],
+            prompt,
+            kept,
+        )
 
     def _opening(self) -> list[dict[str, Any]]:
         words = [self._instructions] if self._instructions else []
@@ -384,11 +427,15 @@ class LLMAgent(Agent):
         scope = Scope(turn_of(ctx).keys.numbered("model"), single=True)
         if window.fit(self._memory.room_bytes):
             ctx.log.info("the model's window is full: earlier turns or results of tools leave it")
+        refused_bytes = self._refused_bytes
         while True:
             await self._summarise(ctx, window, spent)
             plain = [*window.messages(), *more]
             begun, messages = False, pictures.shown(plain)
             asked = {**request, **given, "messages": messages, "limit": spent.left()}
+            names = [one["function"]["name"] for one in request.get("tools", ())]
+            if window.has_cuts and 0 < len(names) < TOOLS_MAX and READ not in names:
+                asked["tools"] = [*request["tools"], READ_TOOL]
             try:
                 async with aclosing(self._asked(ctx, scope, asked, streamed)) as parts:
                     async for part in parts:
@@ -397,14 +444,22 @@ class LLMAgent(Agent):
                             spent.add(part["usage"])
                             # Pictures, further messages and another model would distort the measure.
                             if not more and messages == plain and not part.get("instead_of"):
-                                self._memory.room_bytes = room_bytes(
-                                    part, window.size_bytes(), self.config.max_output_tokens
-                                )
+                                self._measure(part, window.size_bytes(), refused_bytes)
                         yield part
                 return
             except AIPError as error:
-                if begun or not (pictures.refused(error) or await _shortened(ctx, window, error)):
+                if not begun and pictures.refused(error):
+                    continue
+                refused_bytes = window.size_bytes()
+                if begun or not await _shortened(ctx, window, error):
                     raise
+
+    def _measure(self, answer: dict[str, Any], sent_bytes: int, refused_bytes: int) -> None:
+        """Learn the window's size from an answer, and from the last request that was too long."""
+        self._refused_bytes = refused_bytes
+        below = refused_bytes and max(sent_bytes, refused_bytes * 7 // 8)
+        told = room_bytes(answer, sent_bytes, self.config.max_output_tokens)
+        self._memory.room_bytes = min(filter(None, (told, below)), default=0)
 
     async def _summarise(self, ctx: Context, window: Window, spent: _Spent) -> None:
         """Have the model summarise what has left the window, if the agent asks for that."""
@@ -492,18 +547,16 @@ class LLMAgent(Agent):
                 except AIPError as error:
                     ctx.log.warning("it could not remember this: %s", error.message)
 
-    async def _remember(
-        self, ctx: Context, window: Window, prompt: str, value: Any, extra: dict[str, Any]
-    ) -> None:
+    async def _remember(self, ctx: Context, window: Window, turn: Exchange) -> None:
         async def add_turn() -> None:
-            self._memory.forget(window.forgotten)
+            self._memory.forget(window.forgotten if self.config.memory.summary else ())
             self._memory.summary = window.summary
-            self._memory.add(prompt, result_text(value), extra)
+            self._memory.add(*turn)
             await ctx.checkpoint(self._memory.to_state())
 
         if self.config.memory.turns_max and not self._is_child:  # A child is asked once.
             await (ctx.step("conversation", add_turn) if turn_of(ctx).is_durable else add_turn())
-        await self._keep(prompt, result_text(value), ctx)
+        await self._keep(turn.prompt, turn.answer, ctx)
 
     # Acting ---------------------------------------------------------------------------------------------------------
 
@@ -536,25 +589,43 @@ class LLMAgent(Agent):
         limits: AskLimits,
         checked: list[CheckedCall],
         pictures: Pictures,
-    ) -> list[str]:
-        """Make the calls concurrently. Returns the results as text for the model; raises the first error that ends the ask."""
-        outcomes: list[Any] = [call.reply for call in checked]
+        window: Window,
+    ) -> AsyncGenerator[tuple[int, str], None]:
+        """Make the calls concurrently, and yield the place and text of each as it ends. Then raise an error that ends the ask."""
+        ended: asyncio.Queue[tuple[int, asyncio.Task[Any]]] = asyncio.Queue()
+        tasks, errors = list[asyncio.Task[Any]](), dict[int, AIPError]()
 
-        async def make(index: int, call: CheckedCall) -> None:
+        async def make(call: CheckedCall) -> str | AIPError:
             try:
-                outcomes[index] = pictures.result_text(await self._call(ctx, children, call))
+                return pictures.result_text(await self._call(ctx, children, call), KEPT_CHARS_MAX)
             except AIPError as error:
                 self._tool_list.failed(call.tool.agent if call.tool else None, error)
-                outcomes[index] = error
+                return error
 
-        async with asyncio.TaskGroup() as group:
-            for index, call in enumerate(checked):
-                if call.tool is not None:
-                    group.create_task(make(index, call))
-        return [
-            limits.failed(call, outcome) if isinstance(outcome, AIPError) else outcome
-            for call, outcome in zip(checked, outcomes, strict=True)
-        ]
+        try:
+            for place, call in enumerate(checked):
+                if call.tool is None or call.tool is _READ:
+                    yield place, call.reply or window.read(call.arguments)
+            for place, call in enumerate(checked):
+                if call.tool is not None and call.tool is not _READ:
+                    tasks.append(asyncio.create_task(make(call)))
+                    tasks[-1].add_done_callback(functools.partial(lambda *one: ended.put_nowait(one), place))
+            for _ in tasks:
+                place, task = await ended.get()
+                try:
+                    outcome = task.result()
+                    text = (
+                        limits.failed(checked[place], outcome) if isinstance(outcome, AIPError) else outcome
+                    )
+                except AIPError as error:
+                    errors[place] = error
+                else:
+                    yield place, text
+        finally:
+            if running := [task for task in tasks if task.cancel()]:
+                await asyncio.wait(running)
+        if errors:
+            raise errors[min(errors)]
 
     async def _call(self, ctx: Context, children: Children, call: CheckedCall) -> Any:
         tool = call.tool
@@ -572,6 +643,25 @@ class LLMAgent(Agent):
 
 # It is no tool for a model: neither for that of an agent with `tools: [this one]`, nor for that of an MCP client.
 LLMAgent.capabilities["clear_conversation"].offered_as = {"named_only": True}
+
+
+_READ = Tool(READ, "", READ, "", {})  # The window answers it: nothing is called.
+
+
+class _Kept(NamedTuple):
+    """The window's state in a conversation's log. `number` and `at_s` are of the last turn in the summary."""
+
+    summary: str = ""
+    number: int = 0
+    at_s: float = 0.0
+    room_bytes: int = 0
+
+
+def _extra_of(message: Mapping[str, Any], place: int) -> dict[str, Any]:
+    """The fields that the model wants back with one of the calls of this answer."""
+    call: Mapping[str, Any] = next(iter((message.get("tool_calls") or ())[place:]), {})
+    extra = {"message": {} if place else chat.extra_fields(message), "call": chat.extra_call_fields(call)}
+    return {"extra": extra} if any(extra.values()) else {}
 
 
 async def _shortened(ctx: Context, window: Window, error: AIPError) -> bool:

@@ -63,6 +63,7 @@ class TurnView(TurnOutcome):
     at_s: float
     text: str
     events: list[TurnEvent]
+    decisions: list[dict[str, Any]]
     cursor: str
 
 
@@ -77,6 +78,7 @@ class ConversationRow(TypedDict):
     state: str
     usage: dict[str, int]
     temporary: bool
+    user: str  # A digest of the `user` of OpenAI's API, if a request with one has begun it.
 
 
 class ConversationView(ConversationRow):

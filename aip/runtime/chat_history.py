@@ -117,7 +117,9 @@ def without_chat(part: dict[str, Any]) -> dict[str, Any]:
     """A part of `ask_stream` for a caller without a history, who knows only texts, results and the answer; else empty."""
     if "delta" in part:
         return part
-    return {name: value for name, value in part.items() if name not in ("call", "spent", "id", "extra", "state")}
+    return {
+        name: value for name, value in part.items() if name not in ("call", "spent", "id", "extra", "state")
+    }
 
 
 def _joined(texts: Iterable[str]) -> str:

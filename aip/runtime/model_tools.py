@@ -59,6 +59,7 @@ TOOLS_MAX = 128  # The limit of OpenAI's endpoint; models choose badly among far
 NAME_CHARS_MAX = 64  # The limit of OpenAI's endpoint for a function's name.
 DOC_CHARS_MAX = 1_024  # Its limit for a description.
 RESULT_CHARS_MAX = 20_000  # The longest result: it is sent and paid for again at every later step.
+KEPT_CHARS_MAX = 1_000_000  # Of a result in which the model can read on (`window.py`).
 PICTURES_MAX = 16  # The newest ones are shown: each is paid for again at every later step.
 # All pictures together, as base64: a message between agents has room for 8 MiB.
 PICTURE_CHARS_MAX = 6 * 2**20
@@ -210,15 +211,17 @@ def result_text(result: Any) -> str:
     return text_and_pictures(result, {})
 
 
-def text_and_pictures(result: Any, pictures: dict[str, str]) -> str:
+def text_and_pictures(result: Any, pictures: dict[str, str], chars_max: int = RESULT_CHARS_MAX) -> str:
     """The text of a result. Its pictures are added to `pictures`, as data URLs by the names in their marks."""
     marked = _marked(result, pictures)
     if marked is not result and isinstance(marked, list):  # Parts, as from a tool server: a text for each.
         marked = "\n".join(part if isinstance(part, str) else _part_text(part) for part in marked)
     text = marked if isinstance(marked, str) else msgspec.json.encode(marked).decode()
-    if len(text) <= RESULT_CHARS_MAX:
-        return text
-    return f"{text[:RESULT_CHARS_MAX]}\n[cut: {len(text) - RESULT_CHARS_MAX} more characters]"
+    return cut(text, chars_max)
+
+
+def cut(text: str, chars: int) -> str:
+    return text if len(text) <= chars else f"{text[:chars]}\n[cut: {len(text) - chars} more characters]"
 
 
 def _part_text(part: Any) -> str:
@@ -275,10 +278,10 @@ class Pictures:
         self._forms = [_after_the_tools, _within_the_result]
         self._shown = False
 
-    def result_text(self, result: Any) -> str:
+    def result_text(self, result: Any, chars_max: int = RESULT_CHARS_MAX) -> str:
         """A result as a model reads it; its pictures are kept for `shown`."""
         found: dict[str, str] = {}
-        text = text_and_pictures(result, found)
+        text = text_and_pictures(result, found, chars_max)
         for name, url in found.items():
             self._urls.pop(name, None)
             self._urls[name] = url

@@ -42,8 +42,9 @@ from ..errors import (
     to_record,
 )
 from ..ids import is_well_known, name_in_plan, plain_type
-from . import typed_values
+from . import history_refs, typed_values
 from .conversations import conversation_owner
+from .history_refs import HistoryRefs
 from .ports import Clock, Steps
 from .replay import Event, Identity, forgettable, lanes_of
 from .sequencer import Lane, Sequencer, Slot
@@ -156,6 +157,7 @@ class Recorder:
         self._is_effect = False
         self._has_succeeded = False
         self._request = Request()  # The last one to a model that is on record.
+        self._refs: HistoryRefs | None = None
         self._parted = ""
         self._is_closed = False
         self._failure: BaseException | None = None  # Of the first entry that was not written.
@@ -191,8 +193,12 @@ class Recorder:
             last and last.state == "succeeded" and not envelope.chain and before.attempts[-1].name != name
         )
         is_retry = bool(is_rejected or (last and last.state == "failed"))
+        refs = HistoryRefs.of(envelope.payload, labels.get(history_refs.LABEL))
+        arguments = refs.arguments if refs else envelope.payload
+        if not before.attempts or before.attempts[0].arguments == arguments:
+            recorder._refs = refs
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, None if entries else envelope.payload, is_retry, True
+            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True
         )
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
@@ -575,7 +581,10 @@ class Recorder:
         if asked.kind == "model":
             request, is_chat = Request.of(begun.number, asked.payload), asked.capability != EMBED
             base = self._request if is_chat and self._request.step < begun.number else Request()
-            begun = msgspec.structs.replace(begun, request=request.added_to(base))
+            added = request.added_to(base)
+            begun = msgspec.structs.replace(
+                begun, request=self._refs.shortened(added) if self._refs else added
+            )
             if is_chat and is_answered:  # Another attempt may make a failed step with other arguments.
                 self._request = request
         _, written = self._write_in(slot.lane, begun)

@@ -18,12 +18,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..errors import Corrupt, NotFound, UsageError
+from . import history_refs
 from . import transcript_lifetime as lifetime
+from .chat_history import History
 from .journal import open_copy
 from .spending import Spending
 from .state_journal import replay
 from .step_log import FORM, Log, StepTable
-from .transcript import Work
+from .transcript import Work, decode_entry, encode_entry
 from .transcript_files import WORK, TranscriptFiles
 from .transcript_index import Key, Row, agent_name, person_key, row_of, tag
 from .transcript_view import summary, view
@@ -74,7 +76,14 @@ class Viewer:
 class TranscriptReader:
     """Has the work in progress as it was at its first use: make one for each request. Its methods block."""
 
-    def __init__(self, state: Path, viewer: Viewer | None = None, now: float | None = None) -> None:
+    def __init__(
+        self,
+        state: Path,
+        viewer: Viewer | None = None,
+        now: float | None = None,
+        history_of: Callable[[Work], History | None] = lambda work: None,
+    ) -> None:
+        self._history_of = history_of
         self._state = state
         self._files = TranscriptFiles(state)
         self._viewer = viewer
@@ -105,7 +114,15 @@ class TranscriptReader:
             raise _unknown(id)
         if self._viewer is not None and not self._viewer.reads(log.work):
             raise _unknown(id)
-        return view(self._with_parts(log), whole=whole)
+        log = self._with_parts(log)
+        if (
+            history_refs.LABEL in log.work.labels
+            and log.entries
+            and history_refs.refers(decode_entry(log.entries[0]))
+        ):
+            entries = history_refs.resolved(list(map(decode_entry, log.entries)), self._history_of(log.work))
+            log.entries = list(map(encode_entry, entries))
+        return view(log, whole=whole)
 
     def transcripts(
         self,

@@ -24,6 +24,7 @@ from aip.gateway.auth import Caller
 from aip.gateway.chat import CallersChat
 from aip.ids import unversioned
 from aip.messaging import QueueFull, chats
+from aip.messaging.chat_context import STOPPED, WITHDRAWN
 from aip.projects import DEFAULT, Project, ProjectStore, Role
 from aip.projects.project import mint
 
@@ -181,6 +182,10 @@ async def test_an_agent_remembers_a_conversation_and_tells_of_its_calls_and_cost
     await scene.talk("Thanks", "Gladly.", first)
     assert Model.requests[-1] == [
         ("user", "Where are\nmy orders?"),
+        ("assistant", "I look. "),
+        ("tool", "A17 is a lamp"),
+        ("assistant", None),
+        ("tool", "B4 is a lamp"),
         ("assistant", "Two lamps."),
         ("user", "Thanks"),
     ]
@@ -217,7 +222,7 @@ async def test_a_second_message_waits_for_the_approval_of_the_first(scene: Scene
         == "[tool_result call_0]It is paid.[end done]"
     )
     assert told(await scene.read(second)) == "Bye.[end done]"
-    assert Model.requests[-1] == [("user", "Refund it"), ("assistant", "It is paid."), ("user", "Hello?")]
+    assert Model.requests[-1][2:] == [("tool", "paid 80.0"), ("assistant", "It is paid."), ("user", "Hello?")]
     assert (await scene.chat.resume(first["conversation"], yes))["usage"]["requests"] == 2
     with pytest.raises(UsageError, match="a different answer"):
         await scene.chat.resume(first["conversation"], [{**yes[0], "approve": False}])
@@ -234,7 +239,7 @@ async def test_only_an_approver_decides_and_a_stop_lets_the_next_turn_begin(scen
     second = await scene.send("Never mind", first)
     await scene.chat.stop(first["conversation"], first["turn"])
     assert told(await scene.read(second)) == "Yes?[end done]"
-    assert Model.requests[-1] == [("user", "Close my account\n\nNever mind")]
+    assert Model.requests[-1][2:] == [("tool", WITHDRAWN), ("assistant", STOPPED), ("user", "Never mind")]
 
 
 async def test_an_answer_to_a_question_is_safe_to_repeat(scene: Scene) -> None:
@@ -324,7 +329,7 @@ async def test_two_conversations_that_began_alike_are_told_apart_by_their_ids_al
     named = {"history": said, "conversation": alike[0], "branch": True}
     assert (await scene.talk("b", "B", **named, context="Noon."))["conversation"] == alike[0]
     assert Model.requests[-1][-1] == ("user", "Noon.\n\nb")
-    assert (await scene.talk("c", "C", **named))["conversation"] not in alike
+    assert (await scene.talk("c", "C", **named))["conversation"] == alike[0]
     assert (await scene.talk("d", "D", history=said))["conversation"] not in alike
 
 
@@ -428,7 +433,7 @@ async def test_a_branch_has_the_labels_of_its_conversation(scene: Scene) -> None
 
     labels.add_to(session(first), ["untrusted"])
     edited = [{"role": "user", "content": "b"}, {"role": "assistant", "content": "A"}]
-    branch = await scene.talk("c", "C", first, agent="desk", history=edited, branch=True)
+    branch = await scene.talk("c", "C", first, agent="brief", history=edited, branch=True)
     assert session(branch) != session(first)
     assert labels.store.seen(session(branch)) == ("untrusted",)
 

@@ -23,7 +23,7 @@ async def test_idle_conversations_expire_and_those_in_use_stay(
     before_s = time.time()
     recent = await scene.talk("four", "ok")
     chats = scene.sender.brokers[-1].project("").messages.chats
-    spawned = {chat.id: old.give_state(f"{chat.address}.1-1") for chat in chats.all()}
+    spawned = {chat.id: old.give_state(f"{chat.address}.1-1") for chat in chats.of("client/user:ada")}
     request = old.root.peers.request_with_retry
 
     async def meanwhile(name: str, method: str, *more: Any, **options: Any) -> bytes:
@@ -35,8 +35,10 @@ async def test_idle_conversations_expire_and_those_in_use_stay(
     assert await old.remover.remove_conversations(before_s, "user:ada") == 1
 
     kept = {one["conversation"] for one in (resumed, waiting, recent)}
-    assert {chat.id for chat in chats.all()} == kept
-    assert not any(b"Elm Street" in path.read_bytes() for path in (old.home.state / "broker").rglob("s*-*"))
+    assert {chat.id for chat in chats.of("client/user:ada")} == kept
+    assert not any(
+        b"Elm Street" in path.read_bytes() for path in (old.home.state / "broker").rglob("[sp]*-*")
+    )
     for cell in scene.sender.made.cell_processes():  # An agent in memory is forgotten after it has left.
         for activation in [
             one for one in cell.cell.host.agents.values() if one.address in spawned[idle["conversation"]]

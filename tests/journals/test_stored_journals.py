@@ -263,7 +263,7 @@ def test_messages_that_were_accepted(folder: Path) -> None:
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
     if states.pop("m-9", None):
-        (chat,) = held.chats.of("client/eve")
+        (chat,) = (held.chats.get(one.sender, one.id) for one in held.chats.of("client/eve"))
         assert (chat.title, chat.turns[1].output.usage) == ("Stories", {"tokens": 3})
         assert [(one.state, one.said) for one in chat.turns] == [("done", "Hi."), ("cancelled", "Once")]
     assert states == {

@@ -56,8 +56,9 @@ async def test_a_conversation_goes_on_after_the_death_of_its_cell(vendor: Vendor
             assert (
                 await p.call("thinker/a", "ask", prompt="and again") == "3 30"
             )  # Refused, were anything lost.
-            assert [message["content"] for message in server.requests[-1]["messages"][:3]] == [
-                "add them",
+            assert [message["content"] for message in server.requests[-1]["messages"][2:6]] == [
+                "3",
+                "30",
                 "3 30",
                 "and again",
             ]

@@ -16,8 +16,9 @@ import aip
 from aip.errors import InputNeeded
 from aip.models import LLMAgent, PromptTooLong, Unreachable
 from aip.models.conversation import Conversation
-from aip.models.window import CUT, Window
+from aip.runtime.chat_history import Exchange
 from aip.runtime.model_tools import Reference, chosen
+from aip.runtime.window import Window
 from aip.testing import configured, platform
 
 TOO_LONG = Reply({"error": {"code": "context_length_exceeded", "message": "too many tokens"}}, 400)
@@ -117,7 +118,7 @@ async def test_old_results_leave_within_one_loop_and_calls_keep_their_results(ca
     system, prompt, _, first, *_, last = endpoint.taken[-1]["messages"]
     assert (system["content"], prompt["content"]) == ("You read.", "Read it all")
     assert first["content"].startswith("page 0")
-    assert first["content"].endswith(CUT)
+    assert "[cut: " in first["content"]
     assert last["content"] == "page 9 " + "x" * 900
 
 
@@ -230,7 +231,7 @@ sizes = st.integers(0, 5_000)
 def test_shortening_ends_and_leaves_a_valid_request(
     turns: list[int], rounds: list[list[int]], gist: int
 ) -> None:
-    window = Window([], "s" * gist, [("q" * size, "a", {}) for size in turns], "now", "recalled, now")
+    window = Window([], "s" * gist, [Exchange("q" * size, "a", {}) for size in turns], "now", "recalled, now")
     for number, results in enumerate(rounds):
         ids = [f"{number}-{place}" for place in range(len(results))]
         calls = [{"id": id, "function": {"name": "page", "arguments": "{}"}} for id in ids]

@@ -1,8 +1,7 @@
 """Runs of AG-UI 1.0 (github.com/ag-ui-protocol/ag-ui, docs/spec/1.0) as turns of conversations.
 
-A thread is a conversation, and a user's message is one turn, however often it is sent. If `messages` is not the history of the
-thread's conversation, a branch begins. The ids of messages and interrupts name their conversation and turn, so a later run finds
-the branch, too.
+A thread is a conversation, and a user's message is one turn until a run has read its end. After that, a new run that ends in the
+same message regenerates it. The ids of messages and interrupts name their conversation and turn.
 
 A run reads its turns from their first event on, and sends what the client's `messages` lack (`ag_ui_messages.py`). So a run after
 a broken stream, a resume and a repeated resume are the same thing.
@@ -104,7 +103,7 @@ def read_input(body: bytes) -> RunInput:
     return given
 
 
-async def begin(host: Host, agent: str, given: RunInput, now_s: float) -> Sequence[Json]:
+async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     """Pass on the input's answers and its new message. Returns the turns of which the run tells."""
     said = [one for one in given.messages if one.role in ("user", "assistant", "tool")]
     is_asking = bool(said) and said[-1].role == "user"
@@ -121,7 +120,7 @@ async def begin(host: Host, agent: str, given: RunInput, now_s: float) -> Sequen
             raise UsageError("the user's message is empty")
         # An agent may ask before it has said anything. Then a resume has the turn's own message last.
         if not any(one["prompt"] == last["content"] for one in turns):
-            turn = await _send(host, agent, given, said, history, last["content"], now_s)
+            turn = await _send(host, agent, given, said, history, last["content"])
             turns = [one for one in turns if one["conversation"] == turn["conversation"]] + [turn]
     if not turns:
         raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
@@ -140,7 +139,6 @@ async def _send(
     said: Sequence[Message],
     history: Sequence[Json],
     text: str,
-    now_s: float,
 ) -> Json:
     thread = given.thread_id if _CONVERSATION.fullmatch(given.thread_id) else digest(given.thread_id)
     place = next(filter(None, (turn_named(one.id) for one in reversed(said))), None)
@@ -154,11 +152,9 @@ async def _send(
         "context": "\n\n".join(context).strip(),
         "key": f"ag-ui/{digest(agent, given.thread_id, said[-1].id, history, text)}",
         "temporary": True,
+        "run": "" if given.resume else digest(given.run_id),
     }
-    turn = await host.send(text, **options)
-    if turn["state"] not in (*OPEN, "done") and turn["at_s"] < now_s:  # The user tries again.
-        turn = await host.send(text, fresh=True, **options)
-    return turn
+    return await host.send(text, **options)
 
 
 async def _resume(host: Host, turn: Json, entries: Sequence[ResumeEntry]) -> None:

@@ -1,6 +1,6 @@
 """Chat completions as turns of conversations.
 
-**The conversation** is found by the history (`Chat.send`): one that has exactly these turns goes on, else a branch begins.
+**The conversation** is found by the history and `user` (`aip/messaging/chat_branches.py`).
 
 **Retries.** OpenAI's SDKs send no idempotency key, but they count their attempts. The first attempt makes a new turn under the
 request's digest, and a later one gets that turn. The same request with the count 0, or none, asks for another answer.
@@ -129,8 +129,10 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     *history, last = history_of((one.role, text_in(one.content)) for one in asked.messages)
     text, waited = last["content"], []
     mark = Bookmark.ending(next((one["content"] for one in history[::-1] if one["role"] == "assistant"), ""))
+    user = digest(named) if (named := asked.safety_identifier or asked.user) else ""
+    tool_choice = "none" if "none" in (asked.tool_choice, asked.function_call) else ""
     if mark:
-        waited = list(await turns_from(host, asked.model, mark.conversation, mark.turn))
+        waited = list(await turns_from(host, asked.model, mark.conversation, mark.turn, user))
     if mark and mark.question and waited:
         was_open = await _answer(host, waited[0], mark.question, text)
         if was_open or (history[-1]["role"] == "assistant" and waited[0]["state"] in (*OPEN, "done")):
@@ -139,15 +141,18 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "agent": asked.model,
         "history": _without_answers(history),
         "context": asked.context,
-        "key": f"openai/{digest(key) if key else digest(asked.model, asked.context, history, text)}",
+        "key": f"openai/{digest(key) if key else digest(asked.model, asked.context, history, text)}{user}{tool_choice}",
         "temporary": True,
+        "branch": True,
+        "user": user,
+        "tool_choice": tool_choice,
+        "conversation": mark.conversation if mark and waited else "",
     }
-    if mark and waited:
-        options |= {"conversation": mark.conversation, "branch": True}
     try:
         # A bookmark belongs to one chat, so the same request is the same turn: to regenerate is to look again.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
-        if is_retry and not (key or waited) and turn["at_s"] < now_s - RETRY_WITHIN_S:
+        is_old = is_retry and not waited and turn["at_s"] < now_s - RETRY_WITHIN_S
+        if not key and (is_old or (waited and not is_retry and turn["state"] == "cancelled")):
             turn = await host.send(text, fresh=True, **options)
     except NotFound:
         raise unknown_model(asked.model) from None
@@ -155,7 +160,9 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
     if turn["turn"] in ids:
         waited = waited[: ids.index(turn["turn"])]
     elif waited and turn["conversation"] != waited[0]["conversation"]:
-        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A branch does not wait behind it.
+        waited = [] if waited[0]["state"] in OPEN else waited[:1]  # A fork does not wait behind it.
+    elif len(waited) > 1:  # It may have replaced some of them.
+        waited = list(await turns_from(host, asked.model, turn["conversation"], ids[0], user))[:-1]
     return Reply(host, [*waited, turn], mark.shown_chars if mark and waited else 0)
 
 

@@ -46,6 +46,8 @@ class Request(BaseModel):
     response_format: dict[str, Any] | None = None
     tool_choice: Any = None
     function_call: Any = None
+    user: Any = None
+    safety_identifier: Any = None  # The successor of `user`.
 
     @property
     def context(self) -> str:

@@ -42,6 +42,9 @@ class Host(Protocol):
         context: str = ...,
         branch: bool = ...,
         fresh: bool = ...,
+        user: str = ...,
+        tool_choice: str = ...,
+        run: str = ...,
     ) -> Json: ...
     def events(self, conversation: str, turn: str) -> AsyncGenerator[Json, None]: ...
     async def conversation(self, conversation: str, last: int) -> Json: ...
@@ -90,12 +93,12 @@ def digest(*values: Any) -> str:
     return hashlib.sha256(msgspec.json.encode(values)).hexdigest()[:32]
 
 
-async def turns_from(host: Host, agent: str, conversation: str, turn: str) -> Sequence[Json]:
+async def turns_from(host: Host, agent: str, conversation: str, turn: str, user: str = "") -> Sequence[Json]:
     """A recent turn of the client with this agent, and those after it; none if there is no such turn."""
     with suppress(NotFound):
         found = await host.conversation(conversation, RECENT_TURNS)
         ids = [one["turn"] for one in found["turns"]]
-        if found["agent"] == agent and turn in ids:
+        if found["agent"] == agent and found["user"] in ("", user) and turn in ids:
             turns: Sequence[Json] = found["turns"][ids.index(turn) :]
             return turns
     return ()

@@ -41,8 +41,9 @@ from ....runtime.checkpoint import CheckpointTable
 from ....runtime.playback import NotReplayed, Player
 from ....runtime.ports import Activated, Checkpoints, EffectGrant
 from ....runtime.recorder import Asked
-from ....runtime.transcript_reader import LISTED_MAX, TranscriptReader
+from ....runtime.transcript_reader import LISTED_MAX
 from ....settings import DEFAULT_LIMITS
+from ....stored_runs.transcripts import transcript_reader
 from .journal import StoredRun, arguments_hash, recorded_effects
 
 AIP_PREFIX = "aip."  # Of the entries of AIP's own agents: models and tool servers, which reach outside.
@@ -302,7 +303,7 @@ class Replayed:
 
 def _transcript(stored: StoredRun, attempt: Attempt, name: str) -> Mapping[str, Any] | None:
     """The transcript of the attempt with this name, if its capability is durable and the transcript is still kept."""
-    reader = TranscriptReader(stored.home.state, now=time.time())
+    reader = transcript_reader(stored.home, now=time.time())
     before: str | None = ""
     while before is not None:
         page = reader.transcripts(run=stored.run, task=attempt.task, limit=LISTED_MAX, before=before)

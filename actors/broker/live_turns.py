@@ -1,0 +1,126 @@
+"""The turns of chats that are at work, and their readers.
+
+A tool call and its result are journaled when they come, so that a turn that is stopped after a crash still has them. Text waits
+for the next of those, or for the attempt's end: the next attempt would say it again (`aip/messaging/turn_log.py`).
+
+The stop button of a front end only closes its connection, as a broken network does. So a turn is *left* first, and is stopped
+unless a reader asks for it in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any
+
+from aip.messaging import Message
+from aip.messaging.chat_log import OPEN, Chat, Output, Turn
+from aip.messaging.chat_output import Answering
+from aip.messaging.chats import parameters
+from aip.messaging.turn_log import TurnLog
+from aip.runtime import codec
+
+if TYPE_CHECKING:
+    from .process import ProjectMessages
+
+RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
+RETRY_S = 3_600.0  # For a request that a program may send again.
+
+
+class LiveTurns:
+    """The turns of one project that are at work, and the readers that wait for news of a conversation."""
+
+    def __init__(self, project: ProjectMessages) -> None:
+        self._project = project
+        self._chats = project.messages.chats
+        self._answering: dict[str, Answering] = {}
+        self._readers: dict[tuple[str, str], set[asyncio.Future[None]]] = {}
+        self.left: dict[str, asyncio.TimerHandle] = {}
+        self._chats.on_change = self._wake
+
+    def arguments(self, message: Message, manifest: Mapping[str, Any]) -> bytes:
+        """The arguments of a turn's attempt. An agent that takes no `history` remembers by itself."""
+        if "history" not in parameters(manifest):
+            return message.payload
+        if "history" in (given := codec.decode(message.payload)):  # It continues the work of an earlier turn.
+            return message.payload
+        return codec.encode({**given, "history": self._chats.history(message.id)})
+
+    async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
+        """Log the parts of an attempt, and return its answer."""
+        chat, place = self._chats.place(id)
+        turn = chat.turns[place]
+        answering = self._answering[id] = Answering(turn.output, chat.agent_state(place))
+        try:
+            async with aclosing(parts):
+                async for part in parts:
+                    if answering.add(part):
+                        self._save(id, answering)
+                    self._wake(chat)
+            answering.log.finish()
+        finally:
+            del self._answering[id]
+            self._save(id, answering)
+        return turn.output.answer or codec.encode(turn.said)
+
+    def _save(self, id: str, answering: Answering) -> None:
+        if id in self._chats:
+            self._project.delivery.write(self._chats.say(id, *answering.unsaved()))
+            answering.saved()
+
+    def leave(self, chat: Chat, turn: Turn, stops: bool) -> None:
+        """Other readers are woken, so that they ask again."""
+        if turn.state in OPEN:
+            self._wait(turn.id, stops)
+            self._wake(chat)
+
+    def _wait(self, id: str, stops: bool) -> None:
+        self.attend(id)
+        after_s, then = (RECONNECT_S, self._give_up) if stops else (RETRY_S, self.attend)
+        self.left[id] = asyncio.get_running_loop().call_later(after_s, then, id)
+
+    def _give_up(self, id: str) -> None:
+        self.stop(id)
+        self._wait(id, stops=False)  # It may have ended by itself, unread.
+
+    def attend(self, id: str) -> None:
+        if timer := self.left.pop(id, None):
+            timer.cancel()
+
+    def stop(self, id: str) -> None:
+        self.attend(id)
+        if id in self._chats and self._chats.turn(id)[1].state in OPEN:
+            self._project.delivery.cancel(id)
+
+    def output(self, turn: Turn) -> Output:
+        answering = self._answering.get(turn.id)
+        return answering.output() if answering else turn.output
+
+    def log(self, turn: Turn) -> TurnLog:
+        answering = self._answering.get(turn.id)
+        return answering.log if answering else TurnLog(turn.output.events)
+
+    def _wake(self, chat: Chat) -> None:
+        for reader in self._readers.pop((chat.sender, chat.id), ()):
+            _release(reader)
+
+    async def change(self, chat: Chat, until: float) -> None:
+        """Return at the next news of a conversation, and at this time of the loop at the latest."""
+        loop, key = asyncio.get_running_loop(), (chat.sender, chat.id)
+        reader: asyncio.Future[None] = loop.create_future()
+        readers = self._readers.setdefault(key, set())
+        readers.add(reader)
+        timer = loop.call_at(until, _release, reader)
+        try:
+            await reader
+        finally:
+            timer.cancel()
+            readers.discard(reader)
+            if not readers and self._readers.get(key) is readers:
+                del self._readers[key]
+
+
+def _release(reader: asyncio.Future[None]) -> None:
+    if not reader.done():
+        reader.set_result(None)

@@ -1,0 +1,115 @@
+"""Finds the place in a person's conversations at which a client's history ends. Pure.
+
+Clients show a conversation loosely: they change white space, keep only the beginning of a stopped answer, and leave out failed
+turns or the oldest ones. OpenAI's API names no conversation, so there the history must also tell which one it is:
+
+    conversations that have the history                            the new turn
+    one                                                            goes there
+    several, and one has just had this prompt at that place        goes there: it is regenerated
+    several, and only the newest ends there, after the others      goes there
+    else, or if the history ends in an example of the client       begins a conversation: another's state would be worse than none
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ..runtime.chat_history import Exchange
+from .chat_log import DONE, OPEN, Chat, Turn, squeezed
+from .chats import TAGGED_MAX, Chats, answer_tag, prompt_tag
+from .turn_log import text_of
+
+SEARCHED_TURNS = 4  # The last ones of a history are looked up in the index.
+COMPARED_MAX = 20  # Conversations that are read for one request, the newest.
+REGENERATED_WITHIN_S = 3_600.0
+
+
+class Place(NamedTuple):
+    """The first `known` turns of a history are in `chat`, the last of them at `after`."""
+
+    chat: Chat
+    after: int = -1
+    known: int = 0
+    reach: int = 0  # As that of `Turn`.
+
+    @property
+    def is_last(self) -> bool:
+        """Whether only failed and stopped turns follow."""
+        return all(one.state != DONE and one.state not in OPEN for one in self.chat.turns[self.after + 1 :])
+
+    def repeats(self, prompt: str) -> bool:
+        """Whether the conversation's last turn has this prompt, at this place."""
+        last = self.chat.turns[-1]
+        return len(self.chat.turns) - 1 - last.back == self.after and squeezed(last.prompt) == squeezed(
+            prompt
+        )
+
+
+def place_in(chat: Chat, given: Sequence[Exchange]) -> Place:
+    """The branch that has the longest beginning of a history; of several, the latest."""
+    shown = [(squeezed(one.prompt), squeezed(one.answer)) for one in given]
+    # By place: how much of the history leads there, and over how many turns.
+    reached: dict[int, list[tuple[int, int]]] = {}
+    best = 0, -1, 0
+    for place, turn in enumerate(chat.turns):
+        before, prompt, here = place - turn.back, squeezed(turn.prompt), []
+        # The answer to a turn that has waited has a note on that, and the next answer may begin with the outcome.
+        is_noted = turn.state != DONE or turn.has_waited or (before >= 0 and chat.turns[before].has_waited)
+        for count, length in (*reached.get(before, ())[:SEARCHED_TURNS], (0, 0)):
+            if (
+                count < len(shown)
+                and shown[count][0] == prompt
+                and (is_noted or _begins(turn, shown[count][1]))
+            ):
+                here.append((count + 1, length + 1))
+                best = max(best, (count + 1, place, length + 1))
+            elif count and turn.state != DONE and turn.state not in OPEN:
+                here.append((count, length + 1))
+        reached[place] = here
+    count, after, length = best
+    hidden = chat.branch(after)[:-length]
+    return Place(chat, after, count, length if any(chat.turns[at].state == DONE for at in hidden) else 0)
+
+
+def _begins(turn: Turn, shown: str) -> bool:
+    return squeezed(text_of(turn.output.events)).startswith(shown) or squeezed(turn.said) == shown
+
+
+def find(
+    chats: Chats, sender: str, user: str, agent: str, given: Sequence[Exchange], prompt: str, now: float
+) -> Place | None:
+    last = given[-SEARCHED_TURNS:]
+    ids, *others = sorted(
+        (chats.tagged(sender, prompt_tag(user, agent, one.prompt)) for one in last), key=len
+    )
+    for some in others:
+        ids = [id for id in ids if id in some] if len(some) < TAGGED_MAX else ids
+    answered = {id for one in last for id in chats.tagged(sender, answer_tag(one.answer))}
+    ids = sorted(ids, key=lambda id: id not in answered)[:COMPARED_MAX]
+    places = [place_in(chats.get(sender, id), given) for id in ids]
+    # Else the user has edited an answer, and the others show which conversation it is.
+    found = [one for one in places if one.known == len(given)] or [
+        one for one in places if one.chat.id in answered
+    ]
+    found = [one for one in found if one.chat.id in answered] or found
+    if len(found) == 1 and not found[0].chat.turns[max(found[0].after, 0)].is_given:
+        return found[0]
+    found = sorted((one for one in found if one.known == len(given)), key=lambda one: -one.chat.changed_at)
+    if not found:
+        return None
+    newest, *older = found
+    is_alone = all(one.chat.changed_at < newest.chat.created_at and not one.is_last for one in older)
+    is_abandoned = newest.chat.turns[newest.after].state != DONE  # Older ones match by their prompts alone.
+    if newest.is_last and not newest.chat.turns[newest.after].is_given and (is_alone or is_abandoned):
+        return newest
+    is_recent = newest.chat.first_open() or now - newest.chat.changed_at < REGENERATED_WITHIN_S
+    return newest if is_recent and newest.repeats(prompt) else None
+
+
+def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
+    """For each answer in a client's history that is known, the addresses of the person's conversations that have it."""
+    tags = {answer_tag(one.answer) for one in given if one.answer.strip()}
+    tags |= {answer_tag(one.prompt, has_waited=True) for one in given}
+    found = (chats.tagged(sender, tag)[:COMPARED_MAX] for tag in tags)
+    return [{head.address for id in ids if (head := chats.head(sender, id))} for ids in found if ids]
