@@ -96,6 +96,7 @@ class Turn(Protocol):
         arguments: Mapping[str, Any],
         key: str,
         action: Callable[[], Awaitable[Any]] | None = None,
+        needs: Approval | None = None,
     ) -> Any: ...
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None: ...
     async def send(

@@ -135,7 +135,11 @@ def _manifest(folder: Path, entry: str) -> Mapping[str, Any]:
 
     if entry.count(":") != 1:
         raise UsageError(f"use: {entry!r} is not module:Class", hint="for example `use: agents:Greeter`")
-    return manifest(AgentType(entry, entry, str(folder)).load())
+    kind = AgentType(entry, entry, str(folder)).load()
+    # Here and not at its import, so that an agent which is deployed already keeps what it can do.
+    if (check := getattr(kind, "check_framework_agent", None)) is not None:
+        check()
+    return manifest(kind)
 
 
 def _location(error: Exception, folder: str) -> dict[str, str]:

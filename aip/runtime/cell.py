@@ -76,6 +76,7 @@ from .ports import (
 )
 from .router import Router
 from .succession import MOVES_MAX
+from .terms import Approval
 from .turn import CellTurn
 from .turn_services import TurnServices
 
@@ -237,7 +238,11 @@ class Cell:
         return await self.dispatch(envelope, listener, log)
 
     async def dispatch_own(
-        self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[Any]] | None
+        self,
+        caller: CellTurn,
+        envelope: Envelope,
+        action: Callable[[], Awaitable[Any]] | None,
+        needs: Approval | None = None,
     ) -> bytes:
         """Take a call of an agent to itself through the guard, and have it answered beside the caller's turn."""
         if (refusal := self._check(envelope, self.clock())) is not None:
@@ -247,7 +252,7 @@ class Cell:
         call = Call(envelope, asyncio.get_running_loop().create_future(), self.clock())
         error: AIPError | None = None
         try:
-            return await OwnTurn(caller, envelope, action).answered(self.host.turns)
+            return await OwnTurn(caller, envelope, action, needs).answered(self.host.turns)
         except AIPError as raised:
             error = raised
             raise

@@ -19,6 +19,7 @@ from .envelope import Kind
 from .introspection import fingerprint
 from .question import Question, decode_answers
 from .recorder import Asked, Recorder, kind_of
+from .terms import Approval
 from .transcript import Origin, StepKind, StepsDiverged, party
 from .turn import DIVERGED, SENT, CellTurn, PartTurn
 from .turn_keys import Scope
@@ -115,6 +116,7 @@ class DurableTurn:
         arguments: Mapping[str, Any],
         key: str,
         action: Callable[[], Awaitable[Any]] | None = None,
+        needs: Approval | None = None,
     ) -> Any:
         turn = self._turn
         asked = await self._message(turn.keys.scope(), turn.agent, capability, arguments, key, "call")
@@ -128,7 +130,7 @@ class DurableTurn:
                     asked.raised = error
                     raise
 
-            return await self._caller(asked).call_own(capability, _raw(asked), key, tool and run)
+            return await self._caller(asked).call_own(capability, _raw(asked), key, tool and run, needs)
 
         return await self._step(asked, make, action)
 

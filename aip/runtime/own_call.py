@@ -15,9 +15,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from ..errors import AIPError, Cancelled, DeadlineExceeded
+from . import approval, codec
 from .agent_error import agent_error
 from .envelope import Envelope
-from .terms import PLAIN
+from .terms import PLAIN, Approval
 from .turn import CURRENT, CellTurn
 from .turn_rules import judge_call
 
@@ -27,12 +28,19 @@ HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often a
 class OwnTurn(CellTurn):
     """The turn of an own call. With an `action` that runs in place of a capability, in the context of the caller."""
 
-    __slots__ = ("_action", "_caller")
+    __slots__ = ("_action", "_caller", "_needs")
 
-    def __init__(self, caller: CellTurn, envelope: Envelope, action: Callable[[], Awaitable[object]] | None):
+    def __init__(
+        self,
+        caller: CellTurn,
+        envelope: Envelope,
+        action: Callable[[], Awaitable[object]] | None,
+        needs: Approval | None,
+    ):
         super().__init__(caller.cell, caller.activation, envelope)
         self._caller = caller
         self._action = action
+        self._needs = needs  # Before the action.
         self.parts = caller.parts  # Settled when the caller's turn ends.
 
     @property
@@ -84,6 +92,9 @@ class OwnTurn(CellTurn):
             return await super()._answer()
         if self._has_rules():
             judge_call(self, None, PLAIN, is_function=True)
+        if self._needs is not None:
+            arguments = codec.as_json(codec.decode(self.envelope.payload))
+            approval.demand(self._needs, self.envelope, arguments, None)
         functions = self._caller.keys.functions
         functions.append(self.envelope.capability)
         try:

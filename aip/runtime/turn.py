@@ -44,7 +44,7 @@ from .ports import Audit
 from .question import Question
 from .sessions import agent_session, plan_setting
 from .succession import MOVES_MAX
-from .terms import Terms
+from .terms import Approval, Terms
 from .turn_keys import TurnKeys
 from .turn_rules import judge_call, judge_tell
 from .waits import WAITS
@@ -368,10 +368,11 @@ class CellTurn:
         arguments: Mapping[str, Any],
         key: str,
         action: Callable[[], Awaitable[Any]] | None = None,
+        needs: Approval | None = None,
     ) -> Any:
         timeout_s = WAITED_S_MAX + self.remaining_s() if self.envelope.deadline else OWN_CALL_S_MAX
         envelope = self._envelope(Kind.CALL, self.agent, capability, arguments, timeout_s, key)
-        return codec.decode(await self.cell.dispatch_own(self, envelope, action))
+        return codec.decode(await self.cell.dispatch_own(self, envelope, action, needs))
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:
         if not _is_placed(target):

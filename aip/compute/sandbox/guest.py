@@ -35,6 +35,7 @@ from ...runtime.branches import Branches
 from ...runtime.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
+from ...runtime.terms import Approval
 from ...runtime.transcript import Origin
 from ...runtime.turn_keys import Scope, TurnKeys
 from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
@@ -435,8 +436,9 @@ class GuestTurn:
         arguments: Mapping[str, Any],
         key: str,
         action: Callable[[], Awaitable[Any]] | None = None,
+        needs: Approval | None = None,
     ) -> Any:
-        given = capability, dict(arguments), key, action is not None
+        given = capability, dict(arguments), key, action is not None, needs and needs.as_json()
         return await self._guest.host_call(self, "call_own", given, action, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any]) -> None:

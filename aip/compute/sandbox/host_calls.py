@@ -2,7 +2,7 @@
 
     verb         arguments                                       done as
     call         target, capability, arguments, timeout_s, key   ctx.call
-    call_own     capability, arguments, key, has_action          ctx.call_own; an action is done by the child
+    call_own     capability, arguments, key, has_action, needs   ctx.call_own; an action is done by the child
     tell         target, capability, arguments                   ctx.tell
     stream       target, capability, arguments, timeout_s        ctx.stream, one part for each `Next`
     step         name                                            ctx.step, whose function is run by the child
@@ -57,7 +57,7 @@ from ...errors import (
 )
 from ...runtime import codec
 from ...runtime.question import Question
-from ...runtime.terms import WAIT_S_MAX
+from ...runtime.terms import WAIT_S_MAX, Approval
 from ...runtime.turn import URI_CHARS_MAX
 from ...runtime.turn_keys import Scope
 from ...runtime.unknown_outcome import UNKNOWN
@@ -97,6 +97,7 @@ class _CallOwn(_Arguments, frozen=True):
     arguments: Values
     key: Text
     has_action: bool
+    needs: dict[str, Any] | None = None  # An `Approval` of the action.
 
 
 class _Tell(_Arguments, frozen=True):
@@ -326,7 +327,8 @@ class HostCalls:
     async def _call_own(self, ctx: Context, call: wire.HostCall) -> Any:
         given = _read(call, _CallOwn)
         action = self._action(call) if given.has_action else None
-        return await turn_of(ctx).call_own(given.capability, given.arguments, given.key, action)
+        needs = None if given.needs is None else Approval.from_json(given.needs)
+        return await turn_of(ctx).call_own(given.capability, given.arguments, given.key, action, needs)
 
     async def _tell(self, ctx: Context, call: wire.HostCall) -> None:
         given = _read(call, _Tell)
