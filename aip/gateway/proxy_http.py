@@ -7,7 +7,8 @@ status, or as the last event of a stream that has begun. An answer that is no st
 from __future__ import annotations
 
 import hmac
-from collections.abc import Awaitable, Callable, Iterable
+import re
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -39,6 +40,7 @@ TYPES = {
     429: "rate_limit_error",
     504: "timeout_error",
 }
+KEY_HEADERS = (b"authorization", b"x-api-key")
 # Headers of one connection (RFC 9110, 7.6.1), of one encoding of the body, and of one site.
 _OF_HOP = b"connection keep-alive te trailer transfer-encoding upgrade content-length content-encoding "
 NOT_SENT = frozenset(
@@ -87,7 +89,8 @@ async def pass_on(forward: Forward, request: Request, path: str, body: bytes, se
     """Answer a request for `/VENDOR/v1/…`. Raises errors before the response's start, and `ClientDisconnect`."""
     from ..models.proxy.request import ROUTES, ProxyRequest  # Most gateways serve no models.
 
-    vendor, _, rest = path[1:].partition("/v1/")
+    vendor, _, rest = path[1:].partition("/")
+    rest = re.sub(r"^(/|v1/)+", "", rest)  # Clients disagree on whether a base URL has the `/v1`.
     if vendor not in ROUTES or not rest:
         raise NotFound(
             f"there is no {path[:200]}",
@@ -109,23 +112,25 @@ async def pass_on(forward: Forward, request: Request, path: str, body: bytes, se
     await reply.end()
 
 
-def keyed_app(forward: Forward, key: str) -> ASGIApp:
-    """Serves `/openai/v1` and `/anthropic/v1` to the holders of one key."""
-    wanted = {b"authorization": f"Bearer {key}".encode(), b"x-api-key": key.encode()}
+def keyed_app(forward: Forward, key: str, others: Mapping[str, Forward] | None = None) -> ASGIApp:
+    """Serves `/openai/v1` and `/anthropic/v1` to the holders of a key. `others`: further keys, each with its own way on."""
+    ways = [(one.encode(), way) for one, way in {key: forward, **(others or {})}.items()]
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
+        given = [value.removeprefix(b"Bearer ") for name, value in scope["headers"] if name in KEY_HEADERS]
         try:
-            if not any(
-                hmac.compare_digest(value, wanted[name]) for name, value in scope["headers"] if name in wanted
-            ):
+            found = next(
+                (way for one, way in ways for value in given if hmac.compare_digest(value, one)), None
+            )
+            if found is None:
                 raise KeyRefused(
-                    "the API key is not the one that `aip guard` has set",
-                    hint="export the vendor's key as OPENAI_API_KEY or ANTHROPIC_API_KEY before `aip guard`, "
-                    "and have the program read that variable",
+                    "the program has sent an API key that `aip guard` does not know",
+                    hint="remove that key from its code, settings or .env file, so that it reads OPENAI_API_KEY or "
+                    "ANTHROPIC_API_KEY; or export that same key before `aip guard`",
                 )
             body = await read_bytes(request, DEFAULT_LIMITS.payload_bytes_max)
-            await pass_on(forward, request, scope["path"], body, send)
+            await pass_on(found, request, scope["path"], body, send)
         except AIPError as error:
             await vendor_error(error)(scope, receive, send)
         except ClientDisconnect:

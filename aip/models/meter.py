@@ -27,6 +27,7 @@ import msgspec
 
 from ..errors import InvalidPayload
 from ..formats.amounts import per_million
+from ..providers.traits import traits_of
 from .chat import Request
 from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates
@@ -39,6 +40,9 @@ TOOL_TOKENS = 64
 # OpenAI's gpt-4o-mini counts most: 2,833, and 5,667 for each of at most 8 tiles (its guide "Images and vision", as
 # agentscope's token/_openai_token_counter.py follows it).
 PICTURE_TOKENS = 49_152
+REASONING_TOKENS = (
+    16_384  # An allowance, and no bound, for reasoning that the limit of the output does not cover.
+)
 BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
 # A 16th of the window is always asked for, and these tokens where they are at most half of it: a prompt that leaves less is
 # refused, not answered with a word.
@@ -162,11 +166,16 @@ def _template_tokens(request: Request) -> int:
 def bound(request: Request, config: ModelConfig) -> Bound:
     """The most that `request` can use at this model."""
     prompt = prompt_tokens_max(request)
-    output = output_limit(request, config)
+    output = output_limit(request, config) + reasoning_allowance(config.model, config.reasoning)
     total = prompt + output
     if config.context_tokens is not None and not config.is_context_approximate:
         prompt, output, total = (min(count, config.context_tokens) for count in (prompt, output, total))
     return Bound(prompt, output, total, most_usd_micro(config.prices, prompt, output, total))
+
+
+def reasoning_allowance(model: str, effort: object) -> int:
+    """The tokens that are reserved beside the limit of the output."""
+    return REASONING_TOKENS if traits_of(model).thinks_beyond_limit and effort != "none" else 0
 
 
 def most_usd_micro(prices: Prices | None, prompt: int, output: int, total: int | None = None) -> int | None:

@@ -17,9 +17,10 @@ endpoints of Gemini, Groq, Mistral and Ollama are those that their users call wi
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+
+from .traits import traits_of
 
 
 class Provider(NamedTuple):
@@ -45,16 +46,9 @@ PROVIDERS = {
 }
 
 # Thinking counts against the limit of an answer, and a model may be silent while it thinks.
-THINKING_OUTPUT_TOKENS = 16_384  # Some models of these families refuse a higher limit.
+THINKING_OUTPUT_TOKENS = 16_384  # Some models that think refuse a higher limit.
 ANSWER_TOKENS = 4_096  # Beside a number of tokens for thinking.
 SLOW = {"timeout_s": 600.0, "idle_timeout_s": 300.0}  # The vendors' own packages wait ten minutes.
-# The catalogue does not say which models think. Older ones refuse a limit above 4,096 or 8,192.
-_THINKS = re.compile(
-    r"(^|/)(o[1-9]|gpt-[5-9]|gpt-oss|codex|claude-(?![23v]|instant)|gemini-(2\.5|[3-9]|(flash|pro)(-lite)?-latest)"
-    r"|grok-([4-9]|3-mini|code|build)|deepseek-(r1|flash|v[4-9])|magistral|qwen-?3|qwq|(zai-)?glm-[4-9]|kimi-k[2-9])"
-    r"|think|(?<!non-)reason",
-    re.IGNORECASE,
-)
 
 
 def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -72,7 +66,7 @@ def with_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
         implied = {"base_url": provider.base_url, "api": provider.api}
         # A server on the user's machine is silent while it loads a model.
         implied |= {"api_key": f"secret:{provider.key}"} if provider.key else SLOW
-        thinks = thinks or (reasoning is None and _THINKS.search(name) is not None)
+        thinks = thinks or (reasoning is None and traits_of(name).thinks)
     if thinks:
         needed = reasoning + ANSWER_TOKENS if isinstance(reasoning, int) else 0
         implied |= {**SLOW, "max_output_tokens": max(THINKING_OUTPUT_TOKENS, needed)}

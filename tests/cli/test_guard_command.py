@@ -6,16 +6,25 @@ import sys
 
 import pytest
 from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
 
 from aip.cli.framework.session import Session
-from aip.cli.guard.vendors import Vendors
+from aip.cli.guard.dotenv import variables_in
+from aip.cli.guard.vendors import CODEX, UNGOVERNED, Vendors
 from aip.cli.main import aip, find_format
+from aip.errors import UsageError
 from aip.settings import Home
 
 
 @pytest.fixture(autouse=True)
-def without_vendors(monkeypatch):
-    for name in [name for name in os.environ if name.startswith(("OPENAI_", "ANTHROPIC_"))]:
+def without_vendors(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for name in [
+        name
+        for name in os.environ
+        if name.startswith(("OPENAI_", "ANTHROPIC_")) or UNGOVERNED.fullmatch(name)
+    ]:
         monkeypatch.delenv(name)
     monkeypatch.setattr("aip.secret.from_keyring", lambda name: "")
 
@@ -54,6 +63,51 @@ def test_the_program_gets_only_the_kinds_of_keys_that_it_had(tmp_path, monkeypat
     assert not found.keys() & {"ANTHROPIC_API_KEY", "OPENAI_API_KEY", "OPENAI_ADMIN_KEY"}
     assert (found["ANTHROPIC_AUTH_TOKEN"], found["no_proxy"]) == ("ours", "given,127.0.0.1")
     assert found["OPENAI_BASE_URL"] == "http://here/openai/v1"
+
+
+FILED, EXPORTED = "sk-the-key-in-the-file", "sk-the-exported-key"
+
+
+async def test_a_key_in_a_dotenv_file_goes_to_that_files_address_and_no_other_key_does(tmp_path, monkeypatch):
+    (tmp_path / "crew/src").mkdir(parents=True)
+    (tmp_path / "crew/src/main.py").touch()
+    (tmp_path / "crew/.env").write_text(f"ANTHROPIC_API_KEY={FILED}\nANTHROPIC_BASE_URL=http://filed/v1")
+
+    async def way(key=None, vendor="anthropic"):
+        found = Vendors(Home(tmp_path), {}, None, ["python", "crew/src/main.py"]).upstream(vendor, key)
+        return found.base_url, await found.key.current(1)
+
+    assert await way() == ("http://filed/v1", FILED)
+    monkeypatch.setenv("ANTHROPIC_API_KEY", EXPORTED)
+    monkeypatch.setenv("OPENAI_API_KEY", "short")
+    assert await way() == await way(EXPORTED) == ("https://api.anthropic.com/v1", EXPORTED)
+    assert await way(FILED) == ("http://filed/v1", FILED)
+    for key in (FILED, "short"):
+        with pytest.raises(UsageError):
+            await way(key, "openai")
+
+
+@given(
+    st.sampled_from(["K={}", " export K = '{}' # mine", 'K=old\r\nK="{}"\r', "K={}\n#K=a\nL=$K\nM= # none"]),
+    st.text("aZ09-_:/.=+", min_size=1),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+    st.binary(),
+)
+def test_a_dotenv_file_is_read_as_people_write_it(line, value, encoding, garbage):
+    assert variables_in(line.format(value).encode(encoding)) == {"K": value}
+    assert all(variables_in(garbage).values())
+
+
+def test_the_known_ways_around_the_proxy_are_named_without_their_keys(tmp_path, monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", EXPORTED)
+    monkeypatch.setenv("OPENROUTER_API_KEY", EXPORTED)  # The program gets the proxy's key for it.
+    assert not list(Vendors(Home(tmp_path), {}, None, ["sh", "-c", CODEX.split("'")[1]]).warnings())
+    monkeypatch.setenv("GEMINI_API_KEY", FILED)
+    (tmp_path / ".env").write_text(f"GROQ_API_KEY={FILED}\nOPENAI_API_BASE=http://filed")
+    keys, address, codex = Vendors(Home(tmp_path), {}, None, ["npx", "@openai/codex"]).warnings()
+    assert "holds GEMINI_API_KEY, GROQ_API_KEY (in .env): " in keys
+    assert address.startswith(".env sets OPENAI_API_BASE: ")
+    assert CODEX in codex
 
 
 PARENT = """

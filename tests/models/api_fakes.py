@@ -191,7 +191,11 @@ class Messages(Fake):
             yield from ({"type": "content_block_delta", "index": index, "delta": one} for one in deltas)
             yield {"type": "content_block_stop", "index": index}
         ending = {"stop_reason": document["stop_reason"], "stop_sequence": None}
-        yield {"type": "message_delta", "delta": ending, "usage": {"output_tokens": 20}}
+        yield {
+            "type": "message_delta",
+            "delta": ending,
+            "usage": {"output_tokens": document["usage"]["output_tokens"]},
+        }
         yield {"type": "message_stop"}
 
 

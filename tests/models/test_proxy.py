@@ -19,11 +19,14 @@ from scripted_server import USAGE, Drop, Half, Raw, Reply, Say, Status, scripted
 from aip.errors import BudgetExceeded, InvalidPayload
 from aip.gateway.proxy_http import keyed_app
 from aip.models.api_key import ApiKey
+from aip.models.config import ModelConfig
 from aip.models.prices import Prices
 from aip.models.proxy.answer import AnswerReader
 from aip.models.proxy.exchange import ProxyExchange
+from aip.models.proxy.limits import output_limits
 from aip.models.proxy.request import PromptBound, ProxyRequest
 from aip.models.proxy.upstream import Upstream
+from aip.providers.traits import traits_of
 
 KEY, REAL = "local-key", "sk-the-real-key-of-the-vendor"
 HELLO = [{"role": "user", "content": "héllo"}]
@@ -168,19 +171,63 @@ async def test_the_usage_that_the_proxy_asks_for_does_not_reach_the_client():
     assert proxy.spent[0]["tokens"] == USAGE["total_tokens"]
 
 
+OPUS = {"model": "claude-opus-5-5", "max_tokens": 128_000}
+
+
 @pytest.mark.parametrize(
-    ("model", "usd_micro", "added"),
+    ("api", "fields", "usd", "changed"),
     [
-        ("gpt-4o", 2 * 10**6, {}),
-        ("gpt-4o", 10**6, {"max_completion_tokens": 4_096}),
-        ("m", 10**6, {"max_tokens": 4_096}),
-        ("other", 0, {}),
+        ("chat", {"model": "gpt-4o"}, 2, {}),
+        ("chat", {"model": "gpt-4o"}, 0.2, {"max_completion_tokens": 4_096}),
+        ("chat", {"model": "m"}, 1, {"max_tokens": 4_096}),
+        ("chat", {"model": "other"}, 0, {}),
+        ("chat", {"model": "m", "max_tokens": 10**6, "max_completion_tokens": 9}, 1, {"max_tokens": 250_000}),
+        ("responses", {"model": "gpt-5"}, 2, {"max_output_tokens": 32_000}),
+        ("messages", OPUS, 0, {}),
+        ("messages", OPUS, 20, {}),
+        ("messages", OPUS, 2, {"max_tokens": 16_384}),
+        ("messages", OPUS, 0.1, {"max_tokens": 4_096}),
+        ("messages", OPUS | {"max_tokens": 90_000}, 2, {}),
+        ("messages", OPUS | {"max_tokens": 90_000}, 1, {"max_tokens": 16_384}),
+        ("messages", OPUS | {"thinking": {"budget_tokens": 30_000}}, 2, {"max_tokens": 34_096}),
     ],
 )
-async def test_a_limit_is_added_only_if_the_window_does_not_fit_the_budget(model, usd_micro, added):
-    async with proxied(Say("sea"), usd_micro=usd_micro) as proxy:
-        await proxy.post(model=model)
-    assert proxy.server.requests == [{"model": model, **added}]
+async def test_a_limit_is_set_or_lowered_only_as_the_budget_needs_it(api, fields, usd, changed):
+    async with proxied(Drop(), usd_micro=int(usd * 10**6)) as proxy:
+        await proxy.post(api, **fields)
+    assert proxy.server.requests == [fields | changed]
+
+
+async def test_an_abandoned_call_costs_the_longest_answer_and_not_the_window():
+    async with proxied(Drop(), usd_micro=2 * 10**6) as proxy:
+        await proxy.post(model="gpt-4.1-mini")
+    assert 32_768 < proxy.spent[0]["tokens"] < 34_000
+
+
+SOME = st.none() | st.integers(1, 200_000)
+
+
+@given(st.sampled_from(["gpt-4o", "gpt-5", "m"]), SOME, SOME, SOME, st.integers(0, 10**6))
+def test_each_limit_that_is_reserved_binds_the_vendor(model, own, thinking, configured, tokens):
+    fields = {"model": model, "max_tokens": own, "thinking": {"budget_tokens": thinking}}
+    request = ProxyRequest.read("openai", "POST", "/chat/completions", "", [], json.dumps(fields).encode())
+    config = ModelConfig(model=model, base_url="http://here")
+    tried = list(output_limits(request, config, {"tokens": tokens}, configured))
+    assert tried
+    assert all(a[0] > b[0] for a, b in pairwise(tried))
+    for limit, is_new in tried:
+        sent = json.loads(request.with_fields(request.limited_to(limit, "max_tokens") if is_new else {}))
+        assert (sent["max_tokens"] or traits_of(model).output_tokens_max) == limit
+        assert not is_new or limit > (thinking or 0)
+
+
+@pytest.mark.parametrize(
+    "path", ["/anthropic/messages", "/anthropic/v1/v1/messages", "/anthropic//v1/messages"]
+)
+async def test_a_client_may_add_the_version_to_the_base_url_or_not(path):
+    async with proxied(answer_of("messages", False)) as proxy:
+        assert (await proxy.post(path)).is_success
+    assert proxy.server.paths == ["/v1/messages"]
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ UNITS = ("usd_micro", "tokens", "model_calls", "tool_calls")
     "--max-output-tokens",
     type=click.IntRange(1, 100_000_000),
     metavar="N",
-    help="The limit for each request without one (default: only if the budget needs it, 4096; 16384 for models that think).",
+    help="The limit for each request that has none, the model's largest, or one beyond the budget (default: from the budget).",
 )
 @click.argument("command", metavar="-- COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
 def guard(
@@ -92,7 +92,7 @@ def guard(
     from .program import run_guarded
     from .vendors import Vendors
 
-    vendors = Vendors(session.home, listed, max_output_tokens)
+    vendors = Vendors(session.home, listed, max_output_tokens, command)
     report = uvloop.run(run_guarded(session, command, name or server_name(command), account, limits, vendors))
     _show(session, report)
     click.get_current_context().exit(report["exit_code"])
@@ -121,10 +121,14 @@ def _show(session: Session, report: Report) -> None:
     if count := report["estimated_calls"]:
         session.say(f"aip: {text.count(count, 'call')} ended without a usage, and cost the whole reservation")
     if count := report["shortened_answers"]:
-        session.say(f"aip: {text.count(count, 'answer')} reached AIP's limit: raise --max-output-tokens")
+        session.say(
+            f"aip: {text.count(count, 'answer')} reached AIP's limit: raise --budget or --max-output-tokens"
+        )
     if models := report["unpriced_models"]:
         session.say(f"aip: the money leaves out {', '.join(models)}: add --price")
     if report["transcript"]:
         session.say(f"next  aip transcript show {report['transcript']}")
     else:
-        session.say("aip: no call was recorded. Does the program read OPENAI_BASE_URL or ANTHROPIC_BASE_URL?")
+        session.say(
+            "aip: no call was recorded. Does the program read OPENAI_BASE_URL or ANTHROPIC_BASE_URL, and their keys?"
+        )

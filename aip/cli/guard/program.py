@@ -15,6 +15,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
 from typing import TypedDict
 
 import msgspec
@@ -31,6 +32,7 @@ from aip.actors.serving.proxy_transcript import ProxyTranscript
 from ...errors import AIPError, UsageError
 from ...gateway.proxy_http import HttpReply, keyed_app
 from ...ids import GUARDED
+from ...models.meter import reasoning_allowance
 from ...models.proxy.request import ProxyRequest
 from ...runtime.transcript import Work
 from ...system import raise_open_files
@@ -58,6 +60,7 @@ class Report(TypedDict):
     shortened_answers: int
     unpriced_models: list[str]
     transcript: str | None
+    warnings: list[str]
 
 
 async def run_guarded(
@@ -73,6 +76,16 @@ async def run_guarded(
         raise UsageError(
             f"this command is already guarded, as {outer.address}", hint="run it without `aip guard`"
         )
+    warnings: list[str] = []
+
+    def warn(text: str) -> None:
+        if text not in warnings:
+            warnings.append(text)
+            if not session.machine:
+                session.say(f"warning: {text}")
+
+    for text in vendors.warnings():
+        warn(text)
     if find(session.home) is None and not session.machine:
         session.say("no platform is running: starting one")
     kind = GUARDED + name
@@ -93,8 +106,12 @@ async def run_guarded(
         cell.methods.update(handlers_of(tools))
         origin, unpriced = Origin(cell.name, address, account=account.name), set[str]()
 
-        async def forward(request: ProxyRequest, reply: HttpReply) -> None:
-            upstream = vendors.upstream(request.vendor)
+        async def forward(request: ProxyRequest, reply: HttpReply, key: str | None = None) -> None:
+            upstream = vendors.upstream(request.vendor, key)
+            if limits and reasoning_allowance(request.model, request.effort):
+                warn(
+                    "the model's vendor does not limit its reasoning, so calls in progress can pass the budget"
+                )
             await proxy.forward(origin, upstream, request, reply)
             if (
                 request.api != "free"
@@ -113,7 +130,8 @@ async def run_guarded(
         if not session.machine:
             session.say(f"aip: guarding {address}; to stop its calls: aip kill {address}")
         gc.freeze()  # A full collection of all that is imported would stall the calls in progress.
-        async with _serving(keyed_app(forward, key), port):
+        others = {one: partial(forward, key=one) for _, one in vendors.upstreams if one}
+        async with _serving(keyed_app(forward, key, others), port):
             code = await run_child(command, environment)
         spent, total = {**proxy.spent, "tool_calls": tools.paid}, None
         ended = {"exit_code": code, "spent": spent}
@@ -146,6 +164,7 @@ async def run_guarded(
         "shortened_answers": proxy.shortened,
         "unpriced_models": sorted(unpriced),
         "transcript": transcript.last_id or None,
+        "warnings": warnings,
     }
 
 

@@ -1,6 +1,7 @@
 """The model proxy: requests of programs that AIP does not host, in the vendor's own format (docs/guides/guard.md).
 
 request     reads what bounds the cost of a request, and finds what has no bound
+limits      the limit of the output that fits the budget
 answer      reads usage and text from the bytes that pass
 upstream    HTTP to a vendor, and the prices of its models
 exchange    one request: reserve, send, pass the answer on, settle

@@ -5,10 +5,10 @@
     is answered with an error status, or never left        nothing
     is cut off by anyone, or answered without a usage      its whole reservation
 
-The proxy adds two fields to a request, where it could not keep the budget without them:
+The proxy sets two fields of a request, where it could not keep the budget without them:
 
-    `stream_options.include_usage`    to a streamed chat completion; the usage is taken out of the answer again
-    a limit of the output             to a request without one, if one is set, or the budget has no room for the whole window
+    `stream_options.include_usage`    of a streamed chat completion; the usage is taken out of the answer again
+    a limit of the output             as `limits.py` chooses it
 
 Retries are the client's: each is a request with its own reservation.
 """
@@ -16,7 +16,6 @@ Retries are the client's: each is a request with its own reservation.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -28,7 +27,8 @@ from ..chat import as_mapping
 from ..errors import QUOTE_CHARS_MAX, CutOff, ModelFailed, Rejected, Unpriced
 from ..meter import Bound, Usage
 from .answer import AnswerReader
-from .request import LIMIT_FIELDS, Json, PromptBound, ProxyRequest
+from .limits import output_limits
+from .request import Json, PromptBound, ProxyRequest
 from .upstream import KEY_CHARS_MIN, Upstream
 
 
@@ -103,33 +103,26 @@ class ProxyExchange:
         is_limited = "usd_micro" in budget.limits or "tokens" in budget.limits
         if prompt.fault is not None and is_limited:
             raise prompt.fault
-
-        async def held(limit: int, *, waits: bool = True) -> tuple[str, Bound]:
-            output = request.output_tokens_max(limit)
+        beyond = meter.reasoning_allowance(config.model, request.effort)
+        for limit, is_new in output_limits(request, config, budget.limits, self._upstream.output_tokens_max):
+            output = request.output_tokens_max(limit + beyond)
             most = meter.most_usd_micro(config.prices, prompt.tokens, output)
             bound = Bound(prompt.tokens, output, prompt.tokens + output, most)
-            return await budget.hold(_amounts(bound.as_usage()), waits=waits), bound
-
-        if (limit := request.output_limit()) is not None:
-            return await held(limit)
-        if self._upstream.output_tokens_max is None:
-            if not is_limited:
-                return await held(config.max_output_tokens)
-            if config.context_tokens is not None:
-                with suppress(BudgetExceeded):
-                    return await held(config.context_tokens, waits=False)
-        try:
-            found = await held(config.max_output_tokens)
-        except BudgetExceeded as error:
-            if error.details.get("unit") in ("usd_micro", "tokens"):
-                error.hint += (
-                    f"; this request has none, so {config.max_output_tokens:,} tokens were reserved: "
-                    "see `--max-output-tokens`, or `proxy.max_output_tokens` in gateway.yaml"
-                )
-            raise
-        field = config.output_limit_field if request.api == "chat" else LIMIT_FIELDS[request.api][0]
-        self.added[field] = config.max_output_tokens
-        return found
+            try:
+                hold = await budget.hold(_amounts(bound.as_usage()))
+            except BudgetExceeded as error:
+                if error.details.get("unit") == "model_calls":
+                    raise
+                refusal = error
+            else:
+                self.added = request.limited_to(limit, config.output_limit_field) if is_new else {}
+                return hold, bound
+        if limit:
+            refusal.hint += (
+                f"; the last limit tried was {limit:,} tokens: "
+                "see `--max-output-tokens`, or `proxy.max_output_tokens` in gateway.yaml"
+            )
+        raise refusal
 
     async def _pass(self) -> None:
         try:

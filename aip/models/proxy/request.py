@@ -17,6 +17,7 @@ from typing import Any, Literal
 import msgspec
 
 from ...errors import InvalidPayload, NotFound
+from ...providers.traits import traits_of
 from ..config import TOKENS_MAX
 from ..embeddings import TEXT_TOKENS
 from ..errors import Unbounded
@@ -124,6 +125,23 @@ class ProxyRequest:
         is_stream = self.api == "chat" and self.document.get("stream") is True
         return is_stream and not _at(self.document, "stream_options", "include_usage")
 
+    @property
+    def thinking_tokens(self) -> int:
+        tokens = _at(self.document, "thinking", "budget_tokens") or _at(
+            self.document, "reasoning", "max_tokens"
+        )
+        return tokens if type(tokens) is int and 0 < tokens <= TOKENS_MAX else 0
+
+    @property
+    def effort(self) -> Any:
+        return self.document.get("reasoning_effort") or _at(self.document, "reasoning", "effort")
+
+    def limited_to(self, limit: int, chat_field: str) -> Json:
+        """The fields that give this request a lower limit: all that it has, or else the one of its API."""
+        names = LIMIT_FIELDS[self.api]
+        lowered = {name: min(limit, self.document[name]) for name in names if self.document.get(name)}
+        return lowered or {chat_field if self.api == "chat" else names[0]: limit}
+
     def output_limit(self) -> int | None:
         """The limit of one choice; None if the request has none."""
         if self.api == "embeddings":
@@ -147,7 +165,7 @@ class ProxyRequest:
         if not added:
             return self.body
         if added.keys() & self.document.keys():
-            return msgspec.json.encode(self.document | added)
+            return json.dumps(self.document | added, separators=(",", ":")).encode()
         return b"%s,%s" % (self.body.rstrip()[:-1], msgspec.json.encode(added)[1:])
 
     def as_step(self) -> Json:
@@ -240,7 +258,7 @@ class PromptBound:
         for edit in _objects(_at(managed, "edits") or managed):
             if str(edit.get("type")).startswith("compact"):
                 self._refuse("compaction in `context_management`", *_MORE_WORK)
-        if re.search("-search-|:online$", document["model"]):
+        if traits_of(document["model"]).searches:
             self._refuse(document["model"], "is billed for its searches", "use another model")
         if earlier := document.get("previous_response_id"):
             self._add_stored("`previous_response_id`", earlier)

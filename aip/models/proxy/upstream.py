@@ -34,7 +34,7 @@ STORED_MAX = 100_000  # Responses and items whose sizes are remembered, at some 
 class Upstream:
     """Making one blocks: do it in a thread. `prices` go before the catalogue's.
 
-    `output_tokens_max` is added to each request that has no limit.
+    `output_tokens_max` is the limit of each request that has chosen none (`limits.py`).
     """
 
     def __init__(
