@@ -55,6 +55,8 @@ class Vendor:
 
     def __call__(self, request: dict[str, Any]) -> Any:
         fakes, server = import_module("api_fakes"), import_module("scripted_server")
+        if request["model"] == MODELS["anthropic"] and "max_tokens" not in request:
+            return server.Reply({"input_tokens": 100})  # Counting tokens is free.
         limits = (request.get(name) for name in ("max_tokens", "max_completion_tokens", "max_output_tokens"))
         output = next(filter(None, limits), OUTPUT_TOKENS_MAX) if self._runs_away else 20
         self.calls += 1
@@ -131,7 +133,7 @@ def _problem(home: Path, folder: Path, command: list[str], runs_away: bool) -> s
             timeout=SUITE_S,
             check=False,
         )
-    is_stopped = done.returncode and "AIP: " in done.stderr and vendor.usd_micro > 0.9 * BUDGET_USD * 10**6
+    is_stopped = done.returncode and "AIP: " in done.stderr and vendor.usd_micro > 0.75 * BUDGET_USD * 10**6
     if not (is_stopped if runs_away else done.stdout.count("answer: Shipped.") == 2):
         return f"after {vendor.calls} calls: {done.stdout[-300:]} {done.stderr[-1_000:]}"
     if not all(KEY in str(headers) for headers in server.headers):

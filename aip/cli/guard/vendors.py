@@ -33,7 +33,7 @@ UNGOVERNED = re.compile(
     "|GOOGLE_APPLICATION_CREDENTIALS|AZURE_OPENAI_AD_TOKEN|AWS_(BEARER_TOKEN_BEDROCK|ACCESS_KEY_ID|PROFILE)|HF_TOKEN|REPLICATE_API_TOKEN"
 )
 CODEX = (
-    "aip guard --budget usd=2 -- sh -c 'codex -c model_provider=aip -c model_providers.aip.name=aip "
+    "aip guard --name codex --budget usd=2 -- sh -c 'codex -c model_provider=aip -c model_providers.aip.name=aip "
     "-c model_providers.aip.base_url=$OPENAI_BASE_URL -c model_providers.aip.env_key=OPENAI_API_KEY -c web_search=disabled'"
 )
 
