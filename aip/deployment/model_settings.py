@@ -12,6 +12,7 @@ from ..orchestration.parse.agents import models_of
 from ..orchestration.plan import AgentSpec, Plan
 from ..providers.catalogue import find, prices_of, with_listed
 from ..providers.names import PROVIDERS, provider_in
+from ..providers.traits import traits_of
 
 _EXTRA = frozenset({"reasoning", "seed", "headers", "extra_body"})  # `aip/models/extra_settings.py`
 # Parts of prices that make a bill higher than input and output alone.
@@ -34,6 +35,8 @@ def with_prices(
         else:
             agents[model.name] = replace(model, config=config)
             problems += _refused(agents[model.name])
+            if model.name not in kept:
+                problems += (replace(_problem(model, *one), code="plan.value") for one in _not_taken(config))
     return replace(plan, agents=agents), problems
 
 
@@ -53,6 +56,43 @@ def _refused(model: AgentSpec) -> list[Problem]:
         fault, _, remedy = said.partition("; ")
         return [replace(_problem(model, fault, remedy), code="plan.value")]
     return []
+
+
+def _not_taken(config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """The settings for which the model's maker refuses every call, each with its cure. Gateways may translate them."""
+    if config.get("provider") not in ("anthropic", "openai", "xai"):
+        return
+    name, reasoning = str(config.get("model")), config.get("reasoning")
+    traits = traits_of(name)
+    if reasoning == "none" and traits.thinking_off is None:
+        yield (
+            f"{name} always thinks, so `reasoning: none` cannot hold",
+            "write an effort such as low, or leave it out",
+        )
+    if config.get("api") != "messages":
+        return
+    if isinstance(reasoning, int) and traits.reasoning_as == "effort":
+        yield f"{name} takes no number of tokens as `reasoning`", "write low, medium or high"
+    if isinstance(reasoning, str) and reasoning != "none" and traits.reasoning_as == "tokens":
+        yield f"{name} takes no effort as `reasoning`", "write a number of tokens, such as 4096"
+    if config.get("top_p") is not None and not traits.takes_sampling:
+        yield f"{name} takes no `top_p`", "leave it out"
+
+
+def unbounded_models(plan: Plan) -> Iterator[Problem]:
+    """Warnings about models whose calls can cost more than any reservation."""
+    for model in models_of(plan.agents.values()):
+        traits = traits_of(str(model.config.get("model")))
+        hint = "set a spending limit at the vendor, or use another model"
+        if traits.thinks_beyond_limit and model.config.get("reasoning") != "none":
+            off = "write `reasoning: none`, " if traits.thinking_off else ""
+            yield _problem(
+                model, "its reasoning has no limit, so calls in progress can pass a budget", off + hint
+            )
+        if traits.searches:
+            yield _problem(
+                model, "its searches are billed and have no limit, so calls can pass a budget", hint
+            )
 
 
 def incomplete_prices(plan: Plan, now_s: float) -> Iterator[Problem]:

@@ -21,8 +21,8 @@ request (400) when they are missing beside the tool calls:
     LiteLLM      the signature behind `__thought__` in a tool call's id (litellm_core_utils/prompt_templates/factory.py)
 
 So this module knows none of their names: every field beyond the format is kept, up to `EXTRA_BYTES_MAX` an answer, and sent back
-as it came, to that endpoint alone (`history.py`). In a stream such a field comes in pieces: texts are joined, and so are the
-texts in neighbouring parts of one type; of anything else the last piece counts.
+as it came, to that endpoint alone (`history.py`), unless it refuses the field (`dialect.py`). In a stream such a field comes in
+pieces: texts are joined, and so are the texts in neighbouring parts of one type; of anything else the last piece counts.
 """
 
 from __future__ import annotations
@@ -334,6 +334,15 @@ def typed_parts(parts: Any) -> list[Mapping[str, Any]]:
     return parts
 
 
+def stated_cost(usage: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields in which a usage of any API states its cost (`meter.py`)."""
+    return {
+        name: usage[name]
+        for name in ("cost_in_usd_ticks", "cost", "cost_details", "is_byok")
+        if name in usage
+    }
+
+
 def are_counts(*values: Any) -> bool:
     """Whether all values can be numbers of tokens."""
     return all(type(value) is int and value >= 0 for value in values)
@@ -435,6 +444,7 @@ class StreamedAnswer(EventStream):
         self._refusal: list[str] = []
         self._extra = StreamedFields()
         self._parts: list[Any] = []  # The parts of `content`, if it is a list.
+        self._texts_in_parts = 0
         self._calls: list[_PartialCall] = []  # In order of their beginning.
         self._finish = ""
         self._usage: Mapping[str, Any] | None = None
@@ -474,10 +484,18 @@ class StreamedAnswer(EventStream):
             self._refusal.append(delta["refusal"])
         content = delta.get("content")
         if isinstance(content, list):
-            self._parts += content
+            self._add_parts(content)
         if text := text_of(content):
             self._text.append(text)
+            self._texts_in_parts += isinstance(content, list)
             yield text
+
+    def _add_parts(self, parts: list[Any]) -> None:
+        """Add parts behind the plain texts that came since the last ones. Mistral thinks in parts, and answers in texts."""
+        if text := "".join(self._text[self._texts_in_parts :]):
+            self._parts.append({"type": "text", "text": text})
+        self._parts += parts
+        self._texts_in_parts = len(self._text)
 
     def _broken(self, error: Any) -> Exception:
         """An error within the stream. Endpoints that name a status before they wrote anything charge nothing."""
@@ -528,6 +546,7 @@ class StreamedAnswer(EventStream):
             raise CutOff("the endpoint's stream ended before its answer did")
         extra = self._extra.whole()
         if any(text_of([part]) == "" for part in self._parts):  # Thinking, or another part without text.
+            self._add_parts([])
             extra["content"] = joined_parts(self._parts)
         calls = tuple(
             ToolCall(call.id or f"call_{number}", call.name, "".join(call.arguments), call.extra)

@@ -8,6 +8,7 @@ that names one of these fields changes it, from then on and for all callers of t
     max_completion_tokens (Mistral, older servers)              max_tokens
     stream_options (Mistral, which reports usage without it)    nothing
     include (Responses, a model without reasoning)              nothing
+    an extra field of its own earlier answers                   those answers without it
 
 These change one request only:
 
@@ -20,6 +21,7 @@ No field that a caller set is left out: a refused `temperature` is an error.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -33,7 +35,7 @@ from .errors import ModelFailed, PromptTooLong, Rejected
 
 OTHER_LIMIT_FIELD = {"max_tokens": "max_completion_tokens", "max_completion_tokens": "max_tokens"}
 # Endpoints' words for a field that they do not know, rather than one with a wrong value: OpenAI and Azure, pydantic (Mistral,
-# vLLM), Go.
+# vLLM), Go, Groq and Cerebras, Gemini.
 UNKNOWN_FIELD = (
     "unsupported parameter",
     "unsupported_parameter",
@@ -44,7 +46,11 @@ UNKNOWN_FIELD = (
     "not permitted",
     "unknown field",
     "unexpected keyword",
+    "is unsupported",
+    "unknown name",
 )
+# Fields of a stream that say where a piece belongs: Groq's `channel`, Mistral's `index`. No request has them.
+OF_PIECES = frozenset({"channel", "index"})
 # Words of a refusal of reasoning that was sent back. Anthropic binds a thinking block to all that came before it, so a
 # conversation that has lost a turn or a tool is refused; OpenAI binds encrypted reasoning to the organisation.
 STALE_REASONING = (
@@ -104,6 +110,7 @@ class Dialect:
         self._origin = history.origin_of(config)
         self._limit_field = config.output_limit_field if config.api == "chat" else self.codec.limit_field
         self._refused: set[str] = set()
+        self._unreturned = set(OF_PIECES)
 
     def headers(self) -> dict[str, str]:
         """The headers of a request but that of the key, by lower-case names. References to secrets stay as they are."""
@@ -128,7 +135,11 @@ class Dialect:
         return history.marked(answer, self._origin)
 
     def _encoded(self, request: Request, limit: int) -> dict[str, Any]:
-        shown = history.for_endpoint(request.messages, self._origin, as_written=self.config.api == "chat")
+        taken = [
+            history.without_fields(one, self._unreturned) if one.get(history.ORIGIN) == self._origin else one
+            for one in request.messages
+        ]
+        shown = history.for_endpoint(taken, self._origin, as_written=self.config.api == "chat")
         return self.codec.body(replace(request, messages=shown), self.config, limit)
 
     def other(self, body: dict[str, Any], error: ModelFailed, request: Request) -> dict[str, Any] | None:
@@ -151,7 +162,13 @@ class Dialect:
             return self._with_less_reasoning(body, request, body[field]) if stale else None
         if not unknown:
             filled = history.with_placeholders(body["messages"], words)
-            return {**body, "messages": filled} if filled != body["messages"] else None
+            # An endpoint that both demands and refuses a field would be asked without end.
+            is_new = filled != body["messages"] and self._unreturned.isdisjoint(
+                ("reasoning_content", "extra_content")
+            )
+            return {**body, "messages": filled} if is_new else None
+        if "message" in words and (sent := self._without_refused_fields(body, request, words)):
+            return sent
         if "stream_options" in body and "stream_options" in words:
             return self._without("stream_options", body)
         if field in words and field == self.config.output_limit_field:
@@ -159,6 +176,20 @@ class Dialect:
             rest = {name: value for name, value in body.items() if name != field}
             return {**rest, self._limit_field: body[field]}
         return None
+
+    def _without_refused_fields(
+        self, body: dict[str, Any], request: Request, words: str
+    ) -> dict[str, Any] | None:
+        own = (one for one in request.messages if one.get(history.ORIGIN) == self._origin)
+        named = set(re.findall(r"\w+", words))
+        refused = {name for one in own for name in history.returned_fields(one) if name.lower() in named}
+        self._unreturned |= refused
+        sent = (
+            [history.without_fields(one, refused) for one in body["messages"]]
+            if refused
+            else body["messages"]
+        )
+        return {**body, "messages": sent} if sent != body["messages"] else None
 
     def _without(self, field: str, body: dict[str, Any]) -> dict[str, Any] | None:
         if field in self.config.extra_body:

@@ -18,6 +18,7 @@ import msgspec
 
 from ..errors import InvalidPayload
 from . import meter
+from .chat import as_mapping, stated_cost
 from .config import ModelConfig
 from .errors import Garbage, ModelFailed, endpoint_error, error_in
 from .meter import Bound
@@ -116,7 +117,9 @@ def read_answer(data: bytes, request: EmbedRequest) -> Embeddings:
     tokens = usage.get("prompt_tokens") or usage.get("total_tokens") if isinstance(usage, dict) else None
     vectors = [item.embedding for item in items]
     check_vectors(vectors, request)
-    return Embeddings(vectors, {"prompt_tokens": tokens, "completion_tokens": 0})
+    return Embeddings(
+        vectors, {"prompt_tokens": tokens, "completion_tokens": 0, **stated_cost(as_mapping(usage) or {})}
+    )
 
 
 def check_vectors(vectors: Sequence[Sequence[float]], request: EmbedRequest) -> None:

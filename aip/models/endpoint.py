@@ -325,7 +325,10 @@ class Endpoint:
             document = body.decode(errors="replace").strip()
         said = error_in(document) or document or response.reason
         after_s = pause_in_headers(response.headers, time.time())
-        return self._safe(endpoint_error(said, self._config.base_url, response.status, after_s))
+        is_final = response.headers.get("x-should-retry") == "false"
+        return self._safe(
+            endpoint_error(said, self._config.base_url, response.status, after_s, is_final=is_final)
+        )
 
     @contextmanager
     def _redacted(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
     class               code                 retried here        the endpoint may charge for it
     RateLimited         model.rate_limited   it waits            no
     Unreachable         model.unreachable    yes                 no (a 5xx, a connection that never was), unless it had begun
+    Unable              model.unable         no                  no: a 5xx that would come again
     CutOff              model.cut_off        yes                 yes: it stalled, or broke off in the middle
     Garbage             model.garbage        yes                 yes: its reply is no answer
     Rejected            model.rejected       no                  no: the request is wrong, or its key
@@ -86,6 +87,14 @@ class Unreachable(ModelFailed):
     code = "model.unreachable"
     retried = True
     default_hint = "is base_url right, and the endpoint up?"
+
+
+class Unable(Unreachable):
+    """The model's endpoint answered 5xx, and says that it cannot serve this request. A fallback is tried, but no retry."""
+
+    code = "model.unable"
+    retryable = retried = False
+    default_hint = "change the request or the server's settings, as its message says"
 
 
 class CutOff(ModelFailed):
@@ -198,8 +207,28 @@ class Unpriced(Refused):
 # From an endpoint's error to a class ------------------------------------------------------------------------------------
 
 
-QUOTA_CODES = frozenset({"insufficient_quota", "billing_hard_limit_reached", "budget_exceeded"})
-QUOTA_WORDS = ("credit balance is too low", "reached your specified api usage limits")  # Anthropic
+QUOTA_CODES = frozenset(
+    {"insufficient_quota", "billing_hard_limit_reached", "billing_not_active", "credit_balance_exhausted"}
+    | {
+        "organization_spend_limit_exceeded",
+        "project_spend_limit_exceeded",
+        "organization_usage_limit_exceeded",
+    }
+    | {
+        "budget_exceeded",
+        "enforced_spend_limit_reached",
+        "exceeded_current_quota_error",
+        "blocked_api_access",
+    }
+)
+QUOTA_WORDS = re.compile(
+    r"credit balance is too low|reached your (specified )?(workspace )?api usage limits"  # Anthropic
+    r"|(exceed|reach)[^.]{0,60} spend(ing)? (limit|cap)"  # Anthropic, xAI, Gemini
+    r"|credits are depleted|insufficient balance"  # Gemini; Z.ai, Kimi
+    r"|key limit exceeded|free-models-per-day"  # OpenRouter
+)
+# llama.cpp has status 500 for requests that it cannot serve.
+UNABLE_WORDS = ("input is not supported", "requires --jinja", "cannot use both json_schema")
 FILTER_CODES = frozenset(
     {"content_filter", "content_policy_violation", "image_content_policy_violation"}
     | {"bio_policy", "cyber_policy", "misalignment_policy_violation"}
@@ -255,18 +284,28 @@ def error_in(document: Any) -> Any:
 
 
 def endpoint_error(
-    error: Any, where: str = "the endpoint", status: int | None = None, after_s: float | None = None
+    error: Any,
+    where: str = "the endpoint",
+    status: int | None = None,
+    after_s: float | None = None,
+    *,
+    is_final: bool = False,
 ) -> ModelFailed:
-    """The error class for an endpoint's `error`. `status` is that of the reply, if it is an error status."""
+    """The error class for an endpoint's `error`. `status` is that of the reply, if it is an error status.
+
+    `is_final`: the reply has the header `X-Should-Retry: false`.
+    """
     said: Mapping[str, Any] = error if isinstance(error, Mapping) else {"message": error}
     text = _text(said)
     codes = {str(said.get(key)).lower() for key in ("code", "type", "status")}
+    if isinstance(more := said.get("details"), Mapping):  # Anthropic.
+        codes.add(str(more.get("error_code")))
     status = status or _status(said.get("code"))
     after_s = _delay_s(said) if after_s is None else after_s
     message = f"{where} answered {status}: {text}" if status else f"{where} reports an error: {text}"
     words = text.lower()
     details: dict[str, Any] = {"status": status} if status else {}
-    if status == 402 or codes & QUOTA_CODES or any(word in words for word in QUOTA_WORDS):
+    if status == 402 or codes & QUOTA_CODES or QUOTA_WORDS.search(words) or _is_daily(said):
         return QuotaExhausted(message, **details)
     if codes & FILTER_CODES or any(word in words for word in FILTER_WORDS) or _moderated(said, status):
         return Filtered(message, **details)
@@ -281,8 +320,14 @@ def endpoint_error(
     if after_s is not None:
         message += f" (it asks for a pause of {after_s:g} s)"
     if status == 429 or "rate_limit_exceeded" in codes:
-        return RateLimited(message, after_s=after_s, **details)
+        return (
+            QuotaExhausted(message, **details)
+            if is_final
+            else RateLimited(message, after_s=after_s, **details)
+        )
     if status is None or status >= 500 or status in (408, 409, 425):
+        if is_final or status == 501 or any(word in words for word in UNABLE_WORDS):
+            return Unable(message, **details)
         return Unreachable(message, after_s=after_s, **details)
     return Rejected(message, status=status, hint=_hint(status, said, words))
 
@@ -319,6 +364,11 @@ def _delay_s(said: Mapping[str, Any]) -> float | None:
     return None
 
 
+def _is_daily(said: Mapping[str, Any]) -> bool:
+    """Gemini's quota of a day, in a google.rpc.QuotaFailure. The pause beside it is only that until the next minute."""
+    return re.search(r"'quotaId': '\w{0,100}PerDay", str(said.get("details"))) is not None
+
+
 def _moderated(said: Mapping[str, Any], status: int | None) -> bool:
     """OpenRouter's moderation: status 403 with the reasons and the input that was flagged."""
     metadata = said.get("metadata")
@@ -335,6 +385,8 @@ def _hint(status: int, said: Mapping[str, Any], words: str) -> str:
         return "is api_key the right one? store it with `aip secret set NAME`"
     if status == 404:
         return "is `model` its name at this endpoint, and base_url complete, such as https://HOST/v1? does it speak this `api`?"
+    if status == 400 and not said.get("param") and (sampling := re.search("temperature|top_p", words)):
+        return f"this model does not accept this `{sampling[0]}`: leave it out"
     if any(word in words for word in ("thinking", "effort")):
         return "set the model's `reasoning` to a value that it takes, or leave it out"
     if "max_tokens" in words or "max_completion_tokens" in words:

@@ -30,8 +30,9 @@ import msgspec
 
 from ..errors import DeadlineExceeded, Refused
 from ..formats.amounts import HeldBudget, Reserve, figure, money_limit, unit_name
+from ..providers.traits import traits_of
 from ..runtime.backoff import Backoff, asked_pause_s
-from . import embeddings, meter, structured_output
+from . import embeddings, meter, structured_output, tool_forms
 from .chat import Answer, Request, answer_error
 from .config import ModelConfig
 from .embeddings import Embeddings, EmbedRequest
@@ -86,6 +87,14 @@ class SharedModel:
     rng: random.Random
     refused_schemas: dict[bytes, None] = field(default_factory=dict)  # By digest, the oldest first.
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+    refuses_forced_tool: bool = False
+
+    @property
+    def takes_forced_tool(self) -> bool:
+        when, reasoning = traits_of(self.config.model).forced_tool, self.config.reasoning
+        # Claude takes none beside a number of tokens for thinking.
+        is_refused = self.refuses_forced_tool or when == "never" or isinstance(reasoning, int)
+        return not is_refused and (when == "always" or reasoning == "none")
 
     def is_sent_in_field(self, schema: Mapping[str, Any]) -> bool:
         """Whether requests have `schema` in their field for it, rather than in words."""
@@ -101,8 +110,8 @@ def _digest(schema: Mapping[str, Any]) -> bytes:
     return hashlib.sha256(msgspec.json.encode(schema, order="deterministic")).digest()
 
 
-class _SchemaField:
-    """Sends a schema in the request's field for it, or in words where the endpoint refuses that schema.
+class _Sendable:
+    """Sends a schema and a forced tool in the request's fields for them, or in words where the endpoint refuses those.
 
     The reason of a refusal is not always known. So a request that was refused with the field is sent again with the schema in
     words; if that is accepted, the schema was the reason, and this endpoint is not sent that one in the field again. Endpoints
@@ -113,22 +122,27 @@ class _SchemaField:
     def __init__(self, model: SharedModel, request: Request) -> None:
         self._model = model
         self._schema = request.schema
-        self._refused = False
+        self._refused = self._unforced = False
+        request = tool_forms.with_plain_tools(request)
+        if tool_forms.forces_tool(request) and not model.takes_forced_tool:
+            request = tool_forms.unforced(request)
         in_words = request.schema is not None and not model.is_sent_in_field(request.schema)
         self.request = structured_output.spelled_out(request) if in_words else request
 
     def again(self, error: ModelFailed) -> bool:
-        """Whether to send `request` again: it has its schema in words now."""
-        if (
-            not isinstance(error, Rejected)
-            or error.status not in SCHEMA_UNKNOWN
-            or self.request.schema is None
-        ):
+        """Whether to send `request` again: it has its forced tool or its schema in words now."""
+        if not isinstance(error, Rejected) or error.status not in SCHEMA_UNKNOWN:
+            return False
+        if tool_forms.forces_tool(self.request) and "tool_choice" in error.message:
+            self._unforced, self.request = True, tool_forms.unforced(self.request)
+            return True
+        if self.request.schema is None:
             return False
         self._refused, self.request = True, structured_output.spelled_out(self.request)
         return True
 
     def accepted(self) -> None:
+        self._model.refuses_forced_tool |= self._unforced
         if self._refused and self._schema is not None:
             self._model.remember_refused(self._schema)
 
@@ -148,6 +162,9 @@ class Exchange:
         """The whole answer. Raises a refusal, or an error of `errors.py`."""
         await self._check(request)
         answer = await self._answer(request)
+        is_unheeded = tool_forms.forces_tool(request) and not answer.tool_calls and answer.finish == "stop"
+        if is_unheeded and not self.model.takes_forced_tool:
+            answer = await self._answer(tool_forms.reminded(request, answer.as_message()))
         if request.schema is None or answer.tool_calls:
             return self._result(answer, None)
         value, problems = self._parsed(answer, request.schema)
@@ -164,7 +181,7 @@ class Exchange:
         After the first text nothing is retried or repaired: the caller has read it already.
         """
         await self._check(request)
-        sent, failures, answer = _SchemaField(self.model, request), 0, None
+        sent, failures, answer = _Sendable(self.model, request), 0, None
         while answer is None:
             begun = False
             try:
@@ -217,7 +234,7 @@ class Exchange:
 
     async def _answer(self, request: Request) -> Answer:
         """The first good answer within the allowed retries."""
-        sent, failures = _SchemaField(self.model, request), 0
+        sent, failures = _Sendable(self.model, request), 0
         while True:
             try:
                 answer = await self._sent(sent.request)
@@ -366,7 +383,13 @@ class Exchange:
         self.used += usage
         self.gate.answered(usage)
         spent = {"tokens": usage.tokens}
-        held.settle(**(spent if bound.usd_micro is None else {**spent, "usd_micro": usage.usd_micro}))
+        held.settle(
+            **(
+                spent
+                if bound.usd_micro is None and not usage.usd_micro
+                else {**spent, "usd_micro": usage.usd_micro}
+            )
+        )
 
     def _settle_failure(self, held: HeldBudget, bound: Bound, error: ModelFailed) -> None:
         if error.cost_unknown:

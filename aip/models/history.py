@@ -16,11 +16,21 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from .chat import PARTS, Answer, ToolCall, arguments_text, as_mapping, as_text, text_of
+from .chat import (
+    PARTS,
+    Answer,
+    ToolCall,
+    arguments_text,
+    as_mapping,
+    as_text,
+    extra_call_fields,
+    extra_fields,
+    text_of,
+)
 from .errors import Rejected
 
 if TYPE_CHECKING:
@@ -71,6 +81,19 @@ def for_endpoint(messages: Sequence[Message], origin: str, *, as_written: bool) 
         else:
             shown.append(message)
     return tuple(shown)
+
+
+def returned_fields(message: Message) -> set[str]:
+    """The names of the extra fields of an answer and of its tool calls."""
+    names = set(extra_fields(message)).union(*map(extra_call_fields, message.get("tool_calls") or ()))
+    return names - {"function", ORIGIN, PARTS}
+
+
+def without_fields(message: Message, names: Container[str]) -> Message:
+    kept = {name: value for name, value in message.items() if name not in names}
+    if calls := kept.get("tool_calls"):
+        kept["tool_calls"] = [without_fields(call, names) for call in calls]
+    return kept
 
 
 def _free_id(given: str, taken: set[str], *, own: bool) -> str:

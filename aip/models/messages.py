@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ..providers.traits import traits_of
 from .chat import (
     NAME_CHARS_MAX,
     PARTS,
@@ -36,6 +37,7 @@ from .chat import (
     finish_of,
     object_in,
     present,
+    stated_cost,
     text_of,
     typed_parts,
 )
@@ -72,7 +74,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
         for blocks in (tools, system, *asked[-2:]):
             if blocks:
                 blocks[-1] = {**blocks[-1], "cache_control": mark}
-    thinking, effort = _thinking(config.reasoning, limit)
+    thinking, effort = _thinking(config, limit)
     shape = None if request.schema is None else {"type": "json_schema", "schema": _closed(request.schema)}
     return present(
         model=config.model,
@@ -156,12 +158,14 @@ def _tool(function: Message) -> Message:
     return present(name=function["name"], description=description, input_schema=parameters_of(function))
 
 
-def _thinking(reasoning: str | int | None, limit: int) -> tuple[dict[str, Any] | None, str | None]:
+def _thinking(config: ModelConfig, limit: int) -> tuple[dict[str, Any] | None, str | None]:
     """The fields `thinking` and `output_config.effort`."""
-    if reasoning is None:
+    if (reasoning := config.reasoning) is None:
         return None, None
+    if reasoning == "none":
+        return {"type": traits_of(config.model).thinking_off or "disabled"}, None
     if isinstance(reasoning, str):
-        return ({"type": "disabled"}, None) if reasoning == "none" else ({"type": "adaptive"}, reasoning)
+        return {"type": "adaptive"}, reasoning
     if limit <= THINKING_TOKENS_MIN:
         raise unsendable(
             f"the limit of {limit} output tokens has no room for thinking",
@@ -247,6 +251,7 @@ def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
         "completion_tokens": output,
         "prompt_tokens_details": details,
         "completion_tokens_details": {"reasoning_tokens": thought or 0},
+        **stated_cost(usage),
     }
 
 

@@ -7,7 +7,8 @@ answer is bounded by the limit that the request carries. Where the window of the
 Money is bounded at the dearest rates that can apply: the whole prompt as written to a cache, in each tier that its bound reaches,
 in each period of the prices.
 
-**After.** The usage is the endpoint's, where it reports a plausible one; else the bound. Nothing in between is guessed.
+**After.** The usage is the endpoint's, where it reports a plausible one; else the bound. Nothing in between is guessed. A cost
+that it states goes before the prices: a vendor may serve a name with another model, or through another host.
 
 Prices are usd_micro per million tokens. An amount is rounded up once, at its end: a fraction of a micro-dollar is a micro-dollar.
 
@@ -18,9 +19,10 @@ are not text (sound, files). Their tokens have no bound that is known before the
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,7 +30,7 @@ import msgspec
 from ..errors import InvalidPayload
 from ..formats.amounts import per_million
 from ..providers.traits import traits_of
-from .chat import Request
+from .chat import Request, as_mapping
 from .config import TOKENS_MAX, ModelConfig
 from .prices import Prices, Rates
 
@@ -48,6 +50,8 @@ BYTES_PER_TOKEN = 3  # English has about 4, source code and CJK about 3.
 # refused, not answered with a word.
 ROOM_PART_MIN = 16
 ROOM_TOKENS_MIN = 512
+TICKS_PER_USD = 10**10  # xAI's unit.
+STATED_USD_MAX = 10_000  # Of one request: a larger figure is in another unit.
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,8 +229,8 @@ def _room_min(window: int) -> int:
 
 
 def _asked_limit(request: Request, config: ModelConfig) -> int:
-    asked = request.max_output_tokens
-    return config.max_output_tokens if asked is None else min(asked, config.max_output_tokens)
+    largest = traits_of(config.model).output_tokens_max if config.provider else None
+    return min(filter(None, (request.max_output_tokens, config.max_output_tokens, largest)))
 
 
 class _Counts(NamedTuple):
@@ -265,9 +269,36 @@ def measured(
     """The usage of an answered request: the endpoint's figures, or the bound where those are missing or implausible."""
     counts, prices = _counts(reported), config.prices
     if counts is None:
-        return held.as_usage()
-    cost = 0 if prices is None else counts.usd_micro(prices.at(clock()).for_prompt(counts.prompt))
-    return Usage(counts.prompt, counts.output, counts.cached, cost, 1, cache_write_tokens=counts.written)
+        used = held.as_usage()
+    else:
+        cost = 0 if prices is None else counts.usd_micro(prices.at(clock()).for_prompt(counts.prompt))
+        used = Usage(counts.prompt, counts.output, counts.cached, cost, 1, cache_write_tokens=counts.written)
+    stated, is_whole = _stated(as_mapping(reported) or {}, config.provider)
+    if stated is None or (stated < used.usd_micro and not (is_whole and used.reported)):
+        return used
+    return replace(used, usd_micro=stated)
+
+
+def _stated(usage: Mapping[str, Any], provider: str) -> tuple[int | None, bool]:
+    """The usd_micro that a usage states, and whether that is surely the whole bill. Some gateways write 0 for unknown."""
+    if (ticks := _usd_micro(usage.get("cost_in_usd_ticks"), TICKS_PER_USD)) is not None:
+        return ticks, ticks > 0
+    given = usage.get("cost")
+    cost = _usd_micro(
+        given.get("total_cost") if isinstance(given, Mapping) else given
+    )  # The former: Perplexity.
+    if cost is not None and usage.get(
+        "is_byok"
+    ):  # OpenRouter's fee. The vendor behind it bills the user's own key.
+        behind = _usd_micro((as_mapping(usage.get("cost_details")) or {}).get("upstream_inference_cost"))
+        return cost + (behind or 0), bool(behind)
+    return cost, provider == "openrouter" or "is_byok" in usage
+
+
+def _usd_micro(amount: Any, per_usd: int = 1) -> int | None:
+    if type(amount) not in (int, float) or not 0 <= amount <= STATED_USD_MAX * per_usd:
+        return None
+    return math.ceil(round(float(amount) * 10**6 / per_usd, 6))  # Without the noise of binary fractions.
 
 
 def _counts(reported: Mapping[str, Any] | None) -> _Counts | None:

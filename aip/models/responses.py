@@ -32,6 +32,7 @@ from .chat import (
     checked_answer,
     decoded,
     present,
+    stated_cost,
     text_of,
     typed_parts,
 )
@@ -200,6 +201,7 @@ def _usage(reported: Any, *, wrote: bool) -> dict[str, Any] | None:
         total_tokens=usage.get("total_tokens"),
         completion_tokens_details=usage.get("output_tokens_details"),
         prompt_tokens_details={"cached_tokens": read, "cache_write_tokens": written},
+        **stated_cost(usage),
     )
 
 

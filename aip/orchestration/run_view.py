@@ -35,6 +35,13 @@ def view(machine: RunMachine) -> RunView:
     shown |= {"critical_path": critical_path(run), "efficiency": efficiency(run)}
     if run.plan.serves:
         shown["serves"] = [f"{run.plan.name}.{one}" for one in run.plan.serves]
+    if models := [one for one in run.plan.agents.values() if one.name.startswith("models.")]:
+        shown["models"] = {
+            one.name.removeprefix("models."): {
+                key: str(one.config.get(key, "")) for key in ("provider", "model")
+            }
+            for one in models
+        }
     return {**shown, "stale_reports": machine.stale_reports}
 
 

@@ -93,6 +93,9 @@ class RunView(TypedDict):
     is_waiting: NotRequired[bool]
     wakes_at_s: NotRequired[float]
     serves: NotRequired[list[str]]
+    models: NotRequired[
+        dict[str, dict[str, str]]
+    ]  # The `provider` and `model` of each, by its name in the plan.
     slots: NotRequired[Any]
     waiting: NotRequired[list[Waiting]]
 

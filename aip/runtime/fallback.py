@@ -28,7 +28,14 @@ if TYPE_CHECKING:
     from .turn import CellTurn
 
 OUTAGES = frozenset(
-    {"model.unreachable", "model.rate_limited", "model.quota", "model.cut_off", "model.garbage"}
+    {
+        "model.unreachable",
+        "model.unable",
+        "model.rate_limited",
+        "model.quota",
+        "model.cut_off",
+        "model.garbage",
+    }
 )
 UNANSWERED = (CircuitOpen, BulkheadFull, DeadlineExceeded)
 NEXT = "next_models"  # The detail of an outage that names the fallbacks.

@@ -155,7 +155,7 @@ def _attempt(trace: Trace, node: Node) -> Shape:
     facts = node.facts
     agent = str(facts["agent"] or node.name)
     name, kind, attributes = shape_of_call(
-        agent, f"{trace.run}.{agent}.{facts['replica']}", facts["capability"], node.id
+        agent, f"{trace.run}.{agent}.{facts['replica']}", facts["capability"], node.id, trace
     )
     named = {key: facts.get(key) for key in ("task", "unit", "attempt", "lease", "replica", "generation")}
     return name, kind, attributes | _named(named)
@@ -164,25 +164,35 @@ def _attempt(trace: Trace, node: Node) -> Shape:
 def _message(trace: Trace, node: Node) -> Shape:
     recipient = str(node.facts["recipient"])
     agent = plan_agent(recipient, trace.run)[0]
-    name, kind, attributes = shape_of_call(agent, recipient, node.name, node.id)
+    name, kind, attributes = shape_of_call(agent, recipient, node.name, node.id, trace)
     return name, kind, {**attributes, "aip.sender": str(node.facts["sender"])}
 
 
-def shape_of_call(agent: str, address: str, capability: object, call: str) -> Shape:
+def shape_of_call(
+    agent: str, address: str, capability: object, call: str, trace: Trace | None = None
+) -> Shape:
     """The span of a call: of a model, a tool, or another agent."""
     attributes: dict[str, Value] = {"aip.capability": str(capability or "")}
     if agent.startswith(MODELS):
-        # The name in the plan: only the model's agent knows the endpoint's own name for it.
-        model = agent.removeprefix(MODELS)
+        attributes["aip.model"] = name = agent.removeprefix(MODELS)
+        provider, model = real_model(trace, name)
         operation = "embeddings" if capability == "embed" else "chat"
         attributes |= {"gen_ai.operation.name": operation, "gen_ai.request.model": model}
-        attributes["gen_ai.provider.name"] = "aip"
+        attributes["gen_ai.provider.name"] = provider
         return f"{operation} {model}", SpanKind.CLIENT, attributes
     if agent.startswith(TOOLS):
         return shape_of_tool(str(capability), "extension", call, attributes | {"aip.tool_server": agent})
     attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.agent.name": agent}
     attributes["gen_ai.agent.id"] = address
     return f"invoke_agent {agent}", SpanKind.INTERNAL, attributes
+
+
+def real_model(trace: Trace | None, name: str) -> tuple[str, str]:
+    """The provider, as the conventions spell it, and its own name for a plan's model. Unknown: `aip`, and the plan's name."""
+    known = trace.models.get(name, {}) if trace else {}
+    provider = known.get("provider") or "aip"
+    spelt = {"gemini": "gcp.gemini", "mistral": "mistral_ai", "xai": "x_ai"}.get(provider, provider)
+    return spelt, known.get("model") or name
 
 
 def _effect(_: Trace, node: Node) -> Shape:

@@ -22,6 +22,7 @@ from .otel import (
     Value,
     cut,
     nanoseconds,
+    real_model,
     shape_of_call,
     shape_of_tool,
     span_id,
@@ -99,7 +100,9 @@ class _Steps:
             more["aip.approval"] = step["approvals"][-1]["decision"]
         if step["kind"] == "model":
             agent = MODELS + step["agent"].removeprefix(MODELS)
-            name, kind, attributes = shape_of_call(agent, step["address"], step["capability"], id)
+            name, kind, attributes = shape_of_call(
+                agent, step["address"], step["capability"], id, self._trace
+            )
             more |= self._of_model(step)
         elif step["kind"] in ("call", "effect"):
             if step["kind"] == "effect" or step["agent"] == transcript["agent"]:
@@ -139,7 +142,8 @@ class _Steps:
         usage = {unit: amount for unit, amount in step["usage"].items() if unit != "tokens"}
         attributes, answer = spending(usage), step["result"] if isinstance(step["result"], dict) else None
         if answer and answer.get("instead_of"):
-            attributes["gen_ai.response.model"] = str(answer.get("model"))
+            provider, model = real_model(self._trace, str(answer.get("model")))
+            attributes |= {"gen_ai.provider.name": provider, "gen_ai.response.model": model}
         if self._content and step["capability"] != "embed":
             messages = step["request"].get("messages")
             given = (

@@ -109,6 +109,7 @@ class Trace:
     root: Node
     messages_recorded: bool = False
     left_out: int = 0  # Nodes beyond NODES_MAX.
+    models: Json = field(default_factory=dict)  # As in the view of the run.
 
 
 def trace_of(run: str, view: Json, events: Iterable[Json], entries: Iterable[Json] = ()) -> Trace:
@@ -146,7 +147,7 @@ class Tracer:
         self._tasks_seen: Json = view.get("tasks") or {}
         plan = str(view.get("plan") or "")
         root = Node("run", "run", plan or run, float(view.get("accepted_at_s") or 0.0), facts={"run": run})
-        self._trace = Trace(run, plan, root)
+        self._trace = Trace(run, plan, root, models=view.get("models") or {})
         self._nodes = 1
         self._generations: dict[str, list[Node]] = {}
         self._attempts: dict[int, Node] = {}  # By lease.

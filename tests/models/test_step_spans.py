@@ -37,3 +37,11 @@ async def test_steps_are_spans_below_their_attempts_with_content_only_on_request
     assert json.loads(told[3]["gen_ai.tool.call.arguments"]) == json.loads(call["arguments"])
     answered = json.loads(told[4]["gen_ai.input.messages"])[-1]["parts"]
     assert answered == [{"type": "tool_call_response", "id": call["id"], "response": "refunded"}]
+
+
+async def test_a_span_names_the_model_as_its_vendor_does() -> None:
+    _, log, _ = await refund()
+    trace = trace_of("r-1", {"models": {"writer": {"provider": "xai", "model": "grok-4.3"}}}, [])
+    span = next(one for one in spans_with_steps(trace, [view(log)]) if one.name == "chat grok-4.3")
+    names = ("gen_ai.provider.name", "gen_ai.request.model", "aip.model")
+    assert [span.attributes[name] for name in names] == ["x_ai", "grok-4.3", "writer"]

@@ -30,6 +30,7 @@ from aip.models import (
     Rejected,
     Unreachable,
 )
+from aip.models.errors import Unable
 
 SUMS = ((1, 2), (10, 20))
 USAGE = {"prompt_tokens": 12, "completion_tokens": 5, "total_tokens": 17}
@@ -437,6 +438,35 @@ GEMINI_PAUSE = {"@type": "type.googleapis.com/google.rpc.RetryInfo", "retryDelay
 CUT = {"id": "c", "type": "function", "function": {"name": "add", "arguments": '{"a": 1, "b"'}}
 
 FAILURES = [
+    *(
+        Failure(name, Reply({"error": said}, status), QuotaExhausted)
+        for name, status, said in (
+            (
+                "anthropic workspace",
+                400,
+                {"message": "You have reached your specified workspace API usage limits."},
+            ),
+            (
+                "anthropic tier",
+                429,
+                {"message": "…", "details": {"error_code": "enforced_spend_limit_reached"}},
+            ),
+            ("openai project", 429, {"code": "project_spend_limit_exceeded"}),
+            (
+                "xai credits",
+                403,
+                "Your team has either used all available credits or reached its monthly spending limit.",
+            ),
+            (
+                "gemini day",
+                429,
+                {"details": [{"violations": [{"quotaId": "GenerateRequestsPerDayPerProject"}]}]},
+            ),
+        )
+    ),
+    Failure("final 429", Reply({"error": "no"}, 429, {"x-should-retry": "false"}), QuotaExhausted),
+    Failure("final 503", Reply({"error": "no"}, 503, {"x-should-retry": "false"}), Unable),
+    Failure("llama.cpp without tools", Reply({"error": "tools param requires --jinja flag"}, 500), Unable),
     Failure("openai quota", error(429, GEMINI_QUOTA, "insufficient_quota"), QuotaExhausted, hint="api_key"),
     Failure(
         "openai too long", error(400, "…", "context_length_exceeded"), PromptTooLong, hint="max_output_tokens"

@@ -92,14 +92,14 @@ def with_prices(plan: Plan, path: Path) -> Plan:
 
 
 def model_warnings(session: Session, plan: Plan, *, runs_here: bool = True) -> list[Problem]:
-    """Written prices that lack a rate, and keys that are missing if the plan is to run on this machine."""
+    """Costs that budgets miss, and keys that are missing if the plan is to run on this machine."""
     if not has_models(plan):
         return []
-    from ...deployment.model_settings import incomplete_prices, unused_prefixes
+    from ...deployment.model_settings import incomplete_prices, unbounded_models, unused_prefixes
     from .models import missing_keys
 
     keys = missing_keys(plan, session.home) if runs_here and not session.is_remote else ()
-    return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time())]
+    return [*keys, *unused_prefixes(plan), *incomplete_prices(plan, time.time()), *unbounded_models(plan)]
 
 
 def rule_warnings(session: Session, plan: Plan, path: Path) -> list[Problem]:

@@ -1,0 +1,95 @@
+"""The tools of a request in forms that all vendors take. Pure.
+
+Anthropic and OpenAI refuse a whole request for one tool whose schema has alternatives at its top, as some MCP servers have.
+The form that is sent has the fields of all alternatives. The tool still checks its arguments against its own schema.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from .chat import Request, as_mapping
+
+Schema = Mapping[str, Any]
+
+NOT_ON_TOP = ("anyOf", "oneOf", "allOf", "not", "enum", "const", "$ref")
+BRANCHES_MAX = 200  # Of one schema. References can form cycles.
+_INTO_THE_TOP = re.compile(r'("\$ref": "#)(?=/(anyOf|oneOf|allOf|not)\b)')
+
+
+def with_plain_tools(request: Request) -> Request:
+    return replace(request, tools=tuple(map(_plain_tool, request.tools))) if request.tools else request
+
+
+def _plain_tool(tool: Schema) -> Schema:
+    function = as_mapping(tool.get("function")) or {}
+    schema = as_mapping(function.get("parameters"))
+    if not schema or (schema.get("type") == "object" and schema.keys().isdisjoint(NOT_ON_TOP)):
+        return tool
+    removed = {name: schema[name] for name in NOT_ON_TOP if name in schema}
+    properties, required = _fields(schema, schema, iter(range(BRANCHES_MAX)))
+    plain = {name: value for name, value in schema.items() if name not in (*removed, "unevaluatedProperties")}
+    plain |= {"type": "object", "properties": properties, "required": sorted(required)}
+    if _INTO_THE_TOP.search(json.dumps(plain)):
+        plain["$defs"] = {**(as_mapping(schema.get("$defs")) or {}), "aip_top": removed}
+        plain = json.loads(_INTO_THE_TOP.sub(r"\1/$defs/aip_top", json.dumps(plain)))
+    changed = {name: value for name, value in function.items() if name != "strict"} | {"parameters": plain}
+    if removed:
+        rest = f"The arguments must also fit this JSON Schema: {json.dumps(removed, ensure_ascii=False)}"
+        changed["description"] = f"{function.get('description') or ''}\n{rest}".lstrip()
+    return {**tool, "function": changed}
+
+
+def _fields(schema: Any, root: Schema, steps: Iterator[int]) -> tuple[dict[str, Any], set[str]]:
+    """The properties of a schema and of its branches, and those that are required whichever branch applies."""
+    if not isinstance(schema, Mapping) or next(steps, None) is None:
+        return {}, set()
+    properties = dict(as_mapping(schema.get("properties")) or {})
+    required = {name for name in _items(schema, "required") if isinstance(name, str)}
+    target: Any = root if str(schema.get("$ref")).startswith("#/") else None
+    for name in str(schema.get("$ref")).split("/")[1:]:
+        target = (as_mapping(target) or {}).get(name)
+    groups = [[one] for one in (target, *_items(schema, "allOf"))]
+    for alternatives in filter(None, (*groups, _items(schema, "anyOf"), _items(schema, "oneOf"))):
+        found = [_fields(one, root, steps) for one in alternatives]
+        required |= set.intersection(*(names for _, names in found))
+        forms: dict[str, dict[str, Any]] = {}
+        for name, form in (item for given, _ in found for item in given.items()):
+            forms.setdefault(name, {})[repr(form)] = form
+        for name, (first, *others) in ((name, each.values()) for name, each in forms.items()):
+            properties.setdefault(name, {"anyOf": [first, *others]} if others else first)
+    return properties, required
+
+
+def _items(schema: Schema, keyword: str) -> list[Any]:
+    return found if isinstance(found := schema.get(keyword), list) else []
+
+
+def forces_tool(request: Request) -> bool:
+    return request.tool_choice not in (None, "auto", "none")
+
+
+def unforced(request: Request) -> Request:
+    """The request with its forced tool in words. They are in the system text, so that a cached prompt stays the same."""
+    tools, words = request.tools, "Answer only by calling one of your tools, never in plain text."
+    if isinstance(request.tool_choice, Mapping):
+        name = request.tool_choice["function"]["name"]
+        tools = tuple(one for one in tools if (as_mapping(one.get("function")) or {}).get("name") == name)
+        words = f"Answer only by calling the tool {name}, never in plain text."
+    first, *rest = request.messages
+    # Some chat templates take a single system message.
+    if first["role"] == "system" and isinstance(first.get("content"), str):
+        opening = [{**first, "content": f"{first['content']}\n\n{words}"}]
+    else:
+        opening = [{"role": "system", "content": words}, dict(first)]
+    return replace(request, messages=(*opening, *rest), tools=tools, tool_choice="auto")
+
+
+def reminded(request: Request, answered: Schema) -> Request:
+    """The request again, after an answer without the forced call."""
+    reminder = {"role": "user", "content": "That was no call of a tool. Call the tool now."}
+    return replace(request, messages=(*request.messages, answered, reminder))
