@@ -195,7 +195,7 @@ class Scenarios:
         await self.decide(said[1], approve=True)
         outcome = await self.rest(await self.stream(*said))
         assert re.match(r"Answer \d+: refund of vase is done\n\n", outcome), outcome
-        assert "refund of vase is done" in read_in(await self.say(*said, outcome, "thanks"))[1]
+        assert "refund of vase is done" in read_in(await self.say(*said, outcome, "thanks"))[2]
         await self.decide(other, approve=False)
         assert "is done" not in await self.say("refund vase", other, "and now?")
         assert (await self.effects("refund vase"), await self.turn_counts("refund vase")) == (1, [2, 4])
