@@ -338,6 +338,7 @@ class CellProcess(Process):
     async def closing(self) -> None:
         self.cell.router.frames.flush_s = FLUSH_S
         await self.cell.stop()
+        await self.ledger.flush(FLUSH_S)
         await self._report_trials()
         self.watchdog.leave()
 

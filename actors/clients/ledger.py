@@ -1,10 +1,13 @@
-"""A cell's leases of budget, from the ledgers of runs and of the orchestrator (`runs/budget.py`)."""
+"""A cell's leases and holds, from the ledgers of runs (`runs/budget.py`) and of the platform (`root/ledger.py`).
+
+A run whose plan has limits by period answers a hold with `SHARED`. The call then needs a hold at the platform's ledger too.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -14,6 +17,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, NotFound, from_record, to_record
+from aip.formats.amounts import unit_of
 from aip.ids import PROJECT_PAYS
 from aip.orchestration.budget import (
     Amounts,
@@ -24,7 +28,9 @@ from aip.orchestration.budget import (
     LeaseReturn,
     Reservation,
 )
+from aip.orchestration.platform_ledger import USD, Account, Terms, Used, pseudonym
 from aip.runtime.batcher import Batcher
+from aip.runtime.spending import Charge
 from aip.runtime.turn import CURRENT
 
 from ..ipc.peers import Peers
@@ -35,6 +41,7 @@ from .run import RunClient
 WAITS = ErrorRecord(
     "waits", "other calls have reserved this budget"
 )  # An answer to a hold, and never raised.
+SHARED = "shared"  # The code of a granted hold, whose details have the plan's `Account`.
 LISTEN_AGAIN_S = 0.02  # Meanwhile the holds that were decided ask again.
 ASK_AGAIN_S = 10.0  # For a hold that waits: a ledger that has restarted does not know it.
 
@@ -48,6 +55,9 @@ class Reserve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="r"):
     turn: str = ""
     agent: str = ""
     callers: tuple[str, ...] = ()
+    # For the platform's ledger: the pseudonym, and the plan's account unless a project pays.
+    person: str = ""
+    shared: Account | None = None
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
@@ -56,6 +66,9 @@ class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="u"):
     name: str
     account: str
     spent: dict[str, int]
+
+
+CellChange = Reserve | Release | Used
 
 
 def cell_of(holder: str) -> str:
@@ -110,19 +123,39 @@ class PayerClient(Client):
         """Open a part of an account for an agent to which the work is passed on."""
 
 
+class PlatformLedgerClient(Client):
+    process = OrchestratorClient.process
+
+    @idempotent
+    async def shared_holds(self, changes: Sequence[CellChange], /) -> list[ErrorRecord | None]:
+        """As `PayerClient.holds`, with costs for the report."""
+
+    @idempotent
+    async def decided_shared_holds(self, account: str, holder: str) -> list[str]: ...
+
+    @idempotent
+    async def report_terms(self, terms: Terms) -> None: ...
+
+
 class _Holds:
     """The holds of a cell at one ledger. They travel together, in their order: the rest of one is room for the next."""
 
-    def __init__(self, payer: PayerClient, holder: str, gather_s: Callable[[], float]) -> None:
-        self._payer = payer
+    def __init__(
+        self,
+        change: Callable[[Any], Awaitable[list[ErrorRecord | None]]],
+        decided: Callable[[str, str], Awaitable[list[str]]],
+        holder: str,
+        gather_s: Callable[[], float],
+    ) -> None:
+        self._change, self._decided = change, decided
         self._holder = holder
         self.changes = Batcher(self._send, _no_size, gather_s)
         self._waiting: dict[str, asyncio.Future[None]] = {}
         self._listening: asyncio.Task[None] | None = None
 
-    async def _send(self, changes: list[Reserve | Release]) -> Sequence[ErrorRecord | None]:
+    async def _send(self, changes: list[CellChange]) -> Sequence[ErrorRecord | None]:
         try:
-            return await self._payer.holds(changes)
+            return await self._change(changes)
         except AIPError as error:  # As values: the turn of a release may be gone.
             return [to_record(error)] * len(changes)
 
@@ -140,7 +173,7 @@ class _Holds:
     async def _listen(self, account: str) -> None:
         with suppress(AIPError):  # Each hold gets this error when it asks again.
             while self._waiting:
-                for name in await self._payer.decided_holds(account, self._holder):
+                for name in await self._decided(account, self._holder):
                     if (decided := self._waiting.pop(name, None)) is not None:
                         decided.set_result(None)
                 await asyncio.sleep(LISTEN_AGAIN_S)
@@ -167,16 +200,22 @@ class LedgerClient:
         self._ledgers: WeakValueDictionary[str, _Holds] = WeakValueDictionary()
         self._ahead: dict[str, asyncio.Task[None]] = {}  # By account.
         self._numbers = count(1)
-        # Names of holds by account and amounts, then by turn. Equal holds stand for each other.
-        self._holds: dict[tuple[str, frozenset[tuple[str, int]]], dict[str, list[str]]] = {}
-        self._released: dict[
-            str, asyncio.Future[ErrorRecord | None]
-        ] = {}  # By account, the last release under way.
+        root = PlatformLedgerClient(peers)
+        self._platform = _Holds(root.shared_holds, root.decided_shared_holds, holder, lambda: self.gather_s)
+        # Holds with their ledgers by account, person and amounts, then by turn. Equal holds stand for each other.
+        self._holds: dict[
+            tuple[str, str, frozenset[tuple[str, int]]], dict[str, list[tuple[str, list[_Holds]]]]
+        ] = {}
+        # By account and whether it goes to the platform's ledger, the last release under way.
+        self._released: dict[tuple[str, bool], asyncio.Future[ErrorRecord | None]] = {}
+        self._counted: asyncio.Future[ErrorRecord | None] | None = None
 
-    async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
+    async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         """Spend from an account. Raises `BudgetExceeded`."""
         try:
-            while self.leases.of(account).spend(amounts) is not None:
+            while not self._is_shared(account, amounts):
+                if self.leases.of(account).spend(amounts) is None:
+                    return
                 await self.fill(account, amounts)
         except BudgetExceeded as refusal:
             said = refusal.details
@@ -186,63 +225,95 @@ class LedgerClient:
                 or CURRENT.get() is None
             ):
                 raise
-            await self.hold(account, amounts)  # Its room may only be held by other calls.
-            self.unhold(account, amounts, amounts)
+        await self.hold(account, amounts, person)  # It waits for room that other calls only hold.
+        self.unhold(account, amounts, amounts, person)
 
-    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
-        """Reserve at the ledger, which has journaled it when this returns. Raises `BudgetExceeded`."""
-        name, turn, ledger = f"{self._holder}+{next(self._numbers)}", CURRENT.get(), self._ledger(account)
-        who = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
-        hold = Reserve(name, account, dict(amounts), *who)
-        try:
-            refusal = await ledger.reserve(hold)
-            if refusal is not None and self.leases.find(account) is not None:
-                await self._ask(account, None)  # The unused part of this cell's lease may be the room for it.
-                refusal = await ledger.reserve(hold)
-        except BaseException:
-            self._release(Release(name, account, {}))  # The ledger may have granted it.
-            raise
-        if refusal is not None:
-            if not isinstance(error := from_record(refusal), BudgetExceeded):
-                self._release(Release(name, account, {}))
-            raise error
-        self._holds.setdefault((account, frozenset(amounts.items())), {}).setdefault(hold.turn, []).append(
-            name
+    def _is_shared(self, account: str, amounts: Mapping[str, int]) -> bool:
+        """Whether the platform's ledger limits one of these units. It gives no leases. A run's first grant names its limits."""
+        if account.startswith(PROJECT_PAYS):
+            return USD in amounts
+        return any(
+            "." in limit and unit_of(limit) in amounts for limit in self.leases.of(account).left_in_all()
         )
 
-    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        key, turn = (account, frozenset(held.items())), CURRENT.get()
+    async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
+        """Reserve at each ledger that limits the account. It is journaled when this returns. Raises `BudgetExceeded`."""
+        name, turn = f"{self._holder}+{next(self._numbers)}", CURRENT.get()
+        who = ("", "", ()) if turn is None else (turn.envelope.id, turn.agent, turn.envelope.chain)
+        hold, is_project = Reserve(name, account, dict(amounts), *who), account.startswith(PROJECT_PAYS)
+        asked: list[_Holds] = []  # Each of them may have granted it.
+        try:
+            answer = None
+            if not is_project or account.count("/") > 1:
+                asked.append(self._ledger(account))
+                answer = await asked[0].reserve(hold)
+                if answer is not None and answer.code != SHARED and self.leases.find(account) is not None:
+                    await self._ask(
+                        account, None
+                    )  # The unused part of this cell's lease may be the room for it.
+                    answer = await asked[0].reserve(hold)
+            if answer is not None and answer.code == SHARED:
+                shared, answer = msgspec.convert(answer.details[SHARED], Account), None
+                hold = msgspec.structs.replace(hold, person=pseudonym(person), shared=shared)
+            if answer is None and (is_project or hold.shared):
+                asked.append(self._platform)
+                answer = await self._platform.reserve(hold)
+            if answer is not None:
+                raise from_record(answer)
+        except BaseException as error:
+            for ledger in asked[:-1] if isinstance(error, BudgetExceeded) else asked:
+                self._release(ledger, Release(name, account, {}))
+            raise
+        equal = self._holds.setdefault((account, person, frozenset(amounts.items())), {})
+        equal.setdefault(hold.turn, []).append((name, asked))
+
+    def unhold(
+        self, account: str, held: Mapping[str, int], spent: Mapping[str, int], person: str = ""
+    ) -> None:
+        key, turn = (account, person, frozenset(held.items())), CURRENT.get()
         equal = self._holds[key]
         owner = turn.envelope.id if turn is not None and turn.envelope.id in equal else next(iter(equal))
-        name = equal[owner].pop()
+        name, ledgers = equal[owner].pop()
         if not equal[owner]:
             del equal[owner]
         if not equal:
             del self._holds[key]
         if (lease := self.leases.find(account)) is not None:
             lease.spent_beside(spent)
-        self._release(Release(name, account, dict(spent)))
+        for ledger in ledgers:
+            self._release(ledger, Release(name, account, dict(spent)))
 
-    def _release(self, release: Release) -> None:
+    def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
+        used = Used(f"{self._holder}+{next(self._numbers)}", tenant, person, charge, run)
+        self._counted = self._platform.changes.submit(used)
+
+    async def flush(self, timeout_s: float) -> None:
+        """Wait until the spending report has all costs."""
+        if self._counted is not None:
+            await asyncio.wait([self._counted], timeout=timeout_s)
+
+    def _release(self, ledger: _Holds, release: Release) -> None:
         def forget(done: object) -> None:
-            if self._released.get(release.account) is done:
-                del self._released[release.account]
+            if self._released.get(key) is done:
+                del self._released[key]
 
-        sent = self._released[release.account] = self._ledger(release.account).changes.submit(release)
+        key = release.account, ledger is self._platform
+        sent = self._released[key] = ledger.changes.submit(release)
         sent.add_done_callback(forget)
 
     def _ledger(self, account: str) -> _Holds:
-        payer = account.partition("/")[0]
-        if (found := self._ledgers.get(payer)) is None:
-            found = self._ledgers[payer] = _Holds(
-                PayerClient(self._peers, account), self._holder, lambda: self.gather_s
+        name = account.partition("/")[0]
+        if (found := self._ledgers.get(name)) is None:
+            payer = PayerClient(self._peers, account)
+            found = self._ledgers[name] = _Holds(
+                payer.holds, payer.decided_holds, self._holder, lambda: self.gather_s
             )
         return found
 
     def left(self, account: str) -> Mapping[str, int]:
         """The rest of an account as far as this cell knows, for policies. Empty for an account without a lease."""
         lease = self.leases.find(account)
-        return {} if lease is None else lease.left_in_all()
+        return {unit: left for unit, left in lease.left_in_all().items() if "." not in unit} if lease else {}
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
         await PayerClient(self._peers, account).split(account, part, dict(limits))
@@ -274,16 +345,14 @@ class LedgerClient:
 
     async def close(self, account: str) -> None:
         """Report the spending of a turn to the ledger, before the turn is answered."""
-        released = self._released.get(account)  # The turn's own, or one in the same or the next message.
+        # The turn's own, or one in the same or the next message.
+        releases = self._released.get((account, False)), self._released.get((account, True))
         if self.leases.find(account) is not None:
             await self._ask(account, None)
-        # A run that has ended has charged it in full.
-        if (
-            released is not None
-            and (failed := await asyncio.shield(released))
-            and failed.code != NotFound.code
-        ):
-            raise from_record(failed)
+        for released in filter(None, releases):
+            # A run that has ended has charged it in full.
+            if (failed := await asyncio.shield(released)) and failed.code != NotFound.code:
+                raise from_record(failed)
 
     def _ask(self, account: str, need: Amounts | None) -> asyncio.Future[None]:
         """Have an account's lease cover a need, renewed if the need is empty, or closed for None."""

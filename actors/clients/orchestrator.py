@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from aip.council.agenda import Question, Vote
     from aip.orchestration.schedules import Schedule
     from aip.projects.quota import Use
+    from aip.results.approvals import BudgetStatus
     from aip.results.platform import (
         ConsensusStatus,
         CouncilView,
@@ -165,6 +166,18 @@ class OrchestratorClient(Client):
     @idempotent
     async def lodge(self, cell: str, inside: dict[str, int], runs: list[str]) -> list[ErrorRecord | None]:
         """Take a cell's report of its agents by run, and decide on one more agent for each of these `runs`."""
+
+    @idempotent
+    async def budgets(self, tenant: str | None = ...) -> list[BudgetStatus]:
+        """The budgets of unfinished runs, in one project or in all."""
+
+    @idempotent
+    async def money_today(self, tenant: str) -> dict[str, int]:
+        """The micro-dollars that a project has `spent` today, and those that are `reserved` for its runs and calls."""
+
+    @idempotent
+    async def erase_spender(self, person: str, tenant: str | None) -> None:
+        """Remove a person's name from the spending report, and from its files."""
 
     @idempotent
     async def project_use(self, tenant: str) -> Use:

@@ -1,4 +1,4 @@
-"""Budgets of guarded programs and of gateway keys, at the orchestrator's ledger (`root/proxy_budgets.py`)."""
+"""Budgets of guarded programs and of gateway keys, at the orchestrator's ledger (`root/ledger.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from itertools import count
 import msgspec
 
 from aip.errors import AIPError, BudgetExceeded, ErrorRecord, from_record, to_record
+from aip.orchestration.platform_ledger import Account as Account
+from aip.orchestration.platform_ledger import Forget as Forget
+from aip.orchestration.platform_ledger import Hold, Settle, Used
 from aip.runtime.batcher import Batcher
+from aip.runtime.spending import Charge
 
 from ..ipc.peers import Peers
 from ..ipc.request import Client, idempotent
@@ -20,31 +24,7 @@ ASK_AGAIN_S = 0.2  # For room that calls of another process may have left.
 WAITS = "can_wait"  # In the details of a refusal: the amount fits, unless calls in progress use theirs up.
 
 
-class Account(msgspec.Struct, frozen=True, array_like=True):
-    """`payer`: the account of a project whose quota also applies. After `kept_until_s` the spending is forgotten; 0: never."""
-
-    name: str
-    limits: dict[str, int] = {}
-    payer: str = ""
-    kept_until_s: float = 0.0
-
-
-class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
-    name: str  # `cell+number`.
-    account: Account
-    amounts: dict[str, int]
-
-
-class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
-    name: str
-    spent: dict[str, int]
-
-
-class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
-    account: str
-
-
-Change = Hold | Settle | Forget
+Change = Hold | Settle | Forget | Used
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +65,10 @@ class ProxyLedger:
     def submit(self, change: Change) -> asyncio.Future[ErrorRecord | None]:
         self._last = self._changes.submit(change)
         return self._last
+
+    def count(self, tenant: str, person: str, charge: Charge) -> None:
+        """Add a cost to the spending report."""
+        self.submit(Used(next(self.names), tenant, person, charge))
 
     async def flush(self) -> None:
         if self._last is not None:

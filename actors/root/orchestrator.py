@@ -85,7 +85,6 @@ from .leftovers import keep_removing
 from .membership import MembershipPublisher
 from .pools import Pools
 from .project_quotas import ProjectQuotas
-from .proxy_budgets import ProxyBudgets
 from .readiness import Readiness
 from .run_supervisors import RunSupervisors
 from .schedules import Schedules
@@ -172,6 +171,7 @@ class Orchestrator(Process):
         epoch = self.generation * GENERATIONS_PER_TERM
         self.membership = MembershipPublisher(self.peers, self._pools, declarations.predecessors, epoch)
         self.peers.where = self.membership.node_of
+        self.quotas.clients = self.membership.clients
         self._set_up_tree()
         self.readiness = Readiness(self, self.control, self._journal.journal.check, self._close)
         self._set_up_pools(pool_supervisors)  # Before the first wait, in which a child may start.
@@ -233,7 +233,7 @@ class Orchestrator(Process):
         self.methods |= {
             **handlers_of(self.pools, self.runs, self.updates, self.schedules, self.vendors),
             **handlers_of(self.readiness, self.membership, self.quotas, self.retention),
-            **handlers_of(ProxyBudgets(self.site.home, self.quotas, self.membership.clients)),
+            **handlers_of(self.quotas.ledger),
             **OrchestratorClient.want_effects.by(partial(self._on_demand, EFFECTS)),
             **OrchestratorClient.want_broker.by(partial(self._on_demand, BROKER)),
             **OrchestratorClient.want_bank.by(partial(self._on_demand, BANK)),
@@ -252,6 +252,7 @@ class Orchestrator(Process):
         self.task(self._watch_over())
         self.task(self.readiness.keep())
         self.task(self.schedules.keep())
+        self.task(self.quotas.ledger.keep())
         self.task(self.retention.keep())
         self.task(kill_fallback.keep())
         self.task(keep_removing(self.site.health, self.peers.socket, self._supervisors))
@@ -542,6 +543,7 @@ class Orchestrator(Process):
     def measures(self) -> Iterable[Measure]:
         yield Measure("aip_root_started_seconds", self.started_at)
         yield from self.vendors.measures()
+        yield from self.quotas.ledger.measures()
         if self.consensus is not None:
             yield from self.consensus.measures()
 

@@ -6,26 +6,34 @@ it is settled, and does not wait for the end of its attempt. Only the count of b
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
 from aip.errors import AIPError, ErrorRecord, NotFound, to_record
+from aip.formats.amounts import UNPRICED_USD_MICRO
 from aip.orchestration import run_messages as msg
 from aip.orchestration.budget import MESSAGE_COST, Amounts, account_of, task_of
 from aip.orchestration.plan import Plan
+from aip.orchestration.platform_ledger import Account, Terms, is_low, plan_account
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_state import Run
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER
 from aip.runtime.placement import CellRecord
 
-from ..clients.ledger import Grant, PayerClient, Release, Reserve
+from ..clients.ledger import SHARED, Grant, PayerClient, PlatformLedgerClient, Release, Reserve
 from ..ipc.request import handles
 from .budget import RunLedger, cell_of
 
+REPORT_AGAIN_S = 0.2
+
 
 class RunAccounts:
-    def __init__(self, run: str, plan: Plan, driver: RunDriver) -> None:
+    def __init__(self, run: str, plan: Plan, driver: RunDriver, tenant: str = "") -> None:
+        self._tenant = tenant
+        self._refused: set[str] = set()  # Units of which the plan had too little for the last call.
+        self.changed = asyncio.Event()  # Its limits or its spending.
         self._id = run
         self._driver = driver
         self._take(plan)
@@ -33,6 +41,7 @@ class RunAccounts:
     def _take(self, plan: Plan) -> None:
         self._plan = plan
         tasks = (*plan.tasks.values(), *plan.closing.values())
+        self._has_periods = any("." in limit for limit in plan.limits.budget)
         self.has_budget = bool(plan.limits.budget) or any(task.budget for task in tasks)
 
     @property
@@ -55,9 +64,46 @@ class RunAccounts:
     def update(self, plan: Plan) -> None:
         """Go on with the updated plan of a service, whose limits the journal has."""
         self._take(plan)
+        self.changed.set()
         self._ledger.replace_limits(self._run.ledger.statement(self._id).limits)
         for agent in plan.serves:
             self._ledger.begin(account_of(self._id, agent), 0, {})
+
+    def _plan_account(self, *, by_period: bool) -> Account:
+        limits = self._run.ledger.statement(self._id).limits
+        chosen = {name: most for name, most in limits.items() if "." in name or not by_period}
+        return plan_account(self._tenant, self._plan.name, self._id, chosen)
+
+    async def report(self, ledger: PlatformLedgerClient) -> None:
+        """Keep the platform's ledger informed of the limits, and of those that run low. Most runs with tasks tell it nothing."""
+        told, account = None, self._plan_account(by_period=False)
+        is_watched = self._plan.serves or self._run.spent or any("." in name for name in account.limits)
+        while True:
+            self.changed.clear()
+            before, account = account.limits, self._plan_account(by_period=False)
+            self._refused -= {unit for unit in before if before[unit] != account.limits.get(unit)}
+            spent = {unit: self._run.spent.get(unit, 0) for unit in account.limits if "." not in unit}
+            low = {
+                unit: used
+                for unit, used in spent.items()
+                if unit in self._refused or is_low(used, account.limits[unit])
+            }
+            terms = Terms(account, low, tuple(sorted(self._refused)))
+            if terms != told and (told or low or is_watched):
+                try:
+                    await ledger.report_terms(terms)
+                    told = terms
+                except AIPError:  # The orchestrator is away, or its disk is full.
+                    self.changed.set()
+            await asyncio.sleep(REPORT_AGAIN_S)
+            await self.changed.wait()
+
+    def _answered(self, wanted: Amounts, refusal: ErrorRecord | None) -> None:
+        if refusal is None:
+            self._refused -= {unit for unit, amount in wanted.items() if amount}
+        elif refusal.details.get("account") == self._id and refusal.details["wanted"] != UNPRICED_USD_MICRO:
+            self._refused.add(refusal.details["unit"])
+        self.changed.set()
 
     def spent_by(self, dispatch: msg.Dispatch) -> dict[str, int]:
         """Amounts that the task's account has spent since the last report. Parallel attempts of the task share the account.
@@ -76,7 +122,11 @@ class RunAccounts:
         self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
     ) -> Grant:
         self._admit(account, holder)
-        return self._ledger.draw(account, holder, spent, wanted, at_least)
+        granted = self._ledger.draw(account, holder, spent, wanted, at_least)
+        self._answered(at_least, granted.refusal)
+        if self._has_periods:  # The ledger of a task with its own budget does not name them.
+            granted.left.update(self._plan_account(by_period=True).limits)
+        return granted
 
     @handles(PayerClient.settle)
     async def settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
@@ -110,6 +160,9 @@ class RunAccounts:
                 self._driver.record(msg.Reserve(change.name, change.account, change.amounts))
         except AIPError as error:
             return to_record(error)
+        self._answered(change.amounts, refusal)
+        if refusal is None and self._has_periods:
+            return ErrorRecord(SHARED, "", details={SHARED: self._plan_account(by_period=True)})
         return refusal
 
     @handles(PayerClient.decided_holds)
@@ -155,6 +208,7 @@ class RunAccounts:
         task = self._run.tasks.get(task_of(account))
         if task is None or not task.is_in_flight:
             self._ledger.mark_reported(self._account(account), spent)
+        self.changed.set()
         if not self._run.has_ended:
             self._driver.record(msg.Charge(spent, task_of(account), hold))
 

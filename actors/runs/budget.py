@@ -20,16 +20,19 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
 from aip.errors import BudgetExceeded, ErrorRecord, NotFound, UsageError, to_record
 from aip.orchestration.budget import Amounts, LeaseRequest, Ledger, check_amounts, parent_of
 
-from ..clients.ledger import Grant
+from ..clients.ledger import Grant, Reserve
 from ..clients.ledger import cell_of as cell_of
 from .hold_queue import HoldQueue
+
+# Parts of an account (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
+PARTS_KEPT_MAX = 10_000
 
 
 class Hold(NamedTuple):
@@ -52,7 +55,6 @@ class RunLedger:
         self._drawn_on: set[str] = set()  # Accounts that may have spent something since `newly_spent`.
         self._parts: dict[str, dict[str, None]] = {}  # By account, the oldest first.
         self.holds: dict[str, Hold] = {}  # By name: `cell#generation+number`.
-        self.held = Counter[str]()  # By all of them.
         self.queue = HoldQueue(self)
         self._cells: set[str] = set()  # That may have leases or holds.
 
@@ -87,8 +89,27 @@ class RunLedger:
                 if hold.ledger is ledger:
                     self.adopt(name, self._run, hold.amounts)
 
-    def has_own_budget(self, account: str) -> bool:
-        return account in self._own
+    def has(self, name: str) -> bool:
+        return name in self.holds
+
+    def grant(self, hold: Reserve) -> ErrorRecord | None:
+        return self.hold(hold.name, hold.account, hold.amounts)
+
+    def accounts_of(self, hold: Reserve) -> Iterator[str]:
+        account = hold.account
+        while account:
+            yield account
+            account = "" if account in self._own else parent_of(account)
+
+    def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
+        payer = self.payer_of(hold.account)
+        for name, other in reversed(self.holds.items()):
+            if (
+                other.ledger is payer
+                and other.amounts.get(unit)
+                and f"{other.account}/".startswith(f"{account}/")
+            ):
+                yield name
 
     def owned(self) -> list[str]:
         return list(self._own)
@@ -122,7 +143,7 @@ class RunLedger:
             reserved = ledger.reserve(account, amounts, holder=name)
             if isinstance(reserved, BudgetExceeded):
                 return to_record(reserved)
-            self._put(name, Hold(account, amounts, ledger, reserved.id))
+            self.holds[name] = Hold(account, amounts, ledger, reserved.id)
         return None
 
     def adopt(self, name: str, account: str, amounts: Amounts) -> None:
@@ -131,24 +152,14 @@ class RunLedger:
             (self.payer_of(account), account) if account in self._reported else (self._plan, self._run)
         )
         opened = ledger.grant(LeaseRequest(account, name, {}, amounts, amounts))
-        self._put(name, Hold(account, amounts, ledger, opened.reservation.id))
+        self.holds[name] = Hold(account, amounts, ledger, opened.reservation.id)
 
     def unhold(self, name: str, account: str, spent: Amounts) -> None:
         """Charge what the call has cost, and free the rest. A repetition changes nothing."""
         check_amounts(spent)
-        if (hold := self._take(name)) is not None:
+        if (hold := self.holds.pop(name, None)) is not None:
             hold.ledger.settle(hold.reservation, spent)
         self.queue.ended(name)
-
-    def _put(self, name: str, hold: Hold) -> None:
-        self._take(name)
-        self.holds[name] = hold
-        self.held.update(hold.amounts)
-
-    def _take(self, name: str) -> Hold | None:
-        if (hold := self.holds.pop(name, None)) is not None:
-            self.held.subtract(hold.amounts)
-        return hold
 
     def charge(self, account: str, holder: str, spent: Amounts) -> None:
         """Charge the spending of another run, once that has ended."""
@@ -210,7 +221,7 @@ class RunLedger:
             self.queue.drop_cells(is_there)
             for holder in {one.holder for one in self._plan.reservations() if cell_of(one.holder) in gone}:
                 self._plan.lost(holder)
-                self._take(holder)
+                self.holds.pop(holder, None)
                 self.queue.ended(holder)
 
     def set_limits(self, limits: Mapping[str, int]) -> None:

@@ -19,15 +19,12 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from aip.errors import AIPError, ErrorRecord, to_record
-from aip.orchestration.budget import parent_of
+from aip.orchestration.budget import Amounts
 
 from ..clients.ledger import WAITS, Reserve, cell_of
-
-if TYPE_CHECKING:
-    from .budget import RunLedger
 
 WAITING_MAX = 200_000  # Twice the items of the largest `for_each`.
 STALLED_S = 900.0  # In which no hold has begun or ended. Longer than a model's answer takes.
@@ -36,8 +33,21 @@ NEWS_S = 1.0  # Room that comes from a lease or a higher limit is noticed after 
 Limit = tuple[str, str]  # An account and a unit.
 
 
+class Room(Protocol):
+    """A ledger, as far as its queue uses it."""
+
+    def has(self, name: str) -> bool: ...
+    def grant(self, hold: Reserve) -> ErrorRecord | None: ...
+    def unhold(self, name: str, account: str, spent: Amounts) -> None: ...
+    def accounts_of(self, hold: Reserve) -> Iterator[str]:
+        """The accounts whose limits apply to a hold."""
+
+    def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
+        """The names of the holds that take the room of one of these limits, the newest first."""
+
+
 class HoldQueue:
-    def __init__(self, ledger: RunLedger, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, ledger: Room, clock: Callable[[], float] = time.monotonic) -> None:
         self._ledger = ledger
         self._clock = clock
         self._moved_at = clock()
@@ -58,7 +68,7 @@ class HoldQueue:
             return WAITS
         if hold.name in (decided := self._decided.get(cell_of(hold.name), {})):
             return decided.pop(hold.name)
-        if hold.name in self._ledger.holds:
+        if self._ledger.has(hold.name):
             return None
         may_wait = bool(hold.turn) and len(self._waiting) < WAITING_MAX
         limit = next(self._lines_of(hold), None) if may_wait and not self._is_nested(hold) else None
@@ -123,7 +133,7 @@ class HoldQueue:
                 listener.set()
 
     def _grant(self, hold: Reserve) -> ErrorRecord | None:
-        refusal = self._ledger.hold(hold.name, hold.account, hold.amounts)
+        refusal = self._ledger.grant(hold)
         if refusal is None:
             self._granted[hold.name], self._moved_at = hold, self._clock()
             self._holders.update((hold.turn, hold.agent))
@@ -133,16 +143,10 @@ class HoldQueue:
         said, (account, unit) = refusal.details, _limit_of(refusal)
         if said["spent"] + said["wanted"] > said["limit"] or self._clock() - self._moved_at > STALLED_S:
             return False
-        payer = self._ledger.payer_of(hold.account)
-        for name, other in reversed(self._ledger.holds.items()):
-            if (
-                other.ledger is payer
-                and other.amounts.get(unit)
-                and f"{other.account}/".startswith(f"{account}/")
-            ):
-                known = self._granted.get(name)  # The journal does not say whose a hold is.
-                if known is None or not (self._blocked[known.turn] or self._blocked[known.agent]):
-                    return True
+        for name in self._ledger.fillers(hold, account, unit):
+            known = self._granted.get(name)  # The journal does not say whose a hold is.
+            if known is None or not (self._blocked[known.turn] or self._blocked[known.agent]):
+                return True
         return False
 
     def _is_nested(self, hold: Reserve) -> bool:
@@ -150,10 +154,8 @@ class HoldQueue:
 
     def _lines_of(self, hold: Reserve) -> Iterator[Limit]:
         """The limits on a hold's account and above it for which holds wait."""
-        account = hold.account if self._lines else ""
-        while account:
+        for account in self._ledger.accounts_of(hold) if self._lines else ():
             yield from ((account, unit) for unit in hold.amounts if (account, unit) in self._lines)
-            account = "" if self._ledger.has_own_budget(account) else parent_of(account)
 
     def _join(self, hold: Reserve, limit: Limit) -> None:
         line = self._lines.setdefault(limit, OrderedDict())

@@ -78,6 +78,7 @@ from ..base.run_log import begin_new_log, log_path
 from ..base.waker import Waker
 from ..clients.cell import CellClient, PeerTransport
 from ..clients.kill import KillClient
+from ..clients.ledger import PlatformLedgerClient
 from ..clients.registry import CHANGE_EVERY_S, RegistryClient
 from ..clients.resolver import RegistryResolver
 from ..clients.run import RunClient, run_process
@@ -86,6 +87,7 @@ from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
+from .budget import PARTS_KEPT_MAX
 from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .people import RunPeople
@@ -104,8 +106,6 @@ START_AGAIN_S = 0.5
 # A view has all tasks. After each, watchers wait this many times as long as it took, so that they do not slow a large run.
 VIEW_PAUSE_TIMES = 20
 VIEW_PAUSE_S_MIN = 0.1  # A person reads no faster. The end of a run is shown at once.
-# Parts of a service's budget (`ctx.split`) that a repeated call finds again. Each has about a kilobyte.
-PARTS_KEPT_MAX = 10_000
 LOOK_AGAIN_FACTOR = 4  # Times the age of a doubt, for which a run rests.
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
 _STOPS: dict[str, type[msg.Cancel | msg.Pause]] = {"cancel": msg.Cancel, "pause": msg.Pause}
@@ -156,7 +156,7 @@ class ActiveRun:
         for run, why in unreadable.items():
             self.feed.note("run.history_unreadable", run, {"why": why})
         self._agents = Addresses(self._spec, self._plan)
-        self._accounts = RunAccounts(self.run, self._plan, self._driver)
+        self._accounts = RunAccounts(self.run, self._plan, self._driver, self._spec.project)
         self._council_gates = CouncilGates(self, self._driver, self._spec.project)
         self.people = self._people_of(self._spec)
         self._open_cell()
@@ -809,6 +809,7 @@ class ActiveRun:
     async def _report_spending(self) -> None:
         if self._accounts.has_budget:
             units, kill = self._shared.watched_units, KillClient(self._shared.process.peers)
+            self.task(self._accounts.report(PlatformLedgerClient(self.peers)))
             await SpendReporter(self.run, units, self._ledger.spent, kill).keep()
 
     @handles(RunClient.approved)
@@ -922,6 +923,7 @@ class ActiveRun:
         step = self.machine.handle_all(inputs, time.time())
         if isinstance(input, msg.Resume) and input.budget and not step.refusals:
             self._ledger.set_limits(input.budget)
+            self._accounts.changed.set()
         state = self.machine.run.state
         if state is not None and not state.terminal:
             self._driver.over = False

@@ -201,7 +201,7 @@ class ServiceAgent(Agent):
         )
 
     def _failed(self, call: Envelope, error: AIPError) -> None:
-        if isinstance(error, BudgetExceeded):
+        if isinstance(error, BudgetExceeded) and "budget" not in error.details:
             error.hint = (
                 f"its owner can raise the budget: aip resume {self.config['run']} --budget UNIT=AMOUNT"
             )

@@ -17,6 +17,7 @@ from aip.errors import Cancelled, to_record
 from aip.models.proxy.exchange import ProxyExchange, Reply
 from aip.models.proxy.request import ROUTES, ProxyRequest
 from aip.models.proxy.upstream import Upstream
+from aip.runtime.spending import Charge
 
 from ..clients.proxy_ledger import SharedBudget
 from .guard_cell import GuardCell, Origin
@@ -62,6 +63,9 @@ class ModelProxy:
         finally:
             used, result = exchange.used, exchange.result()
             self.spent.update(usd_micro=used.usd_micro, tokens=used.tokens, model_calls=used.requests)
+            if used.tokens or used.usd_micro:
+                work = self.transcript.work
+                cell.ledger.count(work.tenant, work.person, Charge.of(request.model, result["usage"]))
             self.estimated += not used.reported
             self.shortened += bool(exchange.added) and result["finish"] == "length"
             failure = failure or exchange.failure

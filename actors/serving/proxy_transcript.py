@@ -110,7 +110,7 @@ class ProxyTranscript:
     def __init__(self, steps: Callable[[], Steps], work: Work) -> None:
         self.last_id = ""
         self._steps = steps
-        self._work = work
+        self.work = work
         self._part: Part | None = None
         self._opening = asyncio.Lock()
 
@@ -123,12 +123,12 @@ class ProxyTranscript:
         async with self._opening:
             if self._part is None or not self._part.has_room:
                 id, steps = work_id(secrets.token_bytes()), self._steps()
-                attempt, _ = await steps.open(msgspec.structs.replace(self._work, id=id))
+                attempt, _ = await steps.open(msgspec.structs.replace(self.work, id=id))
                 if self._part is not None:
                     self._part.end("succeeded", {"continued_in": id})
                 self._part = Part(steps, id, attempt)
                 given = {"continues": self.last_id} if self.last_id else {}
-                self._part.write(Attempt(time.time(), self._work.agent, "", arguments=_encode(given)))
+                self._part.write(Attempt(time.time(), self.work.agent, "", arguments=_encode(given)))
                 self.last_id = id
             return self._part
 

@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 
-from aip.errors import AIPError, Corrupt, InvalidPayload, NotFound, to_record
+from aip.errors import AIPError, Corrupt, NotFound, to_record
 from aip.orchestration.run_lifecycle import ENDED
 from aip.runtime import transcript_lifetime as lifetime
 from aip.runtime.batcher import MESSAGE_BYTES_MAX
@@ -33,7 +33,6 @@ from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.journal import DiskFull
 from aip.runtime.peer_identity import PEER
 from aip.runtime.ports import Clock
-from aip.runtime.spending import Charge
 from aip.runtime.state_journal import StateJournal
 from aip.runtime.step_log import (
     FORM,
@@ -50,7 +49,7 @@ from aip.runtime.step_log import (
     encode_record,
     joined,
 )
-from aip.runtime.transcript import StepBegun, StepEnded, Work, decode_entry
+from aip.runtime.transcript import Work
 from aip.runtime.transcript_files import INLINE_BYTES_MAX, RUN, TranscriptFiles, digest_of, is_reference
 from aip.runtime.transcript_index import ALL, person_key
 from aip.settings import DEFAULT_LIMITS, Home
@@ -61,7 +60,6 @@ from ..clients.orchestrator import OrchestratorClient
 from ..clients.shard import ShardClient
 from ..clients.steps import Answer, Append, Open, Read, Request, ShardSteps
 from ..ipc.request import handles
-from .model_charges import charge_of
 
 FILE_EVERY_S = 0.5
 FILED_AT_ONCE_MAX = 1_000
@@ -236,12 +234,12 @@ class StepStore:
         return labels
 
     async def _append(self, request: Append) -> None:
-        id, entry, charge = request.id, request.entry, await self._charge(request)
+        id, entry = request.id, request.entry
 
         def decide() -> list[Record]:
             filed = None if id in self.table.logs else self.files.read(id)
             return self.table.decide_append(
-                id, request.attempt, request.number, entry, request.state, filed, self._clock(), charge
+                id, request.attempt, request.number, entry, request.state, filed, self._clock()
             )
 
         await self._unchanged(id)
@@ -258,25 +256,6 @@ class StepStore:
                 self.files.remove_parts(id, [digest])
             records = decide()
         self._keep(records)
-
-    async def _charge(self, request: Append) -> Charge | None:
-        """The entry's charge for the sums of spending. A model's step is written as two entries in a row."""
-        try:
-            ended = decode_entry(request.entry)
-            if not isinstance(ended, StepEnded):
-                return None
-            log = self.table.logs.get(request.id)
-            if log is None or not log.entries:  # It was filed between the two.
-                log = self.files.read(request.id)
-            if log is None or not log.entries:
-                return None
-            last = log.entries[-1]
-            if is_reference(last):
-                last = await asyncio.to_thread(self.files.entry, request.id, last)
-            begun = decode_entry(last)
-            return charge_of(self._home, begun, ended) if isinstance(begun, StepBegun) else None
-        except (Corrupt, InvalidPayload):  # An attempt that reads the entry reports it.
-            return None
 
     async def _unchanged(self, id: str) -> None:
         while id in self._changing:

@@ -28,10 +28,12 @@ from aip.actors.guard import central_opa
 from aip.actors.launch import launcher, ray_head, volume
 from aip.actors.records import processes, running
 from aip.actors.records.platform import PlatformRecord, read_record, version_difference, versions_here
+from aip.actors.records.stored_ledger import stored_ledger
 from aip.actors.retention import growth
 from aip.at_rest import NODES, seal_of, sealing_of
 from aip.at_rest.conversion import lying_open
 from aip.at_rest.settings import key_name
+from aip.client.approvals import budget_warning, how_to_raise
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
 from aip.errors import AIPError
 from aip.governance.kill import settings as kill_settings
@@ -41,6 +43,7 @@ from aip.governance.policy import opa_client
 from aip.memory import reranker
 from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
+from aip.results.approvals import BudgetStatus
 from aip.runtime.disk import open_journals
 from aip.settings import Home
 from aip.settings.file import SettingsInvalid, check, section
@@ -125,6 +128,8 @@ class Facts:
     home_file_system: str = ""  # Its kind, such as `ext4`.
     parts: tuple[growth.Part, ...] = ()  # Of the home.
     is_linux: bool = True
+    budgets: tuple[BudgetStatus, ...] = ()
+    ledger_problem: str = ""
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -149,6 +154,7 @@ def examine(facts: Facts) -> list[Finding]:
         _memory(facts),
         _disk(facts),
         _growth(facts),
+        _budgets(facts),
         _at_rest(facts),
         _clock(facts),
         _sandbox(facts),
@@ -313,6 +319,17 @@ def _growth(facts: Facts) -> Finding:
     text = f"at this rate the disk is {full}: {sizes}{unset}"
     hint = "set a shorter `retention` in aip.yaml and run `aip gc`, move audit/archive to other storage, or add room"
     return _finding("growth", text, days is None or days > FULL_WARN_DAYS, hint)
+
+
+def _budgets(facts: Facts) -> Finding:
+    if facts.ledger_problem:
+        return Finding("budgets", Status.WARN, "the ledger cannot be read", facts.ledger_problem)
+    low = [one for one in facts.budgets if one["state"] != "ok"]
+    if not low:
+        return Finding("budgets", Status.OK, "none is spent or nearly spent")
+    worst = min(low, key=lambda one: (one["people"] is not None, one["state"] != "spent"))
+    more = f" See `aip approve` for {len(low) - 1} more." if low[1:] else ""
+    return Finding("budgets", Status.WARN, budget_warning(worst) + more, how_to_raise(worst["run"], worst))
 
 
 def _at_rest(facts: Facts) -> Finding:
@@ -480,7 +497,15 @@ def gather(home: Home) -> Facts:
         home_file_system=file_system_of(home.root),
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
+        **_ledger_of(home),
     )
+
+
+def _ledger_of(home: Home) -> dict[str, Any]:
+    try:
+        return {"budgets": tuple(stored_ledger(home).budgets(time.time()))}
+    except (AIPError, OSError) as error:
+        return {"ledger_problem": str(error)}
 
 
 def _sealing(home: Home) -> tuple[str, str]:

@@ -101,9 +101,9 @@ def list_projects(session: Session) -> None:
 @click.argument("name")
 def show(session: Session, name: str) -> None:
     """Show a project: its use of the quota, its members and its keys."""
-    from aip.actors.root.proxy_budgets import stored_accounts
+    from aip.actors.records.stored_ledger import stored_ledger
 
-    page, accounts = _store(session).page(), stored_accounts(session.home)
+    page, accounts = _store(session).page(), stored_ledger(session.home)
     found = page.project(name)
     use = _use(session, found.tenant)
     keys: list[Json] = [

@@ -27,7 +27,7 @@ from ..runtime.waits import DOUBT, not_a_decision
 from ..settings import Home
 
 if TYPE_CHECKING:
-    from ..results.approvals import ApprovalRow, Asked, BudgetRow, Decided, DoubtRow, Resolved
+    from ..results.approvals import ApprovalRow, Asked, BudgetRow, BudgetStatus, Decided, DoubtRow, Resolved
     from ..results.messages import WaitingMessage
     from ..results.runs import RunRow
     from ..runtime.doubt import Doubt
@@ -49,10 +49,11 @@ def waiting(
     by: str,
     role: str = "",
     doubts: Sequence[Doubt] = (),
+    budgets: Sequence[BudgetStatus] = (),
 ) -> list[ApprovalRow]:
     """The open approvals and questions of these runs and messages: the person's own first, and of those the oldest."""
     is_approver = _approver_check(home, by, role)
-    found = [row for run in runs for row in _of_run(run, is_approver)]
+    found = [row for run in runs for row in _of_run(run, is_approver, budgets)]
     for row in found:
         if row["kind"] == "approval":
             row["question"] = warned(home, row["since_s"], row["question"])
@@ -91,7 +92,9 @@ def _of_doubt(doubt: Doubt, work: Mapping[str, Any], is_mine: bool) -> DoubtRow:
     }
 
 
-def _of_run(run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool]) -> Iterator[ApprovalRow]:
+def _of_run(
+    run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool], budgets: Sequence[BudgetStatus]
+) -> Iterator[ApprovalRow]:
     def row(asked: Asked, is_mine: bool) -> ApprovalRow:
         return {
             **asked,
@@ -107,10 +110,38 @@ def _of_run(run: RunRow, is_approver: Callable[[str, Sequence[str], bool], bool]
     for gate in run["gates"]:
         is_mine = is_approver(project, tuple(gate["approvers"]), bool(gate.get("agent")))
         yield row(of_gate(run["run"], gate), is_mine)
-    if run["out_of_budget"]:
-        paused = row(_asked(run["run"], "budget", {"question": run["reason"]}), True)
-        budget: BudgetRow = {**paused, "usd_micro": run["usd_micro"], "usd_micro_max": run["usd_micro_max"]}
-        yield budget
+
+    def budget_row(question: str, status: BudgetStatus | None = None) -> BudgetRow:
+        asked = row(_asked(run["run"], "budget", {"question": question}), True)
+        return {
+            **asked,
+            "usd_micro": run["usd_micro"],
+            "usd_micro_max": run["usd_micro_max"],
+            "status": status,
+        }
+
+    shown = ("spent",) if run["out_of_budget"] else () if run["tasks"] else ("spent", "low")
+    low = [one for one in budgets if one["run"] == run["run"] and one["state"] in shown]
+    for one in low:
+        yield budget_row(run["reason"] if run["out_of_budget"] else budget_warning(one), one)
+    if run["out_of_budget"] and not low:
+        yield budget_row(run["reason"])
+
+
+def budget_warning(status: BudgetStatus) -> str:
+    from ..formats.amounts import figure, unit_name
+
+    name, people, is_spent = status["budget"], status["people"], status["state"] == "spent"
+    limit, budget = figure(name, status["limit"]), f"The budget {unit_name(name)} of {status['plan']}"
+    if people is not None:
+        whom = "1 person" if people == 1 else f"{people:,} people"
+        return f"{budget} ({limit}) {'refuses the calls of' if is_spent else 'is nearly spent for'} {whom}."
+    state = "has too little left, and refuses calls" if is_spent else "is nearly spent"
+    return f"{budget} {state}: {figure(name, status['spent'] or 0)} of {limit} is spent."
+
+
+def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:
+    return f"aip resume {run} --budget {status['budget'].removesuffix('_micro') if status else 'UNIT'}=AMOUNT"
 
 
 def of_gate(run: str, gate: Mapping[str, Any]) -> Asked:

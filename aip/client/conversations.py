@@ -19,6 +19,7 @@ def erase_conversations(platform: Platform, person: str, tenant: str, by: str) -
     messages = platform.get(platform.broker.erase_conversations(person, tenant))
     agents, busy = platform.get(platform.shard.erase_conversations(person, tenant, by))
     transcripts = platform.get(platform.shard.erase_transcripts(person, tenant, by))
+    platform.get(platform.orchestrator.erase_spender(person, tenant))
     if busy:
         raise PlatformUnavailable(
             f"the conversations of {person} are erased from the disk, but {busy} of their agents are still in a call",

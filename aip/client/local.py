@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from ..orchestration.plan import Isolation
     from ..orchestration.schedules import Schedule
     from ..results.agents import AgentView, BreakerView
-    from ..results.approvals import ApprovalRow, Decided, Resolved
+    from ..results.approvals import ApprovalRow, BudgetStatus, Decided, Resolved
     from ..results.bank import Receipt, Statement
     from ..results.deployment import PublishedRow, UpgradeRow
     from ..results.identity import CouncilRow, SignedCard
@@ -503,8 +503,13 @@ class Platform(PlatformAPI):
         from . import approvals
 
         runs, doubts = self._run_list.unfinished(), self._doubts()
-        found = approvals.waiting(self.home, runs, self.waiting_messages(), whoami(), doubts=doubts)
+        found = approvals.waiting(
+            self.home, runs, self.waiting_messages(), whoami(), "", doubts, self._budgets()
+        )
         return [row for row in found if all or row["mine"]]
+
+    def _budgets(self, project: str | None = None) -> list[BudgetStatus]:
+        return self.get(self.orchestrator.budgets(project))
 
     def _doubts(self, project: str | None = None) -> list[Doubt]:
         return self.get(self.shard.doubts(project))

@@ -269,7 +269,12 @@ class LiveRuns(StoredRuns):
 
             density = self._platform.record.in_force.density
             fresh = with_current_code(self._home, view, details.get("task", ""), density)
-        usd_micro = details.get("budget", {}).get("usd_micro")
+        usd_micro = None
+        if raised := details.get("budget"):
+            from ..formats.amounts import usd_a_day
+
+            if usd_a_day(raised) is not None:
+                usd_micro = usd_a_day({**view["spend"]["limits"], **raised})
         self._revive(run_id, verb, usd_micro)
         if fresh is not None:
             self._get(self._orchestrator.recode(fresh, by))

@@ -410,6 +410,11 @@ def _sub_plan_problem(
             f"plans are nested deeper than {NESTED_MAX} levels",
             "run some of the inner plans from an outer one",
         )
+    if any("." in limit for limit in plan.limits.budget):
+        return (
+            f"task {task.name} runs another plan, which this plan's limits by period would not cover",
+            "move per_day, per_month and per_person to the inner plan",
+        )
     short = [unit for unit in plan.limits.budget if unit not in task.budget]
     if short:
         return (

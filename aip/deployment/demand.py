@@ -7,9 +7,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 from aip.actors.records.run_spec import PoolUse
 
+from ..formats.amounts import usd_a_day
 from ..orchestration.plan import Plan
 from ..projects import Demand, SlotBid
-from ..projects.quota import USD, SlotUsage
+from ..projects.quota import SlotUsage
 
 
 def demand_of(
@@ -35,7 +36,7 @@ def demand_of(
         all_rooms.add(one.rooms)
         apart.update(zip(one.apart, one.kinds, strict=True))
         agents += one.agents
-    usd = plan.limits.budget.get(USD)
+    usd = usd_a_day(plan.limits.budget)
     kinds = tuple(apart[pool] for pool in sorted(apart))
     return Demand(agents, all_rooms.slots, usd, all_rooms.pools(), tuple(sorted(apart)), kinds, _bid(plan))
 

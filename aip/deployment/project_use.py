@@ -8,12 +8,14 @@ from collections.abc import Callable
 import msgspec
 
 from aip.actors.records.run_spec import folder
-from aip.actors.root.project_quotas import runs_of, spent_by_calls, tally_of
+from aip.actors.records.stored_ledger import stored_ledger
+from aip.actors.root.project_quotas import runs_of, tally_of
 
+from ..ids import project_account
 from ..memory.store import folders, size_of
 from ..messaging.messages import folder as messages
 from ..orchestration.artifact import ArtifactStore
-from ..projects import DEFAULT, Use
+from ..projects import Use
 from ..settings import Home
 from ..stored_runs.catalog import reading
 
@@ -22,7 +24,9 @@ MEMORIES_PER_S = 200  # Measured at most, on average: a few percent of a core.
 
 def use_of(home: Home, tenant: str, now: float) -> Use:
     """The use of a project by its runs and calls. Agents outside of runs are known to a running platform only."""
-    use = tally_of(home, tenant).use(now, called_usd_micro=spent_by_calls(home, tenant or DEFAULT, now))
+    usage, ledger = tally_of(home, tenant), stored_ledger(home)
+    usage.of_today = ledger.of_run
+    use = usage.use(now, called_usd_micro=sum(ledger.of_calls(project_account(tenant), now)))
     return msgspec.structs.replace(use, stored_bytes=stored_by(home, tenant))
 
 

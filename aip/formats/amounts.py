@@ -16,6 +16,18 @@ from ..errors import BudgetExceeded
 # A million dollars, more than any budget has: reserved for what has no known price.
 UNPRICED_USD_MICRO = 10**12
 _MICRO = "_micro"
+# A limit by period has its path in the plan as its name: `per_person.per_day.usd_micro`. No unit has a dot.
+PER_DAY, PER_MONTH, PER_PERSON = "per_day", "per_month", "per_person"
+
+
+def unit_of(limit: str) -> str:
+    return limit.rpartition(".")[2]
+
+
+def usd_a_day(limits: Mapping[str, int]) -> int | None:
+    """The most micro-dollars that a run under these limits can spend in a day."""
+    names = ("usd_micro", f"{PER_DAY}.usd_micro", f"{PER_MONTH}.usd_micro")
+    return min((limits[name] for name in names if name in limits), default=None)
 
 
 def figure(unit: str, value: int) -> str:

@@ -79,7 +79,11 @@ class Resume(RunAction):
     budget: dict[str, Annotated[int, Field(ge=0)]] = Field(default_factory=dict)
 
     def perform(self, platform: Platform, run: str, caller: Caller) -> None:
-        if USD in self.budget and caller.project.quota.usd_a_day is not None and caller.role < Role.ADMIN:
+        if (
+            any(limit.endswith(USD) for limit in self.budget)
+            and caller.project.quota.usd_a_day is not None
+            and caller.role < Role.ADMIN
+        ):
             raise NotAllowed("more money for a run needs the role admin in a project with a daily quota")
         platform.resume(run, self.budget, by=caller.person)
 

@@ -453,7 +453,10 @@ class Service:
         doubts = []
         if may_decide and "agents" in scopes:
             doubts = await self._in_thread(self.platform._doubts, tenant)
-        found = await self._in_thread(approvals.waiting, self.home, runs, seen, caller.person, role, doubts)
+        budgets = await self._in_thread(self.platform._budgets, tenant) if runs else []
+        found = await self._in_thread(
+            approvals.waiting, self.home, runs, seen, caller.person, role, doubts, budgets
+        )
         return found if may_decide else [{**row, "mine": False} for row in found]
 
     async def decide(
@@ -618,7 +621,8 @@ class Service:
         plain["members"] = {name: str(role) for name, role in project.members.items()}
         use = msgspec.to_builtins(self.platform.get(self.platform.orchestrator.project_use(project.tenant)))
         stored = {"stored_bytes": self._stored.of(project.tenant)} if with_stored else {}
-        return {**plain, "use": {**use, **stored}}
+        today = self.platform.get(self.platform.orchestrator.money_today(project.tenant))
+        return {**plain, "use": {**use, **stored}, "today": today}
 
 
 def unnamed_agent(caller: Caller, found: TypeRecord) -> str:

@@ -1,4 +1,4 @@
-"""The cost of models, over HTTP (`aip/runtime/spending.py`). Admins see their project's, other members their own."""
+"""Spending and budgets, over HTTP (`aip/runtime/spending.py`). Admins see their project's, other members their own."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import time
 from starlette.requests import Request
 from starlette.responses import Response
 
+from aip.actors.records.stored_ledger import stored_ledger
+
 from ..projects import Role
 from ..runtime.spending import DAYS, DAYS_MAX
-from ..runtime.transcript_reader import TranscriptReader
 from .auth import NotAllowed
 from .openapi import Operation, Parameter
 from .requests import caller_of, int_parameter, json_response, service_of
@@ -23,18 +24,18 @@ async def spending(request: Request) -> Response:
         if person not in (None, caller.person):
             raise NotAllowed("the spending of other people needs the role admin", hint="leave out `person`")
         person = caller.person
-    reader = TranscriptReader(service_of(request).home.state)
-    found = await asyncio.to_thread(
-        lambda: reader.spending().report(caller.project.tenant, time.time(), days, person, model)
-    )
-    return json_response({"person": person, "model": model, **found})
+    tenant, now = caller.project.tenant, time.time()
+    ledger = await asyncio.to_thread(stored_ledger, service_of(request).home)
+    found = await asyncio.to_thread(ledger.spending.report, tenant, now, days, person, model)
+    budgets = [*ledger.budgets(now, tenant)] if caller.role is Role.ADMIN else []
+    return json_response({"person": person, "model": model, **found, "budgets": budgets})
 
 
 SPENDING_ROUTES = [
     Operation(
         "/spending",
         spending,
-        "What models have cost in durable work, by day, person and model. Only admins see that of others",
+        "Spending by day, person and model. Only admins see that of others, and the budgets",
         parameters=[
             Parameter(
                 "days", f"So many days (UTC) until today, up to {DAYS_MAX}; {DAYS} without it", "integer"

@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from typing import Any, ClassVar, NotRequired, cast
 
 from typing_extensions import TypedDict
 
-from ..agent import Agent, Context, capability, turn_of
+from ..agent import Agent, Context, Reservation, Turn, capability, turn_of
 from ..errors import BulkheadFull, InvalidPayload
+from ..runtime.spending import Charge
 from ..runtime.turn import CellTurn
 from ..runtime.vendor_call import vendor_call
 from . import cloud, embeddings, fallback
@@ -152,6 +153,31 @@ class ModelAgent(Agent):
             with vendor_call(cast(CellTurn, turn_of(ctx)), self._lane) as call:
                 falls_back = bool(self.config.fallback) and not wait
                 gate = Admission(call, self.config, self._endpoint.rate_headers, falls_back)
-                yield Exchange(self._model, gate, ctx.reserve, call.remaining_s, limit or {})
+                paying = _Paying(cast(CellTurn, turn_of(ctx)), self.config.model)
+                paying.exchange = Exchange(self._model, gate, paying.reserve, call.remaining_s, limit or {})
+                try:
+                    yield paying.exchange
+                finally:
+                    del paying.exchange  # A cycle would keep the prompt until the next collection.
         finally:
             self._calls -= 1
+
+
+class _Paying:
+    """The reservations of one call, whose costs enter the spending report under the model's name."""
+
+    exchange: Exchange
+
+    def __init__(self, turn: CellTurn, model: str) -> None:
+        self._turn, self._model, self._written = turn, model, 0
+        self.hold = turn.hold
+
+    def reserve(self, **amounts: int) -> Reservation:
+        return Reservation(cast(Turn, self), amounts)
+
+    async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
+        before, self._written = self._written, self.exchange.used.output_tokens
+        written = self._written - before
+        usage = {**spent, "input_tokens": spent.get("tokens", 0) - written, "output_tokens": written}
+        charge = Charge.of(self._model, usage) if any(spent.values()) else None
+        self._turn.cell.services.unhold(self._turn.envelope, held, spent, charge)

@@ -22,7 +22,7 @@ Runs of the same code share cells, and shared slots count once (`SlotUsage`).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 
 import msgspec
@@ -109,7 +109,7 @@ def check(project: str, quota: Quota, used: Use, then: Use, demand: Demand) -> N
         if demand.usd_micro is None:
             raise QuotaExceeded(
                 f"project {project} has a quota of money, and this plan has no limit",
-                hint="limit the run's spending in the plan: limits.budget.usd",
+                hint="limit the run's spending in the plan: limits.budget.usd, or limits.budget.per_day.usd",
                 what="usd_a_day",
                 retry=False,
             )
@@ -180,16 +180,18 @@ class ProjectUsage:
     """The current use of one project. Plain arithmetic."""
 
     def __init__(self) -> None:
-        self._runs: dict[str, Demand] = {}  # Unfinished ones.
+        self.unfinished: dict[str, Demand] = {}
         self._ended: dict[str, tuple[float, int]] = {}  # Run -> when, and what it spent.
         self._planned = SlotUsage()
+        # The part of an ended run's money that counts for a day, from the run, the time and the whole.
+        self.of_today: Callable[[str, float, int], int] = lambda run, now, whole: whole
         self._day = 0.0  # Runs that ended before it are forgotten.
 
     def began(self, run: str, demand: Demand) -> None:
         """Count a run that was submitted, or that continues after its end."""
         self.withdrawn(run)
         self._ended.pop(run, None)
-        self._runs[run] = demand
+        self.unfinished[run] = demand
         self._planned.add(demand.rooms)
 
     def ended(self, run: str, at: float, usd_micro: int) -> None:
@@ -198,13 +200,13 @@ class ProjectUsage:
 
     def withdrawn(self, run: str) -> None:
         """Forget the demand of a run that has ended, or did not begin after all."""
-        demand = self._runs.pop(run, None)
+        demand = self.unfinished.pop(run, None)
         if demand is not None:
             self._planned.remove(demand.rooms)
 
     def demand_of(self, run: str) -> Demand | None:
         """The demand of an unfinished run."""
-        return self._runs.get(run)
+        return self.unfinished.get(run)
 
     def usd_micro(self, now: float) -> int:
         """Money of runs, today."""
@@ -212,8 +214,8 @@ class ProjectUsage:
         if today != self._day:
             self._day = today
             self._ended = {run: (at, usd) for run, (at, usd) in self._ended.items() if at >= today}
-        spent = sum(usd for at, usd in self._ended.values() if at >= today)
-        return spent + sum(demand.usd_micro or 0 for demand in self._runs.values())
+        spent = sum(self.of_today(run, now, usd) for run, (at, usd) in self._ended.items() if at >= today)
+        return spent + sum(demand.usd_micro or 0 for demand in self.unfinished.values())
 
     def use(self, now: float, living: LiveAgents = NO_AGENTS, called_usd_micro: int = 0) -> Use:
         agents, slots = self.agents_and_slots(living)
@@ -221,7 +223,7 @@ class ProjectUsage:
 
     def agents_and_slots(self, living: LiveAgents) -> tuple[int, int]:
         agents = living.agents.total() + sum(
-            max(0, demand.agents - living.agents[run]) for run, demand in self._runs.items()
+            max(0, demand.agents - living.agents[run]) for run, demand in self.unfinished.items()
         )
         slots = self._planned.slots + sum(
             max(0, there - self._planned.of(pool)) for pool, there in living.slots.items()
@@ -239,7 +241,7 @@ class ProjectUsage:
         called: int,
     ) -> None:
         """Count a run if it fits the quota. Raises `QuotaExceeded`, and then nothing has changed."""
-        before = self._runs.get(run), self._ended.get(run)
+        before = self.unfinished.get(run), self._ended.get(run)
         self.withdrawn(run)
         self._ended.pop(run, None)
         used = self.use(now, living, called)
@@ -268,7 +270,7 @@ class ProjectUsage:
         agents_used, slots_used = self.agents_and_slots(living)
         answers: list[QuotaExceeded | None] = []
         for run in runs:
-            planned = self._runs[run].agents if run in self._runs else 0
+            planned = self.unfinished[run].agents if run in self.unfinished else 0
             agent = 0 if living.agents[run] < planned else 1
             there = max(self._planned.of(pool), living.slots[pool])
             slots = max(0, -(-(here + 1) // density) * density - there)

@@ -32,7 +32,28 @@ class ApprovalRow(Asked):
     mine: bool
 
 
+class BudgetStatus(TypedDict):
+    """A limit of a run, such as `per_day.usd_micro`. `state` is `ok`, `low`, or `spent` if it has refused the last call.
+
+    A limit for each person has no sum. It counts the `people` in its state.
+    """
+
+    project: str
+    plan: str
+    run: str
+    budget: str
+    limit: int
+    spent: int | None
+    reserved: int | None
+    people: int | None
+    state: str
+    renews_at_s: int | None
+
+
 class BudgetRow(ApprovalRow):
+    """A run that its budget has paused, or a limit of a service that runs low."""
+
+    status: BudgetStatus | None
     usd_micro: int
     usd_micro_max: int | None
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from .new_message import NewMessage
+    from .spending import Charge
     from .transcript import State, Work
 
 
@@ -119,12 +120,17 @@ class Resolver(Protocol):
 class Budgets(Protocol):
     """Budgets as one cell spends them: under a lease, which is renewed at the account's ledger when it is used up."""
 
-    async def spend(self, account: str, amounts: Mapping[str, int]) -> None: ...
-    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
+    async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None: ...
+    async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         """Reserve without spending. Raises `BudgetExceeded`."""
 
-    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
+    def unhold(
+        self, account: str, held: Mapping[str, int], spent: Mapping[str, int], person: str = ""
+    ) -> None:
         """End a `hold` and charge what was spent, more or less than was held."""
+
+    def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
+        """Add a cost to the spending report."""
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
         """Open `part`, an account under `account` with limits of its own. Idempotent."""

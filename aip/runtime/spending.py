@@ -1,9 +1,6 @@
-"""Sums of what models have cost, by day (UTC), project, person and model. Pure.
+"""Sums of spending, by day (UTC), project, person and model: a part of the platform's ledger. Pure.
 
-They are a part of the state of the journal of steps (`step_log.py`). The record of a model's answer carries its `Charge`, so an
-answer counts once, whatever crashes or is replayed. The sums outlive transcripts that expire, are turned off or are deleted.
-
-Not counted, since no step records them: calls of models outside durable work, and calls that were cut off by a crash or a stop.
+They have what budgets are charged, also where no budget applies. Costs that are not a model's have the model "".
 """
 
 from __future__ import annotations
@@ -29,6 +26,7 @@ UNITS = ("calls", "input_tokens", "output_tokens", "usd_micro")
 # Of one call. An agent may call itself a model and claim anything; a sum must fit 64 bits.
 AMOUNT_MAX = 2**40
 SUM_MAX = 2**63 - 1
+NAME_CHARS_MAX = 200
 
 # Tenant, person and model. The person is None once the name was erased or given up.
 Key = tuple[str, str | None, str]
@@ -46,18 +44,23 @@ class Charge(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, model: str, usage: Mapping[str, Any]) -> Charge:
         given = (usage.get(unit) for unit in UNITS[1:])
-        return cls(model, *(min(max(one, 0), AMOUNT_MAX) if isinstance(one, int) else 0 for one in given))
+        return cls(
+            model[:NAME_CHARS_MAX],
+            *(min(max(one, 0), AMOUNT_MAX) if isinstance(one, int) else 0 for one in given),
+        )
 
 
 class Spending:
     def __init__(self, days: Days | None = None) -> None:
         self.days: Days = days or {}  # By days since 1970. Each row has the `UNITS`.
 
-    def add(self, tenant: str, person: str, charge: Charge, at_s: float) -> None:
+    def add(self, tenant: str, person: str | None, charge: Charge, at_s: float) -> None:
         today, key = int(at_s // DAY_S), (tenant, person, charge.model)
         rows = self.days.setdefault(today, {})
         is_new = key not in rows
-        _add(rows, key, [1, charge.input_tokens, charge.output_tokens, charge.usd_micro])
+        _add(
+            rows, key, [int(bool(charge.model)), charge.input_tokens, charge.output_tokens, charge.usd_micro]
+        )
         if not is_new:
             return
         for day in sorted(self.days):

@@ -6,7 +6,7 @@ It keeps entries as bytes, in their order, and reads none of them (`transcript.p
     append    the next entry of the latest attempt; one that is there already changes nothing
     part      a large entry is about to get a file of its own, which has to leave with the work
     filed     the work's file has all entries, and the work leaves memory
-    unnamed   a person's name leaves the sums of spending (`spending.py`), which the charges of entries add up to
+    unnamed   a person's name leaves the sums of spending that earlier versions kept here, with which the ledger begins
 
 A work that is opened again, or appended to after it was filed, comes back without the entries of its file: `first` counts them.
 """
@@ -133,7 +133,6 @@ class StepTable:
         state: State,
         filed: Log | None,
         now: float,
-        charge: Charge | None = None,
     ) -> list[Record]:
         """`number` is that of the entry in its work, from 0. `filed` is needed if the work is not at hand."""
         known = self.logs.get(id) or filed
@@ -144,7 +143,7 @@ class StepTable:
         if number > known.count:
             raise StepsLost(f"entry {known.count} of {id} was not recorded")
         back = [] if id in self.logs else [OpenRecord(known.work, attempt, known.count, known.started_s, now)]
-        return [*back, EntryRecord(id, entry, state, now, charge)]
+        return [*back, EntryRecord(id, entry, state, now)]
 
     def apply(self, record: Record | JournalRecord) -> None:
         match record:

@@ -22,7 +22,6 @@ from . import history_refs
 from . import transcript_lifetime as lifetime
 from .chat_history import History
 from .journal import open_copy
-from .spending import Spending
 from .state_journal import replay
 from .step_log import FORM, Log, StepTable
 from .transcript import Work, decode_entry, encode_entry
@@ -210,10 +209,6 @@ class TranscriptReader:
     def knows(self, person: str) -> bool:
         """Whether the sums of spending have this person, or the index, as after an erasure that was cut off."""
         return self._table.spending.knows(person, None) or bool(self._files.index.ids(person_key(person)))
-
-    def spending(self) -> Spending:
-        """The sums of all projects, whoever the viewer is."""
-        return self._table.spending
 
     def count_of(self, person: str, tenant: str | None) -> int:
         """How many transcripts an erasure of this person would remove, with those that are on disk and no longer shown."""

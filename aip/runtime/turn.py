@@ -254,7 +254,7 @@ class CellTurn:
                 return await self._send_parts(_unchecked, instance.handle_stream(name, given, self.context))
             return self._reply(await instance.handle(name, given, self.context))
         if spec.cost:
-            await cell.services.spend(envelope.budget, spec.cost)
+            await cell.services.spend(envelope, spec.cost)
         if spec.timeout_s is None or terms.effect:
             return await self._invoke(instance, spec, given)
         try:
@@ -627,13 +627,13 @@ class CellTurn:
             raise StepsDiverged(parted)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
-        await self.cell.services.spend(self.envelope.budget, amounts)
+        await self.cell.services.spend(self.envelope, amounts)
 
     async def hold(self, amounts: Mapping[str, int]) -> None:
-        await self.cell.services.hold(self.envelope.budget, amounts)
+        await self.cell.services.hold(self.envelope, amounts)
 
     async def unhold(self, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        self.cell.services.unhold(self.envelope.budget, held, spent)
+        self.cell.services.unhold(self.envelope, held, spent)
 
     async def resource_updated(self, uri: str) -> None:
         self._check_running()

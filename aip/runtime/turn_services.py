@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from ..errors import AIPError, BudgetExceeded, NotFound, UsageError
+from .conversations import conversation_owner
 from .credential import CredentialInvalid, Credentials
 from .envelope import Envelope
 from .new_message import NewMessage
@@ -18,6 +19,7 @@ from .ports import Audit, Budgets, DataLabels, Effects, Resolver
 
 LABEL = re.compile(r"[a-z][a-z0-9_.-]{0,62}\Z")
 if TYPE_CHECKING:
+    from .spending import Charge
     from .state_labels import StateLabels
     from .turn import CellTurn
 
@@ -124,7 +126,8 @@ class TurnServices:
         """Have the broker accept a message, which costs its sender's account as much as a call does."""
         if self._resolver is None:
             raise UsageError("this cell has no broker: use ctx.tell")
-        await self.spend(message.budget, _ONE_MESSAGE)
+        if message.budget:
+            await self._budgets_of(message.budget).spend(message.budget, _ONE_MESSAGE)
         return await self._resolver.send(message)
 
     async def add_tasks(self, run: str, attempt: str, tasks: Mapping[str, Any]) -> None:
@@ -135,17 +138,40 @@ class TurnServices:
             )
         await self._resolver.add_tasks(run, attempt, tasks)
 
-    async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
-        if account:  # Else this work has no budget.
-            await self._budgets_of(account).spend(account, amounts)
+    async def spend(self, envelope: Envelope, amounts: Mapping[str, int]) -> None:
+        if account := envelope.budget:  # Else this work has no budget.
+            await self._budgets_of(account).spend(account, amounts, self._spender(envelope))
+        self._count(envelope, amounts, None)
 
-    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
-        if account:
-            await self._budgets_of(account).hold(account, amounts)
+    async def hold(self, envelope: Envelope, amounts: Mapping[str, int]) -> None:
+        if account := envelope.budget:
+            await self._budgets_of(account).hold(account, amounts, self._spender(envelope))
 
-    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
-        if account and self.budgets is not None:
-            self.budgets.unhold(account, held, spent)
+    def unhold(
+        self,
+        envelope: Envelope,
+        held: Mapping[str, int],
+        spent: Mapping[str, int],
+        of_model: Charge | None = None,
+    ) -> None:
+        if envelope.budget and self.budgets is not None:
+            self.budgets.unhold(envelope.budget, held, spent, self._spender(envelope))
+        self._count(envelope, spent, of_model)
+
+    def _count(self, envelope: Envelope, spent: Mapping[str, int], of_model: Charge | None) -> None:
+        if self.budgets is not None and (of_model or spent.get("usd_micro")):
+            from .spending import Charge  # A client's cell has no turns.
+
+            self.budgets.count(
+                envelope.tenant, self._spender(envelope), of_model or Charge.of("", spent), envelope.run
+            )
+
+    def _spender(self, envelope: Envelope) -> str:
+        """The person whose budget pays. `on_start` has no credential, and counts for the owner of its conversation."""
+        if envelope.credential:
+            return self.person(envelope)
+        owners = map(conversation_owner, (*envelope.chain, envelope.sender))
+        return next(filter(None, owners), "") or self.acting_for(envelope)
 
     async def know_budget(self, account: str) -> None:
         """Take a lease of the account, so that this cell knows its rest when a policy decides on an effect."""

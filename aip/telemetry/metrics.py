@@ -130,6 +130,8 @@ METRICS: Mapping[str, Metric] = {
         # Runs and money
         Metric("aip_runs", _G, "Runs that have a process; a run that only waits has none.", "state"),
         Metric("aip_runs_ended_total", _C, "Runs that ended.", "state"),
+        Metric("aip_budgets", _G, "Budgets of runs that are `low` (80 % spent), or `spent` and refuse calls.", "state"),
+        Metric("aip_person_budgets", _G, "The same for the budgets of single people.", "state"),
         Metric("aip_budget_calls_waiting", _G, "Calls of runs that wait for budget which other calls have reserved."),
         Metric("aip_attempts", _G, "Attempts of tasks in progress."),
         Metric("aip_spent_total", _C, "Spending of runs with a budget; `usd_micro` is millionths of a dollar.", "unit"),

@@ -73,6 +73,7 @@ from ..runtime.new_message import NewMessage
 from ..runtime.placement import CellRecord, Membership, Placement
 from ..runtime.ports import CellLost, EffectGrant, NotSent
 from ..runtime.question import encode_answers
+from ..runtime.spending import Charge
 from ..runtime.step_log import MemorySteps
 from ..runtime.waits import each
 from ..settings import DEFAULT_LIMITS, Limits
@@ -125,18 +126,23 @@ class LocalBudgets:
         self._leases = BudgetLeases(holder)
         self._ledger = ledger
 
-    async def spend(self, account: str, amounts: Mapping[str, int]) -> None:
+    async def spend(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         while self._leases.of(account).spend(amounts) is not None:
             await self.fill(account, amounts)
 
-    async def hold(self, account: str, amounts: Mapping[str, int]) -> None:
+    async def hold(self, account: str, amounts: Mapping[str, int], person: str = "") -> None:
         while self._leases.of(account).hold(amounts) is not None:
             await self.fill(account, amounts)
 
-    def unhold(self, account: str, held: Mapping[str, int], spent: Mapping[str, int]) -> None:
+    def unhold(
+        self, account: str, held: Mapping[str, int], spent: Mapping[str, int], person: str = ""
+    ) -> None:
         lease = self._leases.of(account)
         lease.unhold(held)
         lease.charge(spent)
+
+    def count(self, tenant: str, person: str, charge: Charge, run: str) -> None:
+        """A test has no spending report."""
 
     async def split(self, account: str, part: str, limits: Mapping[str, int]) -> None:
         self._ledger.part(account, part, limits)

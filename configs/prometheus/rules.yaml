@@ -33,6 +33,18 @@ groups:
         expr: sum(increase(aip_effects_total{outcome="unknown"}[10m])) > 0
         labels: {severity: page}
         annotations: {summary: "An effect was begun and nobody knows its outcome."}
+      - alert: AipBudgetSpent
+        expr: sum(aip_budgets{state="spent"}) > 0
+        labels: {severity: page}
+        annotations: {summary: "A budget refuses calls; see aip approve."}
+      - alert: AipBudgetLow
+        expr: sum(aip_budgets{state="low"}) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "A budget is 80 % spent; see aip doctor."}
+      - alert: AipPersonBudgetSpent
+        expr: sum(aip_person_budgets{state="spent"}) > 0
+        labels: {severity: ticket}
+        annotations: {summary: "A person has spent their budget; see aip approve."}
       - alert: AipSpeakerRefused
         expr: sum(increase(aip_speakers_refused_total[10m])) > 0
         labels: {severity: page}

@@ -16,7 +16,8 @@ from aip.actors.clients.quota import AgentQuota
 from aip.actors.ipc.request import handlers_of
 from aip.actors.records.pool import Pool, PoolSpec
 from aip.actors.records.run_spec import RunSpec, folder
-from aip.actors.root.project_quotas import ProjectQuotas, spent_by_calls
+from aip.actors.records.stored_ledger import stored_ledger
+from aip.actors.root.project_quotas import ProjectQuotas
 from aip.projects import Demand, ProjectStore, Quota, QuotaExceeded
 from aip.runtime.frame_auth import SenderNotAllowed
 from aip.runtime.peer_identity import PEER, PeerIdentity
@@ -42,7 +43,7 @@ class Root:
 
     async def request_with_retry(self, name: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         assert name == "orchestrator"
-        return await handlers_of(self.tenancy)[method](payload)
+        return await handlers_of(self.tenancy, self.tenancy.ledger)[method](payload)
 
     def ledger_client(self) -> LedgerClient:
         peers: Any = self
@@ -63,6 +64,10 @@ class Root:
             await handlers_of(self.tenancy)["project_use"](msgspec.msgpack.encode({"tenant": "acme"}))
         )
         return told
+
+
+def spent_by_calls(home: Home, project: str, now: float) -> int:
+    return sum(stored_ledger(home).of_calls(f"project:{project}", now))
 
 
 def write_view(home: Home, run: str) -> None:
@@ -194,6 +199,32 @@ async def test_idle_cells_give_way_to_edited_code_and_are_not_in_use(home: Home)
     root.tenancy.make_room()
     assert root.pool.resize(0.0, 4)
     assert root.pool.wanted == set()
+
+
+@pytest.mark.parametrize("lag", ["the run's end", "the cell's load"])
+async def test_an_edited_plan_waits_for_what_an_ended_run_still_takes(
+    home: Home, lag: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aip.actors.root.project_quotas.ENDS_WITHIN_S", 0.0)
+    root = Root(home, Quota(slots=2))
+    await root.submit("r-1", 0)
+    write_view(home, "r-1")
+    if lag == "the cell's load":
+        await root.tenancy.ended("r-1")
+        root.pool.load[CELL] = 1
+    edited = asyncio.ensure_future(root.submit("r-2", 0, pool="acme.2"))
+    await asyncio.sleep(0.01)
+    await root.tenancy.ended("r-1")
+    await root.tell({})
+    await edited
+
+
+async def test_a_part_of_a_calls_budget_is_within_the_quota(home: Home) -> None:
+    paying = Root(home, Quota(usd_a_day=10)).ledger_client()
+    await paying.split(ACCOUNT, f"{ACCOUNT}/draft", {"usd_micro": 12})
+    with pytest.raises(QuotaExceeded):
+        await paying.spend(f"{ACCOUNT}/draft", {"usd_micro": 11})
+    await paying.spend(f"{ACCOUNT}/draft", {"usd_micro": 10})
 
 
 async def test_an_idle_cell_stays_warm_while_nobody_wants_its_slots(home: Home) -> None:

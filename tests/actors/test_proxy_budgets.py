@@ -9,10 +9,12 @@ import pytest
 from aip.actors.clients.proxy_ledger import Account, Forget, Hold, ProxyLedger, Settle, SharedBudget
 from aip.actors.ipc.peers import Peers
 from aip.actors.ipc.request import handlers_of
+from aip.actors.records.stored_ledger import stored_ledger
+from aip.actors.root.ledger import LedgerKeeper
 from aip.actors.root.project_quotas import ProjectQuotas
-from aip.actors.root.proxy_budgets import ProxyAccounts, ProxyBudgets, stored_accounts
 from aip.actors.serving import proxy_transcript
 from aip.errors import BudgetExceeded
+from aip.orchestration.platform_ledger import PlatformLedger
 from aip.runtime.step_log import MemorySteps
 from aip.runtime.transcript import Work
 from aip.runtime.transcript_view import view
@@ -28,14 +30,14 @@ class Root(Peers):
         self.start()
 
     def start(self):
-        self.budgets = ProxyBudgets(self.home, self.quotas, {"alive"})
+        self.budgets = LedgerKeeper(self.home, 1, self.quotas, "alive".__eq__)
 
     async def request(self, name, method, payload=b""):
         self.requests += 1
         return await handlers_of(self.budgets)[method](payload)
 
     def used(self):
-        return stored_accounts(self.home).used("ten").get("tokens", 0)
+        return stored_ledger(self.home).used("ten").get("tokens", 0)
 
 
 @pytest.fixture
@@ -58,8 +60,8 @@ async def test_a_hold_is_settled_once_across_a_restart(root):
         for _ in range(2):
             assert await root.ledger.submit(change) is None
             assert root.used() == used
-            copy = ProxyAccounts()
-            copy.restore(stored_accounts(root.home).snapshot())
+            copy = PlatformLedger()
+            copy.restore(stored_ledger(root.home).snapshot())
             assert copy.used("ten").get("tokens", 0) == used
             await root.budgets.close()
             root.start()
@@ -84,7 +86,7 @@ async def test_the_hold_of_a_dead_process_counts_in_full_and_is_not_waited_for(r
     await root.ledger.submit(Hold("dead+2", Account("old", kept_until_s=1), {"tokens": 1}))
     for _ in range(2):
         root.budgets.sweep(time.time())
-    found = stored_accounts(root.home)
+    found = stored_ledger(root.home)
     assert (root.used(), found.holds, list(found.accounts)) == (8, {}, ["ten"])
 
 

@@ -18,7 +18,6 @@ import pytest
 
 from aip.actors.records import declarations, deployed_types
 from aip.actors.records.declarations import Declarations
-from aip.actors.root import proxy_budgets
 from aip.consensus.member_store import BlobFolder, MemberStore
 from aip.consensus.messages import HardState
 from aip.consensus.requests import decode_request
@@ -34,6 +33,7 @@ from aip.identity.reputation import Factor
 from aip.memory import contents
 from aip.memory.contents import Contents
 from aip.messaging import Messages, messages
+from aip.orchestration import platform_ledger
 from aip.orchestration import run_events as ev
 from aip.orchestration.parse import parse
 from aip.orchestration.run import RunMachine
@@ -60,7 +60,7 @@ FORMS = {
     "broker": messages.FORM,
     "outside": outside_agents.FORM,
     "bank": bank.FORM,
-    "proxy": proxy_budgets.FORM,
+    "ledger": platform_ledger.FORM,
     "council": council_log.FORM,
 }
 
@@ -243,13 +243,15 @@ def test_payments_and_amounts_that_are_held(folder: Path) -> None:
     assert books.transfer(Entry("deposit", 0.0, "outside:owner", "project:acme", 1_000)) == []
 
 
-@pytest.mark.parametrize("folder", of("proxy"))
-def test_the_budgets_of_guarded_programs(folder: Path) -> None:
-    held = proxy_budgets.ProxyAccounts()
-    assert replay(open_copy(folder, proxy_budgets.FORM), held)[0], "it has a snapshot"
+@pytest.mark.parametrize("folder", of("ledger"))
+def test_the_ledger(folder: Path) -> None:
+    held = platform_ledger.PlatformLedger()
+    assert replay(open_copy(folder, platform_ledger.FORM), held)[0], "it has a snapshot"
     (key,) = held.accounts.values()
     assert (key.payer, key.kept_until_s, list(held.holds)) == ("project:acme", 2_000.0, ["a+2"])
     assert (held.used(key.name), held.left(key)) == ({"tokens": 30}, {"tokens": 90})
+    assert [(one["state"], one["people"]) for one in held.budgets(1_000.0)] == [("spent", 2)]
+    assert held.spending.report("acme", 1_000.0, 1)["total"]["usd_micro"] == 140
 
 
 @pytest.mark.parametrize("folder", of("broker"))

@@ -17,11 +17,9 @@ from unittest import mock
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from aip.actors.clients.proxy_ledger import Account, Change, Forget, Hold, Settle
 from aip.actors.records import declarations, deployed_types
 from aip.actors.records.declarations import Declarations, Kind, RunRecord
 from aip.actors.records.pool import PoolSpec
-from aip.actors.root import proxy_budgets
 from aip.consensus import member_store
 from aip.consensus.file_table import Batch, Claim, Write, checksum_of
 from aip.consensus.messages import Entry as RaftEntry
@@ -48,11 +46,13 @@ from aip.messaging.chats import Chat, Output, Turn, given_turns
 from aip.messaging.messages import Timer
 from aip.messaging.topics import Subscription
 from aip.messaging.turn_log import Event
+from aip.orchestration import platform_ledger
 from aip.orchestration import run_events as ev
 from aip.orchestration import run_messages as inp
 from aip.orchestration.artifact import ArtifactRef
 from aip.orchestration.parse import parse
 from aip.orchestration.parse.plan_file import added_source
+from aip.orchestration.platform_ledger import Account, Change, Forget, Hold, Refused, Settle, Terms, Used
 from aip.orchestration.schedules import Progress, Schedule
 from aip.runtime import checkpoint, sleepers
 from aip.runtime.approval import DIGEST_CHARS, Asked
@@ -61,6 +61,7 @@ from aip.runtime.checkpoint import CheckpointTable
 from aip.runtime.disk import DiskStorage
 from aip.runtime.journal import Journal
 from aip.runtime.journal_format import Form, Record
+from aip.runtime.spending import Charge
 from aip.runtime.state_journal import JournaledState, replay
 from aip.simulation.council import question, signers_of
 
@@ -434,18 +435,27 @@ def member(folder: Path) -> None:
     (folder / "consensus.json").write_bytes(msgspec.json.encode(GroupRecord("g", 3, "/data", ("token",))))
 
 
-def guarded(journal: Journal) -> None:
+def budgets(journal: Journal) -> None:
     """A snapshot with spending and an open hold, then each kind of change."""
-    held = proxy_budgets.ProxyAccounts()
+    held = platform_ledger.PlatformLedger()
     key, command = Account("key:k1", {"tokens": 100}, "project:acme", 2_000.0), Account("guard.crew:0a")
 
     def keep(*changes: Change) -> None:
         for change in changes:
-            journal.append(proxy_budgets.CHANGE, msgspec.msgpack.encode(change))
-            held.change(change)
+            journal.append(platform_ledger.CHANGE, msgspec.msgpack.encode((1_000.0, change)))
+            held.change(change, 1_000.0)
 
+    desk = platform_ledger.plan_account("acme", "desk", "r-1", {"per_person.per_day.tokens": 10})
+
+    def call(number: int, person: str) -> None:
+        hold = Hold(f"c+{number}", desk, {"tokens": 9}, person)
+        used = Used(hold.name, "acme", person, Charge("large", 4, 5, 70), "r-1")
+        keep(Terms(desk), hold, Settle(hold.name, hold.amounts), used, Refused(hold, *desk.limits))
+
+    call(1, "ada")
     keep(Hold("a+1", key, {"tokens": 50}), Settle("a+1", {"tokens": 7}), Hold("a+2", key, {"tokens": 20}))
     journal.snapshot(held.snapshot())
+    call(2, "bob")
     keep(Hold("a+3", key, {"tokens": 30}), Settle("a+3", {"tokens": 3}))
     keep(Hold("b+1", command, {"model_calls": 1}), Forget(command.name))
 
@@ -461,7 +471,7 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "broker": (messages.FORM, letters),
     "outside": (outside_agents.FORM, strangers),
     "bank": (bank.FORM, payments),
-    "proxy": (proxy_budgets.FORM, guarded),
+    "ledger": (platform_ledger.FORM, budgets),
     "council": (council_log.FORM, council),
 }
 

@@ -24,7 +24,7 @@ from stdio_client import StdioClient
 
 from aip.actors.launch import launcher
 from aip.actors.launch.ray_head import free_port
-from aip.actors.root.proxy_budgets import stored_accounts
+from aip.actors.records.stored_ledger import stored_ledger
 from aip.gateway import settings
 from aip.gateway.app import application
 from aip.gateway.listen import Endpoint
@@ -299,4 +299,4 @@ async def test_each_key_of_the_gateway_has_its_budget_and_its_kill_order(platfor
     shown = await aip("project", "show", "proxied")
     assert [key["spent"]["usd_micro"] for key in shown["keys"][:2]] == [10 * TOKENS, 20 * TOKENS]
     assert shown["use"]["usd_a_day"] == 30 * TOKENS
-    assert not stored_accounts(home).holds_of(f"key:{bob['id']}")
+    assert not stored_ledger(home).holds_of(f"key:{bob['id']}")

@@ -45,6 +45,8 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
     `user:`. All proofs stay valid. Copies elsewhere, such as a backup of the keys or a decrypted export, are not erased. The
     entries about the erasure do not name the person.
     """
+    from aip.actors.records.stored_ledger import erase_spender, stored_ledger
+
     from ...governance.audit.log_writer import count_sealed_with
     from ...governance.audit.segments import lines
     from ...runtime.transcript_reader import TranscriptReader
@@ -53,7 +55,9 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
     keys = vault_of(session).spellings(name, lines(log))
     stored = TranscriptReader(session.home.state)
     transcripts = stored.count_of(name, None)
-    has_transcripts = transcripts or stored.knows(name)
+    has_transcripts = (
+        transcripts or stored.knows(name) or stored_ledger(session.home).spending.knows(name, None)
+    )
     if not keys and not has_transcripts:
         raise NotFound(
             "the log has no values of that person, who has no transcripts either",
@@ -69,12 +73,14 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
                     platform.get(platform.audit.erase(spelling, person(), reason))
                 if has_transcripts:
                     transcripts = platform.get(platform.shard.erase_transcripts(name, None, person()))
+                    platform.get(platform.orchestrator.erase_spender(name, None))
             else:
                 with offline_log(session) as writer:
                     for spelling in keys:
                         writer.erase(spelling, person(), reason, session.clock())
                     if has_transcripts:
                         transcripts = _erase_transcripts(session, writer, name)
+                        erase_spender(session.home, name)
 
     def render() -> None:
         done = "would be" if dry_run else "were"

@@ -343,13 +343,13 @@ class AmountType(click.ParamType):  # type: ignore[type-arg]  # Generic in newer
             return value
         unit, given = KEY_VALUE.convert(value, param, ctx)
         digits = given.strip().replace("_", "").replace(",", "")
-        if unit == "usd":
+        if unit.rpartition(".")[2] == "usd":
             from ...formats.amounts import usd_micro
 
             micro = usd_micro(digits)
             if micro is None:
                 self.fail(f"{given!r} is not an amount in USD with at most six decimals", param, ctx)
-            return "usd_micro", micro
+            return f"{unit}_micro", micro
         if not (digits.isascii() and digits.isdigit()):
             self.fail(f"{given!r} is not a whole number of {unit}", param, ctx)
         return unit, int(digits)

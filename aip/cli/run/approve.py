@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...client.approvals import is_of_message, not_waiting, of_gate
+from ...client.approvals import how_to_raise, is_of_message, not_waiting, of_gate
 from ...errors import UsageError
 from ...runtime.waits import DOUBT, how_to_resolve, not_a_decision
 from ..framework import text
@@ -90,7 +90,8 @@ def _lines(row: Json) -> Iterator[str]:
             text.line(", ".join(row["approvers"])) + ("" if row.get("mine", True) else " (not you)"),
         ),
         ("expires", text.moment(row["expires_at_s"])),
-        ("next", f"aip resume {row['run']} --budget UNIT=AMOUNT" if row["kind"] == "budget" else ""),
+        ("renews", text.moment((row.get("status") or {}).get("renews_at_s"))),
+        ("next", how_to_raise(row["run"], row.get("status")) if row["kind"] == "budget" else ""),
         ("next", how_to_resolve(row["id"]) if row["kind"] == "doubt" else ""),
     )
     yield from (f"  {title:<9}  {value.strip()}" for title, value in fields if value)

@@ -77,6 +77,7 @@ def pause(address: RunAddress) -> None:
     examples="""
     aip resume last
     aip resume last --budget tokens=500_000
+    aip resume last --budget per_person.per_day.usd=10
     aip resume last --code current
     """,
 )

@@ -186,6 +186,8 @@ def gate_line(run_id: str, gate: GateView, ascii_only: bool) -> Text:
 def budget_line(budget: BudgetView, ascii_only: bool) -> Text:
     name = text.unit_name(budget.unit)
     spent = text.amount(budget.unit, budget.spent)
+    if "." in budget.unit:  # Its sum is not the run's.
+        return Text(f"{name} at most {text.amount(budget.unit, budget.limit or 0)}", "dim")
     if budget.limit is None:
         return Text(f"{name} {spent} spent")
     line = Text(f"{name} ")

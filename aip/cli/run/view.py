@@ -155,7 +155,7 @@ def read(view: Json) -> RunView:
         gates=tuple(_gate(gate) for gate in view.get("gates") or ()),
         budget=tuple(
             BudgetView(unit, int(spent.get(unit, 0)), int(reserved.get(unit, 0)), limits.get(unit))
-            for unit in {**limits, **spent}
+            for unit in sorted({**limits, **spent}, key=lambda unit: "." in unit)
         ),
         error=view.get("error"),
         outputs=view.get("outputs"),

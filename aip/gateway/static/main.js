@@ -3,7 +3,7 @@ import {html, nothing, render} from './lit-html-3.3.3.js'
 import {connection, get, post, signIn} from './api.js'
 import {chatPage} from './chat.js'
 import {field, fieldsOf, typedIn, valueOf} from './form.js'
-import {command, money, person, text} from './parts.js'
+import {amountOf, command, person, text} from './parts.js'
 import {runPage} from './run.js'
 import {runsPage} from './runs.js'
 import {servicesPage} from './services.js'
@@ -100,16 +100,21 @@ const app = {
         act: values => answer({answer: valueOf(gate.schema, values)})}),
     }
   },
-  outOfBudget(run, spent, limit, about, then = () => {}) {
+  /** `status` names a limit, such as per_day.usd_micro, with its amounts and its state. */
+  outOfBudget(run, {budget = 'usd_micro', spent, limit, state, people}, about, then = () => {}) {
+    const scale = budget.endsWith('usd_micro') ? 1e6 : 1
     const raise = () => app.ask({
-      title: 'More budget', told: `${money(spent)} of ${money(limit)} is spent.`, button: 'Raise and resume',
-      fields: [{name: 'usd', label: 'New limit in dollars', type: 'number', step: '0.01', min: spent / 1e6, value: ((limit ?? spent) * 2) / 1e6}],
-      act: async ({usd}) => {
-        await post(`/runs/${run}/resume`, {budget: {usd_micro: Math.round(usd * 1e6)}})
+      title: 'More budget', button: 'Raise and resume',
+      told: spent === null ? `Each person has ${amountOf(budget, limit)}.` : `${amountOf(budget, spent)} of ${amountOf(budget, limit)} is spent.`,
+      fields: [{name: 'most', label: scale > 1 ? 'New limit in dollars' : 'New limit', type: 'number', step: scale > 1 ? 'any' : '1',
+        min: (limit ?? spent) / scale, value: ((limit ?? spent) * 2) / scale}],
+      act: async ({most}) => {
+        await post(`/runs/${run}/resume`, {budget: {[budget]: Math.round(most * scale)}})
         then()
       },
     })
-    return html`<section class="ask" aria-label="Budget used up"><div><b>The budget is used up</b><span class="dim">${about}</span></div>
+    const how = state === 'low' ? 'nearly used up' : 'used up'
+    return html`<section class="ask" aria-label="Budget ${how}"><div><b>${people ? 'A person\'s' : 'The'} budget is ${how}</b><span class="dim">${about}</span></div>
       ${app.may('operator') ? html`<button class="main" @click=${raise}>Raise…</button>` : nothing}</section>`
   },
 }

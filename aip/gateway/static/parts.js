@@ -112,3 +112,6 @@ export function question(gate, about, {mine, decide, answer, resolve}) {
       <pre tabindex="0" role="group" aria-label="Arguments">${exact(gate.arguments)}</pre></figure>` : nothing}
   </section>`
 }
+
+/** An amount of a budget, such as per_day.usd_micro. */
+export const amountOf = (budget, value) => (budget.endsWith('usd_micro') ? money(value) : number(value))

@@ -9,13 +9,14 @@ import {LINES, taskView} from './task.js'
 import {callsView, callView, watchTranscripts} from './transcript.js'
 
 const PAGE = 100
+const BUDGETS_EVERY_MS = 5_000
 const LOG_EVERY_MS = 2_000
 const OUTPUT_CHARS = 65_536
 const ENDED = new Set(['succeeded', 'failed', 'cancelled', 'killed'])
 
 export function runPage(app, id) {
   // `drawing` is undefined until it was asked for. `first`: the task that is shown until somebody chooses one.
-  const state = {run: null, drawing: undefined, task: null, missing: null, first: undefined}
+  const state = {run: null, drawing: undefined, task: null, missing: null, first: undefined, budgets: []}
   const path = `/runs/${encodeURIComponent(id)}`
   const query = () => new URLSearchParams(location.search)
   const chosen = () => query().get('task') ?? state.first ?? ''
@@ -43,6 +44,12 @@ export function runPage(app, id) {
     state.drawing = await get(`${path}/graph`).catch(() => state.drawing ?? null)
     app.later()
   }
+
+  const budgets = keep(async signal => {
+    if (state.run && ENDED.has(state.run.state)) return Infinity
+    state.budgets = (await get('/approvals?all=true', {signal})).filter(one => one.kind === 'budget' && one.run === id && one.status)
+    app.later()
+  }, BUDGETS_EVERY_MS)
 
   // One task: again when it has changed, and its log while it works.
   const detail = keep(async signal => {
@@ -99,8 +106,9 @@ export function runPage(app, id) {
     ${run.gates.map(gate => question(
       gate, html`${text(gate.task)}${gate.expires_at_s ? ` · until ${moment(gate.expires_at_s)}` : ''}`, app.answering(id, gate),
     ))}
-    ${run.state === 'paused' && run.moved_by === 'budget'
-      ? app.outOfBudget(id, run.spend.spent.usd_micro, run.spend.limits.usd_micro, text(run.reason)) : nothing}`
+    ${ENDED.has(run.state) ? nothing : state.budgets.map(one => app.outOfBudget(id, one.status, text(one.question), budgets.now))}
+    ${run.state === 'paused' && run.moved_by === 'budget' && !state.budgets.length
+      ? app.outOfBudget(id, {spent: run.spend.spent.usd_micro ?? 0, limit: run.spend.limits.usd_micro}, text(run.reason)) : nothing}`
 
   function drawing(run, total) {
     const isFolded = state.drawing.boxes.length < total
@@ -199,6 +207,7 @@ export function runPage(app, id) {
     close() {
       following.stop()
       detail.stop()
+      budgets.stop()
       transcripts.stop()
     },
   }

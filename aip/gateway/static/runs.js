@@ -1,7 +1,7 @@
 // The page of all runs: first what waits for a person, then the newest ones.
 import {html, nothing} from './lit-html-3.3.3.js'
 import {exactly, get, keep, request} from './api.js'
-import {address, bar, command, count, duration, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
+import {address, bar, command, count, duration, figure, icon, moment, money, now, number, person, question, text, tone} from './parts.js'
 
 const PAGE = 50
 const WAITING = 5 // Of what waits for a person, until more is asked for.
@@ -52,16 +52,16 @@ export function runsPage(app) {
   }
 
   const today = () => {
-    const {use, quota} = state.project ?? {}
-    if (!use) return nothing
+    const {use, quota, today: sums} = state.project ?? {}
+    if (!sums) return nothing
     const limit = quota.usd_a_day
-    return html`<dl><div class=${limit !== null && use.usd_a_day >= limit ? 'bad' : ''}><dt>Spent or reserved today</dt>
-      <dd>${money(use.usd_a_day)} ${limit === null ? nothing : html`<small>of ${money(limit)}</small>`}</dd></div></dl>`
+    return html`<dl>${figure('Spent today', money(sums.spent))}${figure('Reserved', money(sums.reserved))}
+      ${limit === null ? nothing : figure('Quota left', money(Math.max(0, limit - use.usd_a_day)), `of ${money(limit)}`, use.usd_a_day >= limit)}</dl>`
   }
 
   const waits = one => {
     const link = one.run ? html`<a href=${address({run: one.run, task: one.task}, '')}>${text(one.plan) || 'its run'}</a> · ` : nothing
-    if (one.kind === 'budget') return app.outOfBudget(one.run, one.usd_micro, one.usd_micro_max, html`${link}${text(one.question)}`, reading.now)
+    if (one.kind === 'budget') return app.outOfBudget(one.run, one.status ?? {spent: one.usd_micro, limit: one.usd_micro_max}, html`${link}${text(one.question)}`, reading.now)
     const facts = [
       text(one.task), one.key && `${text(one.agent)}, key ${text(one.key)}`, one.requested_by && `from ${person(one.requested_by)}`, `since ${moment(one.since_s)}`,
       one.expires_at_s && `until ${moment(one.expires_at_s)}`,

@@ -1,7 +1,7 @@
-// The page of spending: what models have cost, by day, person and model.
+// The page of spending: budgets, and costs by day, person and model.
 import {html, nothing, svg} from './lit-html-3.3.3.js'
 import {get, keep} from './api.js'
-import {address, bar, count, figure, money, number, person, text} from './parts.js'
+import {address, amountOf, bar, count, figure, money, number, person, text} from './parts.js'
 
 const EVERY_MS = 15_000
 const PERIODS = ['7', '30', '92']
@@ -70,15 +70,26 @@ export function spendingPage(app) {
   const filter = (name, label) => (query().get(name) ? html`<a class="filter" href=${address({[name]: ''})}>
     ${label(query().get(name))} ✕<span class="sr">remove this filter</span></a>` : nothing)
 
+  function budgets(rows) {
+    const shown = (row, value) => (value === null ? nothing : amountOf(row.budget, value))
+    const line = row => html`<tr><td><a href=${address({run: row.run}, '')}>${text(row.plan)}</a>
+        <span class="dim">${text(row.budget.replace(/\.?usd_micro$/, '').replace(/[._]/g, ' ') || 'in all')}</span>
+        ${row.state === 'ok' ? nothing : html`<span class="error">${row.state === 'low' ? 'nearly ' : ''}used up${row.people ? ` for ${number(row.people)}` : ''}</span>`}</td>
+      <td class="num">${shown(row, row.spent)}</td><td class="num dim">${shown(row, row.reserved)}</td><td class="num">${shown(row, row.limit)}</td></tr>`
+    return rows?.length ? html`<section class="card"><table aria-label="Budgets">
+      <thead><tr><th>Budget</th><th class="num">Spent</th><th class="num">Reserved</th><th class="num">Limit</th></tr></thead>
+      <tbody>${rows.map(line)}</tbody></table></section>` : nothing
+  }
+
   function sums({found, refusal}) {
-    if (!found?.total.calls) {
+    if (!found?.total.calls && !found?.total.usd_micro) {
       const words = refusal ? text(refusal.message) : found ? 'No calls of models are on record for these days.' : 'Adding up…'
       return html`<section class="card"><p class="empty">${words}</p></section>`
     }
     return html`${chart(found.days)}
-      <div class="halves"><div>${table('Model', found.models, row => only('model', row.model, text(row.model)))}
+      <div class="halves"><div>${table('Model', found.models, row => (row.model ? only('model', row.model, text(row.model)) : html`<span class="dim">other costs</span>`))}
         ${app.may('admin') ? table('Person', found.people, who) : nothing}</div>
-        ${table('Day', found.days.filter(row => row.calls).reverse(), dayOf)}</div>`
+        ${table('Day', found.days.filter(row => row.calls || row.usd_micro).reverse(), dayOf)}</div>`
   }
 
   return {
@@ -92,9 +103,8 @@ export function spendingPage(app) {
           ${filter('person', person)}${filter('model', text)}</div>
           ${total ? html`<dl>${figure('Cost', money(total.usd_micro))}${figure('Today', money(days.at(-1).usd_micro))}
             ${figure('Calls', number(total.calls))}${figure('Tokens', SHORT.format(tokens(total)))}</dl>` : nothing}</header>
-        ${sums(state)}
-        <p class="dim note">Calls of models in durable work, such as chats, by days in UTC. Not included: other calls of models, those that
-          a crash or a stop has cut off, and costs of tools. Budgets count these too.</p></main>`
+        ${budgets(state.found?.budgets)}${sums(state)}
+        <p class="dim note">Days are in UTC. A call that was stopped counts with all that it had reserved.</p></main>`
     },
     moved: reading.now,
     close: reading.stop,

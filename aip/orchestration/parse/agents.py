@@ -28,6 +28,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ...formats.amounts import unit_of
 from ...formats.spelling import identity, normal_name
 from ...formats.text_file import nearest
 from ...ids import OWN_CODE
@@ -330,7 +331,7 @@ def refuse_unpriced(
     reader: Reader, agents: Iterable[AgentSpec], budgets: Mapping[str, Mapping[str, int]]
 ) -> None:
     """Require prices of every model if any budget limits money, since spending without prices cannot be counted."""
-    limited = next((where for where, budget in budgets.items() if "usd_micro" in budget), None)
+    limited = next((where for where, budget in budgets.items() if "usd_micro" in map(unit_of, budget)), None)
     for one in models_of(agents) if limited is not None else ():
         # A provider's model gets its prices when the plan is submitted (`aip/deployment/model_settings.py`).
         if "prices" not in one.config and "provider" not in one.config:

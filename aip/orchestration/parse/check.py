@@ -369,11 +369,18 @@ def _unused_keys(plan: Plan) -> Iterator[Problem]:
 
 def _misspelt_units(budget: Mapping[str, int], what: str, place: Position) -> Iterator[Problem]:
     """Any unit is allowed, so a limit of `token` would leave `tokens` unlimited."""
-    for unit in budget:
+    for limit in budget:
+        unit = limit.rpartition(".")[2]
         meant = _MEANT_UNITS.get(unit.replace("_", "").removesuffix("s"), unit)
+        if unit in ("per_day", "per_month", "per_person"):
+            meant = (
+                f"per_person: {{per_day: {{usd: {budget[limit]}}}}}"
+                if unit == "per_person"
+                else f"{unit}: {{usd: {budget[limit]}}}"
+            )
         if unit not in (meant, USD_MICRO):
             message = (
-                f"{what}.{unit} is a custom unit: it limits only what agents spend under exactly this name"
+                f"{what}.{limit} is a custom unit: it limits only what agents spend under exactly this name"
             )
             yield _problem("check.unused", place, message, f"did you mean `{meant}`?")
 

@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import Any
 
 from ...errors import InvalidPayload, UsageError
-from ...formats.amounts import duration_s
+from ...formats.amounts import PER_PERSON, duration_s
 from ...formats.text_file import nearest
 from ...ids import OWN_CODE
 from ...settings import DEFAULT_LIMITS, Limits
@@ -44,6 +44,9 @@ from .tasks import TaskDraft, defaults, task
 
 CYCLE_NAMES_MAX = 12  # Of a longer cycle a message names only the first ones.
 SERVICE_LIMITS = frozenset({"budget", "deadline"})  # Of a plan without tasks.
+LIMITS_MAX = (
+    10  # Of a budget with periods. A ledger has room for 16 names, with the units that it only counts.
+)
 ADDED_BYTES_MAX = 64 * 1024  # In one call: the run's journal stores it, and journals hold no payloads.
 CACHED_BYTES_MAX = 32 << 20  # Of parsed plans in one process: about 15,000 tasks.
 
@@ -212,12 +215,35 @@ def _limits(reader: Reader, node: Node) -> PlanLimits:
     return PlanLimits(
         deadline_s=found.duration_s("deadline"),
         concurrency=found.integer("concurrency", 1, v.CONCURRENCY_MAX) or PlanLimits().concurrency,
-        budget=found.amounts("budget"),
+        budget=_budget(reader, found["budget"]) if "budget" in found else {},
         on_exceeded=OnExceeded(act) if act else PlanLimits().on_exceeded,
         concurrency_by_label={key: most for key, most in by_label.items() if most is not None},
         dynamic_tasks=found.integer("dynamic_tasks", 0, reader.limits.plan_tasks_max) or 0,
         slot_price=_slot_price(found) if "slot_price" in found else {},
     )
+
+
+def _budget(reader: Reader, node: Node) -> dict[str, int]:
+    """The run's own limits by unit, and those by period under their paths. With a number, `per_day` is a unit like any other."""
+    what, given = "limits.budget", node.value if isinstance(node.value, dict) else {}
+    scopes = {
+        key: given[key] for key in v.KNOWN["budget"] if key in given and not isinstance(given[key].value, int)
+    }
+    own = replace(node, value={key: given[key] for key in given if key not in scopes}) if scopes else node
+    limits = reader.amounts(own, what)
+    if PER_PERSON in scopes:
+        periods = reader.section(scopes.pop(PER_PERSON), PER_PERSON, f"{what}.{PER_PERSON}")
+        scopes |= {f"{PER_PERSON}.{key}": one for key, one in periods.entries.items()}
+    for scope, one in scopes.items():
+        limits |= {f"{scope}.{unit}": most for unit, most in reader.amounts(one, f"{what}.{scope}").items()}
+        for unit in ("messages", "credits"):
+            if f"{scope}.{unit}" in limits:
+                reader.problem("plan.value", one, f"{unit} are not counted by period", f"write {what}.{unit}")
+    if scopes and len(limits) > LIMITS_MAX:
+        reader.problem(
+            "plan.value", node, f"{what} has {len(limits)} limits, at most {LIMITS_MAX}", "remove some"
+        )
+    return limits
 
 
 def _slot_price(found: Section) -> dict[str, int]:

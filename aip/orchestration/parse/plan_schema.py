@@ -81,7 +81,7 @@ def _plan() -> Schema:
                 "concurrency": _integer(1, v.CONCURRENCY_MAX),
                 "concurrency_by_label": _named(v.LABEL_LIMIT_FORM, _integer(1, v.CONCURRENCY_MAX)),
                 "dynamic_tasks": _integer(0, DEFAULT_LIMITS.plan_tasks_max),
-                "budget": {"$ref": "#/$defs/budget"},
+                "budget": _plan_budget(),
                 "on_exceeded": {"enum": [str(one) for one in OnExceeded]},
                 "slot_price": _named(v.NODE_FORM, _usd(v.SLOT_PRICE_USD_MAX))
                 | {"minProperties": 1, "maxProperties": 1},
@@ -238,6 +238,16 @@ def _tool_agent() -> list[Schema]:
             for form, unfit in ((v.MCP_COMMAND_FORM, _PROGRAM_ONLY), (v.MCP_HOST_FORM, _URL_ONLY))
         ),
     ]
+
+
+def _plan_budget() -> dict[str, Any]:
+    amount, periods = (
+        _integer(0, AMOUNT_MAX),
+        {key: {"$ref": "#/$defs/budget"} for key in v.KNOWN["per_person"]},
+    )
+    scopes = {**periods, "per_person": _section("per_person", periods)}
+    described = _section("budget", {key: {"anyOf": [one, amount]} for key, one in scopes.items()})
+    return _named(v.UNIT_FORM, amount) | {"properties": {"usd": _usd(v.USD_MAX), **described["properties"]}}
 
 
 def _task() -> Schema:

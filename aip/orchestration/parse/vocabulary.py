@@ -62,10 +62,16 @@ KNOWN: dict[str, dict[str, str]] = {
         "concurrency": "Attempts at the same time.",
         "concurrency_by_label": "The same for tasks with a label, such as {effect=external-write: 1}.",
         "dynamic_tasks": "How many tasks agents may add to a run (ctx.add_tasks).",
-        "budget": "Integer amounts by unit (tokens, usd_micro, tool_calls).",
+        "budget": "Integer amounts by unit (tokens, usd_micro, tool_calls) for the whole run, and limits by period.",
         "on_exceeded": "What happens when the budget is used up: pause, fail or finish_running.",
         "slot_price": "The most that it pays for a slot and hour on a kind of node, such as {gpu: 0.40}. Needs a deadline.",
     },
+    "budget": {
+        "per_day": "Amounts for each day (UTC), which all runs of the plan share.",
+        "per_month": "The same for each calendar month.",
+        "per_person": "Limits for each person, such as {per_day: {usd: 2}}.",
+    },
+    "per_person": {"per_day": "Amounts for each day (UTC).", "per_month": "Amounts for each calendar month."},
     "agent": {
         "use": "The agent's class or function, module:Name, beside the plan or installed; or mcp://, one tool server.",
         "key": "One agent for all runs, by its name, such as ${{ inputs.user }}; without it each run has its own.",

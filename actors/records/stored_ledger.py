@@ -1,0 +1,95 @@
+"""The journal of the platform's ledger, and its migration from the three that held its sums before.
+
+The first snapshot has their sums. They are read while there is no snapshot, and never afterwards, so a migration may be killed at
+any step.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from aip.errors import Corrupt
+from aip.ids import project_account
+from aip.orchestration.platform_ledger import (
+    CHANGE,
+    FORM,
+    USD,
+    Account,
+    Forget,
+    Hold,
+    PlatformLedger,
+    Settle,
+    encode,
+)
+from aip.runtime.disk import DiskStorage
+from aip.runtime.journal import open_copy
+from aip.runtime.spending import DAY_S
+from aip.runtime.state_journal import StateJournal, replay
+from aip.settings import Home
+
+FORMER = ("proxy", "called")
+
+
+def ledger_folder(home: Home) -> Path:
+    return home.state / "ledger"
+
+
+def stored_ledger(home: Home) -> PlatformLedger:
+    """The ledger as another process reads it, with or without a running platform."""
+    found = PlatformLedger()
+    if not replay(open_copy(ledger_folder(home), FORM), found)[0]:
+        _take_former(home, found)
+    return found
+
+
+def open_ledger(home: Home, holder: str) -> tuple[PlatformLedger, StateJournal]:
+    ledger, storage = PlatformLedger(), DiskStorage(ledger_folder(home), holder=holder)
+    try:
+        journal = StateJournal(storage, ledger, form=FORM)
+        if not journal.journal.snapshot_index:
+            _take_former(home, ledger)
+            journal.journal.append(
+                CHANGE, encode((time.time(), Forget("")))
+            )  # A snapshot stands for a record.
+            journal.journal.compact(ledger.snapshot())
+        else:  # Not at once: readers may have begun, and replicas need the snapshot first.
+            for name in FORMER:
+                shutil.rmtree(home.state / name, ignore_errors=True)
+    except BaseException:
+        storage.close()
+        raise
+    return ledger, journal
+
+
+def erase_spender(home: Home, person: str) -> None:
+    """Remove a person's name from the report while no platform runs."""
+    ledger, opened = open_ledger(home, "an erasure")
+    with closing(opened.journal) as journal:
+        ledger.spending.erase(person, None)
+        journal.compact(ledger.snapshot())
+
+
+def _take_former(home: Home, ledger: PlatformLedger) -> None:
+    from aip.runtime import step_log
+
+    decode, now = msgspec.msgpack.decode, time.time()
+    proxy, called = (open_copy(home.state / name) for name in FORMER)
+    changes = decode(found.state) if (found := proxy.newest_snapshot()) else []
+    changes += [decode(record.payload) for record in proxy.replay()]
+    for change in msgspec.convert(changes, list[Hold | Settle | Forget]):
+        if isinstance(change, Hold):  # The sum of its project has it already.
+            msgspec.structs.force_setattr(change.account, "payer", "")
+        ledger.change(change, now)
+    days = decode(found.state) if (found := called.newest_snapshot()) else {}
+    days |= {project: rest for project, *rest in (decode(record.payload) for record in called.replay())}
+    for project, (day, spent) in days.items():
+        ledger.change(Hold("", Account("", payer=project_account(project)), {}), day * DAY_S)
+        ledger.change(Settle("", {USD: spent}), now)
+    with suppress(Corrupt):  # The shard reports that. Budgets do not rest on the report.
+        replay(open_copy(home.state / "steps", step_log.FORM), steps := step_log.StepTable())
+        ledger.spending = steps.spending

@@ -1,0 +1,344 @@
+"""The platform's ledger in the orchestrator (`aip/orchestration/platform_ledger.py`; semantics R4, X1).
+
+A change is in the journal before it is answered, so it survives `kill -9` of any process. A hold whose process is gone is not
+waited for, and is charged in full after two sweeps. Holds of cells wait here in their order; a proxy asks again.
+
+Calls through the gateway belong to no run. Their money is held here, against what the project's runs leave of its quota. Their
+leases and parts (`ctx.split`) have a `RunLedger` without limits, in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from aip.errors import AIPError, ErrorRecord, to_record
+from aip.formats.amounts import UNPRICED_USD_MICRO
+from aip.ids import CALLS, PROJECT_PAYS, pool_of, project_account, project_of_pool
+from aip.orchestration import platform_ledger as core
+from aip.orchestration.budget import AMOUNT_MAX, Amounts, check_amounts
+from aip.orchestration.platform_ledger import USD, Account, Forget, Hold, Refused, Settle, Terms, Used
+from aip.projects import DEFAULT
+from aip.projects.quota import DAY_S, exceeded
+from aip.results.approvals import BudgetStatus
+from aip.runtime.frame_auth import SenderNotAllowed
+from aip.runtime.peer_identity import PEER, VISITOR
+from aip.runtime.spending import Charge
+from aip.settings import Home
+from aip.telemetry.metrics import Measure
+
+from ..clients.ledger import CellChange, Grant, PayerClient, PlatformLedgerClient, Release, Reserve, cell_of
+from ..clients.orchestrator import OrchestratorClient
+from ..clients.proxy_ledger import WAITS, Change, Changed, ProxyLedgerClient
+from ..clients.run import run_process
+from ..ipc.request import handles
+from ..records.stored_ledger import ledger_folder, open_ledger
+from ..runs.budget import PARTS_KEPT_MAX, RunLedger
+from ..runs.hold_queue import HoldQueue
+
+if TYPE_CHECKING:
+    from .project_quotas import ProjectQuotas
+
+SWEEP_EVERY_S = 60.0  # By then a living process is known to a restarted orchestrator.
+HELD_S_MAX = DAY_S  # Longer than any call: the settlement was lost.
+
+
+class LedgerKeeper:
+    """`is_there` tells whether a cell or client is running. The journal is opened by its first use."""
+
+    def __init__(self, home: Home, term: int, quotas: ProjectQuotas, is_there: Callable[[str], bool]) -> None:
+        self._home, self._term, self._quotas, self._is_there = home, term, quotas, is_there
+        self.clock: Callable[[], float] = time.time
+        self.queue = HoldQueue(self)
+        self._calls: dict[str, RunLedger] = {}  # By tenant.
+        self._orphans: set[str] = set()
+
+    @cached_property
+    def state(self) -> core.PlatformLedger:
+        state, self._journal = open_ledger(self._home, OrchestratorClient.process)
+        return state
+
+    @property
+    def _is_used(self) -> bool:
+        return "state" in vars(self) or ledger_folder(self._home).exists()
+
+    async def close(self) -> None:
+        if "state" in vars(self):
+            await self._journal.close()
+
+    def _write(self, change: core.Change, now: float) -> None:
+        if not self.state.is_known(change, now):
+            self._journal.append((core.CHANGE, core.encode((now, change))))
+            self.state.change(change, now)
+
+    def _reserve(self, hold: Hold) -> ErrorRecord | None:
+        check_amounts(hold.amounts)
+        now, payer = self.clock(), hold.account.payer
+        if hold.name in self.state.holds:  # The answer was lost.
+            return None
+        left = self._quotas.left_for_calls(_tenant_of(payer), now) if payer else AMOUNT_MAX
+        if (refusal := self.state.refusal(hold, now, left)) is not None:
+            return to_record(refusal)
+        if not _is_probe(hold.amounts):
+            self._write(hold, now)
+        return None
+
+    def _final(self, hold: Hold, refusal: ErrorRecord) -> ErrorRecord:
+        """Enter a refusal for the operator, or put it in the words of the quota if that is its cause."""
+        said, tenant, now = refusal.details, _tenant_of(hold.account.payer), self.clock()
+        if "budget" in said and not _is_probe(hold.amounts):
+            self._write(Refused(hold, said["budget"]), now)
+        elif hold.account.payer and said.get("account") == project_account(tenant):
+            quota, of_runs = self._quotas.money(tenant, now)
+            used = of_runs + said["spent"] + said["reserved"]
+            return to_record(exceeded(tenant or DEFAULT, "usd_a_day", quota, used, said["wanted"]))
+        return refusal
+
+    def _holders(self, hold: Hold, account: str, unit: str) -> Iterator[tuple[str, int]]:
+        """The holds of living processes that fill a limit of this one."""
+        for meter in core.meters(hold.account, hold.person, self.clock()):
+            if meter.unit == unit and account in (meter.name, meter.account.name):
+                found = reversed(self.state.holders(meter).items())
+                yield from (one for one in found if self._is_there(cell_of(one[0])))
+
+    # The `Room` of its queue
+
+    def has(self, name: str) -> bool:
+        return name in self.state.holds
+
+    def grant(self, hold: Reserve) -> ErrorRecord | None:
+        return self._reserve(_hold_of(hold))
+
+    def accounts_of(self, hold: Reserve) -> Iterator[str]:
+        for meter in core.meters(_hold_of(hold).account, hold.person, self.clock()):
+            yield meter.name if meter.account.run else meter.account.name
+
+    def fillers(self, hold: Reserve, account: str, unit: str) -> Iterator[str]:
+        return (name for name, _ in self._holders(_hold_of(hold), account, unit))
+
+    def unhold(self, name: str, account: str, spent: Amounts) -> None:
+        check_amounts(spent)
+        self._write(Settle(name, dict(spent)), self.clock())
+        self.queue.ended(name)
+
+    # Cells
+
+    @handles(PlatformLedgerClient.shared_holds)
+    async def _shared_holds(self, changes: Sequence[CellChange], /) -> list[ErrorRecord | None]:
+        return [await self._of_cell(change) for change in changes]
+
+    async def _of_cell(self, change: CellChange) -> ErrorRecord | None:
+        try:
+            if isinstance(change, Release):
+                _check_cell(cell_of(change.name))
+                self.unhold(change.name, change.account, change.spent)
+            elif isinstance(change, Used):
+                _check_cell(cell_of(change.name), change.tenant)
+                self._write(change, self.clock())
+            else:
+                account = (hold := _hold_of(change)).account
+                _check_cell(cell_of(change.name), account.tenant)
+                if change.shared is None:
+                    await self._quotas.usage(account.tenant)
+                elif account.payer or not account.name.startswith(f"plan:{account.tenant}/"):
+                    raise SenderNotAllowed(f"{account.name} is no plan of this cell's project")
+                if (refusal := self.queue.ask(change)) is not None:
+                    return self._final(hold, refusal)
+        except AIPError as error:
+            return to_record(error)
+        return None
+
+    @handles(PlatformLedgerClient.decided_shared_holds)
+    async def _decided_shared_holds(self, account: str, holder: str) -> list[str]:
+        _check_cell(holder)
+        return await self.queue.news(holder)
+
+    @handles(PlatformLedgerClient.report_terms)
+    async def _report_terms(self, terms: Terms) -> None:
+        if (peer := PEER.get()) is not None and peer.name != run_process(terms.account.run):
+            raise SenderNotAllowed(f"{peer} may not report the budget of {terms.account.run}")
+        self._write(terms, self.clock())
+
+    # Leases and parts of calls
+
+    def _calls_of(self, account: str, holder: str) -> RunLedger:
+        _check_cell(holder, tenant := _tenant_of(account))
+        if tenant not in self._calls:
+            self._calls[tenant] = RunLedger(project_account(tenant), self._term, {}, {})
+            self._calls[tenant].begin(f"{project_account(tenant)}/{CALLS}", 0, {})
+        self._calls[tenant].lost(self._is_there)
+        return self._calls[tenant]
+
+    @handles(PayerClient.draw)
+    async def _draw(
+        self, account: str, holder: str, spent: Amounts, wanted: Amounts, at_least: Amounts
+    ) -> Grant:
+        await self._quotas.usage(tenant := _tenant_of(account))
+        granted, now = (
+            self._calls_of(account, holder).draw(account, holder, spent, wanted, at_least),
+            self.clock(),
+        )
+        left = self._quotas.left_for_calls(tenant, now) - sum(self.state.of_calls(account, now))
+        granted.left[USD] = max(0, min(left, granted.left.get(USD, left)))  # For policies.
+        return granted
+
+    @handles(PayerClient.settle)
+    async def _settle(self, account: str, holder: str, reservation: str, spent: dict[str, int]) -> None:
+        self._calls_of(account, holder).settle(account, holder, reservation, spent)
+
+    @handles(PayerClient.split)
+    async def _split(self, account: str, part: str, limits: dict[str, int]) -> None:
+        calls = self._calls_of(account, str(PEER.get() or ""))
+        calls.split(account, part, limits)
+        calls.close_parts(f"{account.partition('/')[0]}/{CALLS}", PARTS_KEPT_MAX)
+
+    @handles(PayerClient.holds)
+    async def _holds(self, changes: list[Reserve | Release], /) -> list[ErrorRecord | None]:
+        def change(one: Reserve | Release) -> ErrorRecord | None:
+            try:
+                calls = self._calls_of(one.account, cell_of(one.name))
+                if isinstance(one, Reserve):
+                    return calls.queue.ask(one)
+                calls.unhold(one.name, one.account, one.spent)
+            except AIPError as error:
+                return to_record(error)
+            return None
+
+        return [change(one) for one in changes]
+
+    @handles(PayerClient.decided_holds)
+    async def _decided_holds(self, account: str, holder: str) -> list[str]:
+        return await self._calls_of(account, holder).queue.news(holder)
+
+    # Guarded programs and keys
+
+    @handles(ProxyLedgerClient.budget_used)
+    async def _used(self, account: str) -> dict[str, int]:
+        return self.state.used(account)
+
+    @handles(ProxyLedgerClient.change_budgets)
+    async def _change(self, changes: list[Change], /) -> Changed:
+        _check_client()
+        holds = self.state.holds
+        charged = [
+            holds[one.name][0].account for one in changes if isinstance(one, Settle) and one.name in holds
+        ]
+        answers = [await self._of_proxy(change) for change in changes]
+        return Changed(answers, {account.name: self.state.left(account) for account in charged})
+
+    async def _of_proxy(self, change: Change) -> ErrorRecord | None:
+        try:
+            if isinstance(change, Settle):
+                self.unhold(change.name, "", change.spent)
+            elif not isinstance(change, Hold):
+                self._write(change, self.clock())
+            else:
+                if change.account.payer:
+                    await self._quotas.usage(_tenant_of(change.account.payer))
+                if (refusal := self._reserve(change)) is not None:
+                    said, final = refusal.details, self._final(change, refusal)
+                    missing = said["spent"] + said["reserved"] + said["wanted"] - said["limit"]
+                    returning = sum(
+                        amount for _, amount in self._holders(change, said["account"], said["unit"])
+                    )
+                    return msgspec.structs.replace(
+                        final, details={**final.details, WAITS: missing <= returning}
+                    )
+        except AIPError as error:
+            return to_record(error)
+        return None
+
+    # Operators and upkeep
+
+    def budgets(self, tenant: str | None = None) -> list[BudgetStatus]:
+        return [*self.state.budgets(self.clock(), tenant)] if self._is_used else []
+
+    @handles(OrchestratorClient.budgets)
+    async def _budgets(self, tenant: str | None = None) -> list[BudgetStatus]:
+        return self.budgets(tenant)
+
+    def measures(self) -> Iterator[Measure]:
+        with suppress(AIPError):  # Each call that costs reports a damaged journal.
+            states = [(one["state"], one["people"]) for one in self.budgets()]
+            for state in ("low", "spent"):
+                yield Measure("aip_budgets", states.count((state, None)), state)
+                yield Measure(
+                    "aip_person_budgets", sum(people or 0 for its, people in states if its == state), state
+                )
+
+    @handles(OrchestratorClient.erase_spender)
+    async def _erase(self, person: str, tenant: str | None) -> None:
+        _check_client()
+        self.state.spending.erase(person, tenant)
+        await self._journal.compact()
+
+    def run_left(self, run: str) -> None:
+        """Forget a run if it has ended."""
+        if not self._is_used:
+            return
+        state, now = self.state, self.clock()
+        is_known = run in state.runs or run in state.today(now).runs
+        if is_known and (self._quotas.has_ended(run) or not (self._home.runs / run).exists()):
+            self._write(Forget(run), now)
+
+    async def keep(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_EVERY_S)
+            with suppress(AIPError):  # A full disk: the next sweep finds the same.
+                if self._is_used:
+                    self.sweep(self.clock())
+
+    def sweep(self, now: float) -> None:
+        """Charge the holds whose processes are gone, and forget expired accounts and ended runs."""
+        state = self.state
+        self.queue.drop_cells(self._is_there)
+        orphans = {name for name in state.holds if not self._is_there(cell_of(name))}
+        for name, (hold, at_s) in [*state.holds.items()]:
+            if (name in orphans and name in self._orphans) or at_s < now - HELD_S_MAX:
+                self.unhold(name, "", hold.amounts)
+                if usd_micro := hold.amounts.get(USD):
+                    tenant, charge = (
+                        hold.account.tenant or _tenant_of(hold.account.payer),
+                        Charge("", 0, 0, usd_micro),
+                    )
+                    self._write(Used(f"{name}+1", tenant, None, charge, hold.account.run), now)
+        self._orphans = orphans
+        for account in [one for one in state.accounts.values() if 0 < one.kept_until_s < now]:
+            self._write(Forget(account.name), now)
+        for run in [*state.runs]:
+            self.run_left(run)
+
+
+def _is_probe(amounts: Amounts) -> bool:
+    """Whether a hold only asks if money is limited (`money_limit`)."""
+    return amounts == {USD: UNPRICED_USD_MICRO}
+
+
+def _hold_of(hold: Reserve) -> Hold:
+    account = hold.shared or Account("", payer=hold.account, tenant=_tenant_of(hold.account))
+    return Hold(hold.name, account, hold.amounts, hold.person)
+
+
+def _tenant_of(account: str) -> str:
+    project = account.partition("/")[0].removeprefix(PROJECT_PAYS)
+    return "" if project == DEFAULT else project
+
+
+def _check_cell(holder: str, tenant: str | None = None) -> None:
+    """Only a project's own cells spend its money, each under its own name."""
+    peer = PEER.get()
+    if peer is not None and (
+        str(peer) != holder or tenant not in (None, project_of_pool(pool_of(peer.name)))
+    ):
+        raise SenderNotAllowed(f"{peer} may not spend for {tenant or DEFAULT} as {holder}")
+
+
+def _check_client() -> None:
+    if (peer := PEER.get()) not in (None, VISITOR):
+        raise SenderNotAllowed(f"{peer} may not change the ledger as a client does")

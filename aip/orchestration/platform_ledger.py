@@ -1,0 +1,390 @@
+"""The platform's ledger: all budgets that are not one run's own, and the sums of the spending report. Pure.
+
+    limit                        counts the spending of                    begins anew (UTC)
+    usd_micro                    a key, or a guarded program               never
+    per_day.usd_micro            all runs of a plan; a project's calls     each day; `per_month.…` each month
+    per_person.per_day.tokens    one person in those runs                  the same
+
+The limits come with each hold, so a budget is raised by naming a higher one. A hold fits all its limits or is refused. It counts
+in full until it is settled, and always in the period in which it was granted, so the turn of a period frees nothing twice.
+Sums are kept by period and leave with it. A hold touches only its own sums, however many people and days there are.
+
+A run's own budget is in its own journal, from which its scheduler replays (`budget.py`). It is only reported here (`Terms`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+import msgspec
+
+from ..errors import BudgetExceeded, BulkheadFull
+from ..formats.amounts import PER_DAY, PER_MONTH, PER_PERSON, figure, unit_name
+from ..results.approvals import BudgetStatus
+from ..runtime.journal_format import Form, Record
+from ..runtime.spending import DAY_S, Charge, Days, Spending
+from .budget import AMOUNT_MAX
+
+FORM = Form()
+CHANGE = 1
+USD = "usd_micro"
+NEARLY_PERCENT = 80
+SUMS_MAX = 1_000_000  # Of one period: a sum for each person and limit, of some 200 bytes.
+
+
+class Account(msgspec.Struct, frozen=True, array_like=True):
+    """`payer`: the account of a project whose quota also applies. After `kept_until_s` the spending is forgotten; 0: never."""
+
+    name: str
+    limits: dict[str, int] = {}
+    payer: str = ""
+    kept_until_s: float = 0.0
+    tenant: str = ""
+    run: str = ""
+
+
+class Hold(msgspec.Struct, frozen=True, array_like=True, tag="h"):
+    name: str  # `cell+number`.
+    account: Account
+    amounts: dict[str, int]
+    person: str = ""  # A `pseudonym`.
+
+
+class Settle(msgspec.Struct, frozen=True, array_like=True, tag="s"):
+    name: str
+    spent: dict[str, int]
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, tag="f"):
+    account: str  # Or a run that has ended.
+
+
+class Used(msgspec.Struct, frozen=True, array_like=True, tag="c"):
+    """A cost for the report, with or without a budget. The numbers of a cell grow, so a repetition counts once."""
+
+    name: str
+    tenant: str
+    person: str | None
+    charge: Charge
+    run: str = ""
+
+
+class Terms(msgspec.Struct, frozen=True, array_like=True, tag="t"):
+    """The limits of a run, the spending of those of its own that run low, and those that have refused the last call."""
+
+    account: Account
+    spent: dict[str, int] = {}
+    refused: tuple[str, ...] = ()
+
+
+class Refused(msgspec.Struct, frozen=True, array_like=True, tag="n"):
+    hold: Hold
+    limit: str
+
+
+Change = Hold | Settle | Forget | Used | Terms | Refused
+
+
+class Period(msgspec.Struct, array_like=True):
+    spent: dict[str, int] = {}  # By `Meter.name`.
+    # By `Meter.mark`, the people who are near that limit, and whether it has refused their last call.
+    low: dict[str, dict[str, bool]] = {}
+    runs: dict[str, int] = {}  # Money of the day.
+    ended: dict[str, int] = {}  # The same, of ended runs with limits by period.
+    counted: dict[str, int] = {}  # By cell, the number of its last `Used`.
+
+
+class Meter(NamedTuple):
+    """A limit as it applies to one person and time."""
+
+    account: Account
+    limit: str
+    unit: str
+    person: str
+    ends_s: int  # 0: never.
+
+    @property
+    def name(self) -> str:
+        return f"{self.account.name} {self.limit} {self.person}"
+
+    @property
+    def most(self) -> int:
+        return self.account.limits[self.limit]
+
+    @property
+    def mark(self) -> str:
+        return f"{self.account.run} {self.limit} {self.most}"
+
+
+encode = msgspec.msgpack.Encoder().encode
+_record = msgspec.msgpack.Decoder(tuple[float, Change])
+_snapshot = msgspec.msgpack.Decoder(
+    tuple[
+        dict[str, Account],
+        dict[str, dict[str, int]],
+        dict[int, Period],
+        dict[str, Terms],
+        list[tuple[Hold, float]],
+        Days,
+    ]
+)
+
+
+def pseudonym(person: str) -> str:
+    """A person in the sums of budgets. These outlast an erasure until their period ends, or it would renew the budget."""
+    return hashlib.sha256(person.encode(errors="surrogatepass")).hexdigest()[:24]
+
+
+def plan_account(tenant: str, plan: str, run: str, limits: Mapping[str, int]) -> Account:
+    return Account(f"plan:{tenant}/{plan}", dict(limits), tenant=tenant, run=run)
+
+
+def is_low(spent: int, limit: int) -> bool:
+    return spent * 100 >= limit * NEARLY_PERCENT
+
+
+def period_end_s(period: str, at_s: float) -> int:
+    if period == PER_MONTH:
+        now = datetime.fromtimestamp(at_s, UTC)
+        return int(datetime(now.year + now.month // 12, now.month % 12 + 1, 1, tzinfo=UTC).timestamp())
+    return int(at_s // DAY_S + 1) * DAY_S if period else 0
+
+
+def meters(account: Account, person: str, at_s: float, quota: int = AMOUNT_MAX) -> Iterator[Meter]:
+    """The limits of an account, and the `quota` of its project's calls."""
+    for limit in account.limits:
+        scope, _, unit = limit.rpartition(".")
+        whose, _, period = scope.rpartition(".")
+        yield Meter(account, limit, unit, person if whose else "", period_end_s(period, at_s))
+    if account.payer:
+        yield from meters(Account(account.payer.partition("/")[0], {f"{PER_DAY}.{USD}": quota}), "", at_s)
+
+
+class PlatformLedger:
+    """A `JournaledState`. Its owner asks `refusal`, journals a change with its time, and calls `change`."""
+
+    def __init__(self) -> None:
+        self.accounts: dict[str, Account] = {}  # Keys and guarded programs,
+        self._totals: dict[str, dict[str, int]] = {}  # and their spending.
+        self._periods: dict[int, Period] = {}  # By their ends.
+        self.runs: dict[str, Terms] = {}
+        self.holds: dict[str, tuple[Hold, float]] = {}
+        self.spending = Spending()
+        self._holders: dict[tuple[int, str], dict[str, int]] = {}  # By period and meter.
+        self._reserved = Counter[tuple[int, str]]()
+
+    def spent(self, meter: Meter) -> int:
+        if not meter.ends_s:
+            return self._totals.get(meter.account.name, {}).get(meter.unit, 0)
+        return self._period(meter.ends_s).spent.get(meter.name, 0)
+
+    def reserved(self, meter: Meter) -> int:
+        return self._reserved[meter.ends_s, meter.name]
+
+    def holders(self, meter: Meter) -> dict[str, int]:
+        return self._holders.get((meter.ends_s, meter.name), {})
+
+    def of_calls(self, payer: str, now: float) -> tuple[int, int]:
+        """The money that a project's calls have spent today, and have reserved."""
+        (meter,) = meters(Account("", payer=payer), "", now)
+        return self.spent(meter), self.reserved(meter)
+
+    def of_run(self, run: str, now: float, whole: int) -> int:
+        """Today's part of the `whole` money of a run with limits by period. That of other runs counts on their last day."""
+        today, terms = self.today(now), self.runs.get(run)
+        if terms is not None and any("." in limit for limit in terms.account.limits):
+            return today.runs.get(run, 0)
+        return today.ended.get(run, whole)
+
+    def holds_of(self, account: str) -> list[Hold]:
+        return [hold for hold, _ in self.holds.values() if hold.account.name == account]
+
+    def used(self, account: str) -> dict[str, int]:
+        held = (Counter(hold.amounts) for hold in self.holds_of(account))
+        return dict(sum(held, +Counter(self._totals.get(account, {}))))
+
+    def left(self, account: Account) -> dict[str, int]:
+        spent = self._totals.get(account.name, {})
+        return {unit: max(0, limit - spent.get(unit, 0)) for unit, limit in account.limits.items()}
+
+    def today(self, now: float) -> Period:
+        return self._period(period_end_s(PER_DAY, now))
+
+    def _period(self, ends_s: int) -> Period:
+        return self._periods.get(ends_s) or self._periods.setdefault(ends_s, Period())
+
+    def refusal(self, hold: Hold, now: float, quota: int = AMOUNT_MAX) -> BudgetExceeded | None:
+        """Why a hold does not fit. A limit that is spent goes before one that other holds fill."""
+        found = None
+        for meter in meters(hold.account, hold.person, now, quota):
+            spent, reserved, wanted = self.spent(meter), self.reserved(meter), hold.amounts.get(meter.unit, 0)
+            if meter.person and not spent and len(self._period(meter.ends_s).spent) >= SUMS_MAX:
+                raise BulkheadFull(f"this period has {SUMS_MAX:,} budgets of people, the limit")
+            if spent + wanted > meter.most:
+                return _exceeded(meter, spent, reserved, wanted)
+            if wanted and spent + reserved + wanted > meter.most and (found is None or meter.person):
+                found = _exceeded(meter, spent, reserved, wanted)
+        return found
+
+    def is_known(self, change: Change, now: float) -> bool:
+        """Whether a change is a repetition, which must not be applied."""
+        match change:
+            case Hold():
+                return change.name in self.holds
+            case Settle():
+                return change.name not in self.holds
+            case Used():
+                cell, _, number = change.name.rpartition("+")
+                return any(self.today(at).counted.get(cell, 0) >= int(number) for at in (now, now - DAY_S))
+            case Terms():
+                return self.runs.get(change.account.run) == change
+            case Refused():
+                meter = _meter_of(change, now)
+                return self._period(meter.ends_s).low.get(meter.mark, {}).get(meter.person, False)
+        return False
+
+    def change(self, change: Change, now: float) -> None:
+        for ends_s in [one for one in self._periods if one < now - DAY_S]:  # A clock may be set back.
+            del self._periods[ends_s]
+        match change:
+            case Hold():
+                self._reserve(change, now)
+                for meter in meters(change.account, change.person, now):
+                    self._mark(meter, False if change.amounts.get(meter.unit) else None)
+            case Settle():
+                self._settle(change)
+            case Refused():
+                self._mark(_meter_of(change, now), True)
+            case Terms():
+                self.runs[change.account.run] = change
+            case Used():
+                today, (cell, _, number) = self.today(now), change.name.rpartition("+")
+                today.counted[cell] = int(number)
+                self.spending.add(change.tenant, change.person, change.charge, now)
+                _add(today.runs, change.run, change.charge.usd_micro if change.run else 0)
+            case Forget(account) if account in self.accounts:
+                for hold in self.holds_of(account):
+                    self._settle(Settle(hold.name, hold.amounts))
+                del self.accounts[account]
+                self._totals.pop(account, None)
+            case Forget(run):
+                if (spent := self.of_run(run, now, -1)) >= 0:
+                    self.today(now).ended[run] = spent
+                self.runs.pop(run, None)
+                self.today(now).runs.pop(run, None)
+
+    def _held(self, hold: Hold, at_s: float) -> Iterator[tuple[tuple[int, str], int]]:
+        """The sums that a hold reserves. The next hold of a key may limit a unit that this one does not."""
+        account = hold.account
+        if account.name in self.accounts:
+            account = msgspec.structs.replace(account, limits={**account.limits, **hold.amounts})
+        for meter in meters(account, hold.person, at_s):
+            if amount := hold.amounts.get(meter.unit):
+                yield (meter.ends_s, meter.name), amount
+
+    def _reserve(self, hold: Hold, at_s: float) -> None:
+        self.holds[hold.name] = hold, at_s
+        if hold.account.name and not hold.account.run:
+            self.accounts[hold.account.name] = hold.account
+        for key, amount in self._held(hold, at_s):
+            self._holders.setdefault(key, {})[hold.name] = amount
+            self._reserved[key] += amount
+
+    def _settle(self, settle: Settle) -> None:
+        hold, at_s = self.holds.pop(settle.name)
+        for key, _ in self._held(hold, at_s):
+            self._reserved[key] -= self._holders[key].pop(hold.name)
+            if not self._holders[key]:
+                del self._holders[key], self._reserved[key]
+        for unit, amount in settle.spent.items() if hold.account.name in self.accounts else ():
+            _add(self._totals.setdefault(hold.account.name, {}), unit, amount)
+        for meter in meters(hold.account, hold.person, at_s):
+            if meter.ends_s:
+                _add(self._period(meter.ends_s).spent, meter.name, settle.spent.get(meter.unit, 0))
+                self._mark(meter, None)
+
+    def _mark(self, meter: Meter, is_refused: bool | None) -> None:
+        """Enter whether a limit of a run is low. None leaves a refusal as it is."""
+        if meter.account.run:
+            low, spent = self._period(meter.ends_s).low, self.spent(meter)
+            people = low.setdefault(meter.mark, {})
+            was_refused = people.pop(meter.person, False)
+            is_spent = (was_refused if is_refused is None else is_refused) or spent >= meter.most
+            if is_spent or is_low(spent, meter.most):
+                people[meter.person] = is_spent
+            elif not people:
+                del low[meter.mark]
+
+    def budgets(self, now: float, tenant: str | None = None) -> Iterator[BudgetStatus]:
+        """The limits by period of unfinished runs, and those of their own that run low."""
+        for terms in self.runs.values():
+            for meter in meters(terms.account, "", now) if tenant in (None, terms.account.tenant) else ():
+                if meter.ends_s or meter.limit in terms.spent:
+                    yield self._status(terms, meter)
+
+    def _status(self, terms: Terms, meter: Meter) -> BudgetStatus:
+        low = self._period(meter.ends_s).low.get(meter.mark, {})
+        spent = self.spent(meter) if meter.ends_s else terms.spent[meter.limit]
+        refused, is_personal = sum(low.values()), meter.limit.startswith(f"{PER_PERSON}.")
+        is_spent = refused or meter.limit in terms.refused or spent >= meter.most
+        return {
+            "project": terms.account.tenant,
+            "plan": terms.account.name.partition("/")[2],
+            "run": terms.account.run,
+            "budget": meter.limit,
+            "limit": meter.most,
+            "spent": None if is_personal else spent,
+            "reserved": None if is_personal or not meter.ends_s else self.reserved(meter),
+            "people": refused or len(low) if is_personal else None,
+            "state": "spent" if is_spent else "low" if low or is_low(spent, meter.most) else "ok",
+            "renews_at_s": meter.ends_s or None,
+        }
+
+    def apply(self, record: Record) -> None:
+        now, change = _record.decode(record.payload)
+        self.change(change, now)
+
+    def snapshot(self) -> bytes:
+        holds = [*self.holds.values()]
+        return encode((self.accounts, self._totals, self._periods, self.runs, holds, self.spending.days))
+
+    def restore(self, snapshot: bytes) -> None:
+        accounts, self._totals, self._periods, self.runs, holds, days = _snapshot.decode(snapshot)
+        for hold, at_s in holds:
+            self._reserve(hold, at_s)
+        self.accounts, self.spending = accounts, Spending(days)
+
+
+def _add(sums: dict[str, int], name: str, amount: int) -> None:
+    if amount:
+        sums[name] = min(sums.get(name, 0) + amount, AMOUNT_MAX)
+
+
+def _meter_of(refused: Refused, now: float) -> Meter:
+    hold = refused.hold
+    return next(one for one in meters(hold.account, hold.person, now) if one.limit == refused.limit)
+
+
+def _exceeded(meter: Meter, spent: int, reserved: int, wanted: int) -> BudgetExceeded:
+    account, unit, limit = meter.account, meter.unit, unit_name(meter.limit)
+    owner = "this person" if meter.person else account.name.partition("/")[2] if account.run else account.name
+    period = "" if not meter.ends_s else " this month" if PER_MONTH in meter.limit else " today"
+    error = BudgetExceeded(
+        f"{owner} has {figure(unit, max(0, meter.most - spent - reserved))} of {figure(unit, meter.most)} "
+        f"{unit_name(unit)} left{period}, and {figure(unit, wanted)} are needed",
+        account=meter.name if account.run else account.name,
+        unit=unit,
+        limit=meter.most,
+        spent=spent,
+        reserved=reserved,
+        wanted=wanted,
+    )
+    if account.run:
+        error.details.update(budget=meter.limit, renews_at_s=meter.ends_s)
+        wait = f"wait until {datetime.fromtimestamp(meter.ends_s, UTC):%Y-%m-%d} 00:00 UTC, or "
+        error.hint = f"{wait if wanted <= meter.most else ''}raise it: aip resume {account.run} --budget {limit}=AMOUNT"
+    return error
