@@ -50,13 +50,9 @@ def chosen_columns(pairs: Sequence[str]) -> dict[str, str]:
 def read_file(session: Session, file: Path, encoding: str, options: importing.Options) -> importing.Import:
     try:
         with click.open_file(file, "rb") as opened:
-            data = opened.read(importing.FILE_BYTES_MAX + 1)
-        if len(data) > importing.FILE_BYTES_MAX:
-            raise InvalidPayload(
-                f"too large: the limit is {text.size(importing.FILE_BYTES_MAX)}", hint="split it"
-            )
+            content = text_of(importing.bounded(opened, encoding, options), encoding)
         with _progress(session, "checking") as show:
-            found = importing.read(text_of(data, encoding), options, session.clock(), show)
+            found = importing.read(content, options, session.clock(), show)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}", hint="check its name") from None
     except InvalidPayload as error:

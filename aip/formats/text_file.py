@@ -49,9 +49,14 @@ class NotText(ValueError):
         self.hint = hint
 
 
+def marked_encoding(data: bytes) -> tuple[bytes, str]:
+    """The byte order mark at the start of a file, if it has one, and the file's encoding."""
+    return next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
+
+
 def decoded(data: bytes) -> str:
     """The text, without its byte order mark. Raises `NotText`."""
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
+    mark, encoding = marked_encoding(data)
     body = data[len(mark) :]
     if not mark and any(len(half) > 1 and not any(half) for half in (data[:16:2], data[1:16:2])):
         raise NotText(1, 1, "this looks like UTF-16 without its byte order mark", _UTF8_HINT)

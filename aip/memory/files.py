@@ -8,11 +8,10 @@ cell that has one before a formula already, which lets the import remove exactly
 from __future__ import annotations
 
 import csv
-import io
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from ..errors import InvalidPayload
@@ -24,11 +23,16 @@ COLUMNS = (
     *("replaced_by", "sources", "earlier", "run", "subject", "relation", "object", "source"),
 )
 DELIMITERS = ",;\t|"
+LINE_CHARS_MAX = 2**22  # Of CSV: far more than a row of the longest texts.
 TITLE_LINES_MAX = 20  # Above the header.
 
 Record = tuple[int, dict[str, Any]]
 
 _JSON = re.compile(r"\s*(\{|\[\s*[{\]])")
+_LINE = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+_TEXT = re.compile(
+    r'"(?:[^"\\]++|\\.)*+(?:"|(\\?)\Z)', re.DOTALL
+)  # Its group is set if the piece ends within it.
 _BETWEEN = re.compile(r"[\s,\ufeff]*")  # Files that were joined have a byte order mark each.
 
 
@@ -80,21 +84,46 @@ def json_records(text: str) -> Iterator[Record]:
             yield line, row
 
 
+def json_rows(pieces: Iterable[str]) -> Iterator[None]:
+    """Yield at the start of each row. Only braces are read, so a file of one line needs no memory either."""
+    depth, row_depth, unended = 0, 0, ""
+    for piece in pieces:
+        row_depth = row_depth or (2 if re.match(r'\s*\{\s*"(items|relations)"\s*:\s*\[', piece) else 1)
+        parts = _TEXT.split(unended + piece)
+        unended = '"' + parts[-2] if len(parts) > 1 and parts[-2] is not None else ""
+        for brace in re.findall("[{}]", "".join(parts[::2])):
+            depth += 1 if brace == "{" else -1
+            if brace == "{" and depth == row_depth:
+                yield
+
+
+def _lines(pieces: Iterable[str]) -> Iterator[str]:
+    last = ""
+    for piece in pieces:
+        for number, found in enumerate(_LINE.finditer(last + piece)):
+            if number:
+                yield last
+            if len(last := found[0]) > LINE_CHARS_MAX:
+                raise InvalidPayload(
+                    f"a line is too long: the limit is {LINE_CHARS_MAX} characters", hint="split it"
+                )
+    yield last
+
+
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found := dict(pairs)) < len(pairs):
         raise ValueError("an object has the same key twice")
     return found
 
 
-def csv_records(text: str, known: Callable[[Sequence[str]], int]) -> Iterator[Record]:
+def csv_records(text: str | Iterable[str], known: Callable[[Sequence[str]], int]) -> Iterator[Record]:
     """The rows below the header. `known` counts the cells that name a field, and is 0 for a line that is no header."""
-    lines = io.StringIO(text, newline="")
-    above, delimiter, header = _header(list(islice(lines, TITLE_LINES_MAX + 1)), known)
+    lines = _lines([text] if isinstance(text, str) else text)
+    above, delimiter, header = _header(first := list(islice(lines, TITLE_LINES_MAX + 1)), known)
     if len(named := [name for name in header if name]) > len(set(named)):
         raise at_line(above, "two columns have the same name", "rename or delete one")
     is_export = set(COLUMNS) <= set(header)
-    lines.seek(0)
-    reader = csv.reader(islice(lines, above, None), delimiter=delimiter, skipinitialspace=True, strict=True)
+    reader = csv.reader(chain(first[above:], lines), delimiter=delimiter, skipinitialspace=True, strict=True)
     line = above + 1
     try:
         for cells in reader:

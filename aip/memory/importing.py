@@ -9,17 +9,23 @@ What it guarantees
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, tzinfo
-from typing import Any, NamedTuple, cast
+from functools import partial
+from itertools import chain, islice
+from typing import IO, Any, NamedTuple, cast
 
 import msgspec
 
 from ..errors import InvalidPayload
+from ..formats.text_file import marked_encoding
 from .contents import (
     BYTES_MAX,
     ITEMS_MAX,
@@ -29,13 +35,14 @@ from .contents import (
     digest_of,
     is_among,
 )
-from .files import COLUMNS, Record, at_line, csv_records, json_records, looks_like_json
+from .files import COLUMNS, Record, at_line, csv_records, json_records, json_rows, looks_like_json
 from .items import UNKNOWN, Item
 from .rows import ItemRow, RelationRow, Time, relation_of, said_of
 from .written_times import date_order, iso_time
 
 FILE_BYTES_MAX = 2 * BYTES_MAX  # The export of a full memory fits.
 ROWS_MAX = ITEMS_MAX + RELATIONS_MAX
+PIECE_BYTES = 2**20
 BATCH_BYTES_MAX = 2**20  # Far below the limit of a message, also when JSON escapes every character.
 TWINS_MAX = 1_000  # Corrected rows with the same words. Each is compared with the others.
 
@@ -90,6 +97,42 @@ class Import(NamedTuple):
 # Read ---------------------------------------------------------------------------------------------------------------
 
 
+def bounded(file: IO[bytes], encoding: str, options: Options) -> bytes:
+    """The bytes of a file. Raises `InvalidPayload` for too many bytes or rows, which it counts without keeping them.
+
+    Only the bytes of a pipe are kept meanwhile, since they cannot be read twice.
+    """
+    kept, start = io.BytesIO(), file.tell() if file.seekable() else None
+    too_large = InvalidPayload(f"too large: the limit is {FILE_BYTES_MAX // 2**20} MiB", hint="split it")
+    if start is not None and file.seek(0, io.SEEK_END) - file.seek(start) > FILE_BYTES_MAX:
+        raise too_large
+
+    def pieces(size_bytes: int = 0) -> Iterator[bytes]:
+        while size_bytes <= FILE_BYTES_MAX and (piece := file.read(PIECE_BYTES)):
+            size_bytes += kept.write(piece) if start is None else len(piece)
+            yield piece
+
+    rest, rows = pieces(), 0
+    head = next(rest, b"")
+    with suppress(
+        InvalidPayload, LookupError, UnicodeError
+    ):  # `text_of` and `read` report these, with their lines.
+        name = encoding or marked_encoding(head)[1]
+        head.decode(name, "replace")  # Refuses a codec that is not for text.
+        texts = codecs.iterdecode(chain([head], rest), name, "replace")
+        first = next(texts, "").removeprefix("\ufeff")
+        each = json_rows if _is_json(first, options) else partial(csv_records, known=partial(_known, options))
+        rows = sum(1 for _ in islice(each(chain([first], texts)), ROWS_MAX + 1))
+    if rows > ROWS_MAX:
+        raise InvalidPayload(f"too many rows: the limit is {ROWS_MAX}", hint="use several memories")
+    if start is not None:
+        file.seek(start)
+    while kept.tell() <= FILE_BYTES_MAX:
+        if not kept.write(file.read(PIECE_BYTES)):
+            return kept.getvalue()
+    raise too_large
+
+
 def read(
     text: str, options: Options, now_s: float, on_row: Callable[[int, int], object] = lambda done, total: None
 ) -> Import:
@@ -122,15 +165,20 @@ def read(
     return found
 
 
-def _records(text: str, options: Options) -> Iterator[Record]:
-    def known(names: Sequence[str]) -> int:
-        columns = _columns(names, options.columns)
-        return len(columns) if "text" in columns or columns.keys() >= set(PARTS) else 0
+def _known(options: Options, names: Sequence[str]) -> int:
+    columns = _columns(names, options.columns)
+    return len(columns) if "text" in columns or columns.keys() >= set(PARTS) else 0
 
-    is_json = options.format == "jsonl" if options.format else looks_like_json(text)
-    for count, record in enumerate(
-        json_records(text) if is_json or not text.strip() else csv_records(text, known)
-    ):
+
+def _is_json(text: str, options: Options) -> bool:
+    return (
+        not text or text.isspace() or (options.format == "jsonl" if options.format else looks_like_json(text))
+    )
+
+
+def _records(text: str, options: Options) -> Iterator[Record]:
+    records = json_records(text) if _is_json(text, options) else csv_records(text, partial(_known, options))
+    for count, record in enumerate(records):
         if count == ROWS_MAX:
             raise at_line(record[0], f"too many rows: the limit is {ROWS_MAX}", "use several memories")
         yield record

@@ -288,3 +288,39 @@ def test_any_file_is_read_or_refused(data: Any) -> None:
 def test_the_command_after_an_erasure_quotes_the_name(user: User) -> None:
     user.types("add friends Hello --person 'Ada Lovelace'")
     assert "aip audit erase 'Ada Lovelace' " in user.types("erase 'Ada Lovelace'").output
+
+
+class Pipe(io.BytesIO):
+    def seekable(self) -> bool:
+        return False
+
+
+FORMS = (
+    lambda rows: "".join(csv_lines(rows)),
+    lambda rows: "\n".join(map(json.dumps, rows)),
+    lambda rows: json.dumps({"items": rows, "relations": []}),
+    partial(json.dumps, indent=1),
+)
+
+
+@given(
+    st.text('a"\\{}\r\n,é', max_size=9),
+    st.sampled_from(FORMS),
+    st.sampled_from(["utf-8", "utf-16"]),
+    st.integers(30, 60),
+    st.sampled_from([io.BytesIO, Pipe]),
+)
+def test_too_many_rows_are_refused_before_the_rest_is_read(text, form, encoding, piece_bytes, opened) -> None:
+    row = {"text": f"a{text}", "earlier": [{"at": "2026-01-01"}]}
+    full, over, large = (form([row] * count).encode(encoding) for count in (5, 6, 200))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(importing, "ROWS_MAX", 5)
+        patch.setattr(importing, "PIECE_BYTES", piece_bytes)
+        assert importing.bounded(opened(full), "", importing.Options()) == full
+        for file in (opened(over), opened(large)):
+            with pytest.raises(InvalidPayload, match="too many rows"):
+                importing.bounded(file, "", importing.Options())
+        assert file.tell() < len(large) / 4
+        patch.setattr(importing, "FILE_BYTES_MAX", len(full) - 1)
+        with pytest.raises(InvalidPayload, match="too large"):
+            importing.bounded(opened(full), "", importing.Options())
