@@ -208,6 +208,28 @@ def test_recorded_inputs_are_asked_instead_of_generated_ones(typed: Type, folder
     assert "in.ndjson:1" in typed(*words).stderr
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "added"),
+    [
+        ("500", "50000", ["refund: deny when args.usd > 50000"]),
+        ("when", "unless", ["refund: deny unless args.usd > 500"]),
+        ("refund", "pay", ["pay: deny when args.usd > 500"]),
+        ("[]", "[send]", ["untrusted.reads: send"]),
+        (" > 500", ">(500)", []),
+    ],
+)
+def test_a_changed_rule_is_a_difference(
+    typed: Type, folder: Path, old: str, new: str, added: list[str]
+) -> None:
+    rules = "untrusted: {reads: []}\nrules: [{capability: refund, when: args.usd > 500, then: deny}]"
+    for side, written in (("old", rules), ("new", rules.replace(old, new))):
+        (folder / side).mkdir(exist_ok=True)
+        (folder / side / "rules.yaml").write_text(written)
+    result = typed("policy diff old new -n 5 -o json")
+    assert [one["rule"] for one in json.loads(result.stdout)["rules"] if one["change"] == "added"] == added
+    assert result.exit_code == len(added)
+
+
 # build, sign, trust
 
 

@@ -3,6 +3,8 @@
 Comparing the text does not help: a rule that moved changes nothing, while one number may allow an action. Both policies
 therefore decide the same inputs: recorded ones, or generated ones with values that either policy mentions. If no decision
 differs, that is evidence and no proof, so the number of inputs is printed.
+
+Inputs have the results of conditions, and no arguments. So the rules on arguments are compared as they are written.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from ..framework.command import Command
 from ..framework.exit_code import ExitCode
 from ..framework.output import show_value
 from ..framework.session import Session
-from .check import INPUT_BYTES_MAX, PATH, load
+from .check import INPUT_BYTES_MAX, PATH, load, read_bundle
 
 INPUTS_MAX = 100_000  # An engine takes minutes for them.
 CHANGES_KEPT_MAX = 1_000  # With their inputs; the counts include all.
@@ -65,12 +67,11 @@ def diff(
 ) -> None:
     """Find decisions that differ between two policies.
 
-    OLD and NEW are folders or archives. Exit code 0 if no decision differs, else 1.
+    OLD and NEW are folders or archives. Exit code 0 if no decision and no rule on arguments differs, else 1.
     """
     from ...governance.policy.input_generator import generate
-    from ...governance.policy.rollout import read
 
-    before, after = load(read(old, old_config)), load(read(new, new_config))
+    before, after = load(read_bundle(old, old_config)), load(read_bundle(new, new_config))
     if given is not None:
         inputs: Iterable[Any] = documents(given)
     else:
@@ -79,9 +80,37 @@ def diff(
         inputs = islice(chain.from_iterable(pools), count)
     counts, changes = compare(before, after, inputs)
     changed = {kind: number for kind, number in counts.items() if kind != "same"}
-    result = {"inputs": counts.total(), "changed": changed, "changes": changes}
-    show_value(session, result, lambda: _show(session, counts, changes))
+    was, now = written_rules(before.bundle.data), written_rules(after.bundle.data)
+    rules = [{"change": "removed", "rule": rule} for key, rule in was.items() if key not in now]
+    rules += [{"change": "added", "rule": rule} for key, rule in now.items() if key not in was]
+    changed |= {"rules": len(rules)} if rules else {}
+    result = {"inputs": counts.total(), "changed": changed, "changes": changes, "rules": rules}
+    show_value(session, result, lambda: _show(session, counts, changes, rules))
     click.get_current_context().exit(ExitCode.FAILED if changed else ExitCode.OK)
+
+
+def written_rules(data: Any) -> dict[Any, str]:
+    """Each rule for each of its capabilities, and each entry of `untrusted`, by a key that ignores order and spacing."""
+    from ...governance.policy.rules import RuleBook
+    from ...orchestration.cel import Node, parse
+
+    def shape(node: Node) -> tuple[Any, ...]:
+        return node.kind, node.name, node.variable, *map(shape, node.children)
+
+    book, found = RuleBook(data), dict[Any, str]()
+    for rule in book.rules:
+        conditions = {key: one for key, one in (("when", rule.when), ("unless", rule.unless)) if one}
+        then = {
+            "approval": f" by {', '.join(sorted(rule.approvers))} within {rule.expires}",
+            "rego": f" as {rule.name}",
+        }
+        outcome = rule.then + then.get(rule.then, "")
+        words = "".join(f" {key} {' '.join(one.split())}" for key, one in conditions.items())
+        shapes = tuple((key, shape(parse(one))) for key, one in conditions.items())
+        found |= {(pattern, outcome, shapes): f"{pattern}: {outcome}{words}" for pattern in rule.capability}
+    for name in ("sources", "trusted", "writes", "reads", "approvers"):
+        found |= {(name, one): f"untrusted.{name}: {one}" for one in getattr(book.untrusted, name)}
+    return found | {book.untrusted.then: f"untrusted: {book.untrusted.then}"}
 
 
 def compare(before: Any, after: Any, inputs: Iterable[Any]) -> tuple[Counter[str], list[dict[str, Any]]]:
@@ -135,10 +164,14 @@ def _document(line: bytes, place: str) -> Any:
         raise UsageError(f"{place}: {error.message}", hint=error.hint) from None
 
 
-def _show(session: Session, counts: Counter[str], changes: list[dict[str, Any]]) -> None:
+def _show(
+    session: Session, counts: Counter[str], changes: list[dict[str, Any]], rules: list[dict[str, str]]
+) -> None:
+    for one in rules:
+        session.write(text.line(f"{one['change']:7}  {one['rule']}"))
     asked = text.count(counts.total(), "input")
     if counts["same"] == counts.total():
-        session.write(f"no decision differs on {asked}")
+        session.write(f"no {'other ' if rules else ''}decision differs on {asked}")
         return
     kinds = ", ".join(
         f"{number} {kind.replace('_', ' ')}" for kind, number in counts.most_common() if kind != "same"
@@ -147,5 +180,5 @@ def _show(session: Session, counts: Counter[str], changes: list[dict[str, Any]])
     for item in changes[:SHOWN_MAX]:
         session.write(text.line(f"{item['change'].replace('_', ' ')}: {text.compact_json(item['input'])}"))
         for side in ("old", "new"):
-            rules = ", ".join(dict.fromkeys(reason["rule"] for reason in item[side]["reasons"])) or "no rule"
-            session.write("  " + text.line(f"{side}  {'allow' if item[side]['allow'] else 'deny'}  {rules}"))
+            names = ", ".join(dict.fromkeys(reason["rule"] for reason in item[side]["reasons"])) or "no rule"
+            session.write("  " + text.line(f"{side}  {'allow' if item[side]['allow'] else 'deny'}  {names}"))
