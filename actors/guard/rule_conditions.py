@@ -23,7 +23,7 @@ def check_conditions(bundle: Bundle) -> None:
         place = f"{rule.file}:{rule.line}" if rule.file else rule.name
         for text in filter(None, (rule.when, rule.unless)):
             try:
-                paths = [one.path for one in Expression(text, None).references]
+                paths = [one.path for one in Expression(text, None, is_condition=True).references]
             except AIPError as error:
                 raise BundleRejected(f"{place}: {error.message}", hint=error.hint or HINT) from None
             for root, *rest in paths:

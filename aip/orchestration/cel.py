@@ -32,7 +32,8 @@ NESTING_MAX = 32  # The library takes 96; a person reads less.
 TREE_DEPTH_MAX = 100  # A chain such as a && b && …: every walk over the tree is recursive.
 
 MACROS = frozenset({"all", "exists", "exists_one", "map", "filter"})
-METHODS = frozenset({"contains", "endsWith", "matches", "startsWith"})
+CASES = frozenset({"lowerAscii", "upperAscii"})
+METHODS = frozenset({"contains", "endsWith", "matches", "startsWith"}) | CASES
 DATE_PARTS = frozenset(
     f"get{part}"
     for part in (
@@ -74,6 +75,7 @@ _HABITS = {
 
 WORK_MAX = 5_000_000  # Steps of one evaluation; a step of the library is about 0.2 us.
 SIZE_MAX = 2_000_000  # Values (and 64-character pieces of text) in any one result: what a cell can hold.
+CALL_STEPS = 20  # Of a function in Python (`cel_functions.py`).
 TEXT_PIECE = 64  # Characters of text that cost as much as one value.
 
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
@@ -366,6 +368,8 @@ def _called(target: Node | None, name: str, arguments: tuple[Node, ...], at: int
             )
             raise SyntaxProblem(wrong, at, hint)
         return _node("call", name, arguments, at, at)
+    if re.search("lower|upper|case", name.lower()) and (arguments or name not in CASES):
+        raise SyntaxProblem(f"invalid call of `{name}`", at, "write text.lowerAscii() or text.upperAscii()")
     if name not in METHODS | DATE_PARTS | FUNCTIONS:
         raise SyntaxProblem(
             f"unknown function `{name}`", at, nearest(name, METHODS | DATE_PARTS | FUNCTIONS | MACROS)
@@ -388,7 +392,8 @@ def _body(token: str) -> tuple[str, bool]:
 class Cost:
     """The upper bound of one evaluation's work, computed from the actual values that the expression reads."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, *, is_condition: bool = False) -> None:
+        self._is_condition = is_condition
         self.work = 0
         # The size of the largest value, intermediate ones included: all of it has to fit into memory.
         self.largest = 0
@@ -411,6 +416,8 @@ class Cost:
                 return self._macro(node, bound, seen)
         parts = [self.add(child, bound, seen) for child in node.children]
         total = 1 + sum(part.size for part in parts)
+        if node.name in CASES or (self._is_condition and node.kind == "binary" and node.name in "+-*/%"):
+            self.work += CALL_STEPS + total
         match node.kind:
             case "list" | "map":
                 inner: Extent | None = None
@@ -428,7 +435,7 @@ class Cost:
                 self.work += total
                 if node.name == "matches":
                     self.work += pattern_work(node.children[1].name, parts[0].size)
-                return Extent(total) if node.name in ("string", "bytes", "dyn") else _ONE
+                return Extent(total) if node.name in ("string", "bytes", "dyn", *CASES) else _ONE
         return _ONE
 
     def _read(self, node: Node, bound: dict[str, Extent], seen: Mapping[str, Any]) -> Extent:

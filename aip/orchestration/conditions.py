@@ -14,12 +14,12 @@ CACHED_MAX = 1_024  # Capabilities with a condition, in one process.
 
 @lru_cache(CACHED_MAX)
 def compiled(text: str) -> Expression:
-    return Expression(text, roots=None)
+    return Expression(text, roots=None, is_condition=True)
 
 
 def check_condition(text: str, arguments: Collection[str]) -> None:
     """Raise `ExpressionInvalid` unless this is an expression over these arguments."""
-    Expression(text, roots=tuple(arguments))
+    Expression(text, roots=tuple(arguments), is_condition=True)
 
 
 def holds(text: str, arguments: Mapping[str, Any]) -> bool:

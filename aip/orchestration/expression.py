@@ -52,6 +52,7 @@ from .cel import (
     scan_end,
 )
 from .cel import engine as cel
+from .cel_functions import ADDED, FAULTS, rewritten
 
 if TYPE_CHECKING:
     from cel import Program
@@ -91,10 +92,25 @@ EFFORT = Effort()
 class Expression:
     """One CEL expression, parsed, checked and compiled when it is created. Raises `ExpressionInvalid`."""
 
-    __slots__ = ("_functions", "_program", "_projection", "is_path", "references", "text", "tree")
+    __slots__ = (
+        "_functions",
+        "_is_condition",
+        "_program",
+        "_projection",
+        "is_path",
+        "references",
+        "text",
+        "tree",
+    )
 
-    def __init__(self, text: str, roots: tuple[str, ...] | None = ROOTS) -> None:
-        """`roots`: the names that it may read, if they are not those of a plan; None for any."""
+    def __init__(
+        self, text: str, roots: tuple[str, ...] | None = ROOTS, *, is_condition: bool = False
+    ) -> None:
+        """`roots`: the names that it may read, if they are not those of a plan; None for any.
+
+        `is_condition`: numbers and nulls are read as in a condition on arguments (`cel_functions.py`).
+        """
+        self._is_condition = is_condition
         self.text = text
         self._program: Program | None = None
         self._functions: dict[str, Any] = {}
@@ -116,7 +132,7 @@ class Expression:
             _projected(one.path) if roots is ROOTS else one.path[:1] for one in self.references
         )
         if self.tree is not None:
-            self._compile()
+            self._compile(rewritten(text, self.tree, is_condition=is_condition))
 
     def evaluate(self, scope: Mapping[str, Any]) -> Any:
         """The value as plain JSON. Raises `ExpressionFailed`."""
@@ -137,12 +153,17 @@ class Expression:
             self._fail(error, scope)
         return self._plain(value, 0)
 
-    def _compile(self) -> None:
+    def _compile(self, source: str) -> None:
         try:
-            self._program = cel.compile(self.text)
+            self._program = cel.compile(self.text)  # First as it is written, for the place of an error.
             if "size" in self._program.functions():
-                self._program = cel.compile(TOKEN.sub(_renamed, self.text))
-                self._functions = {"size_": _size}
+                source = TOKEN.sub(_renamed, source)
+            if source != self.text:
+                self._program = cel.compile(source)
+                called = self._program.functions()
+                self._functions = {
+                    name: one for name, one in {"size_": _size, **ADDED}.items() if name in called
+                }
         except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
         except BaseException as error:  # noqa: BLE001 - as above
@@ -170,7 +191,7 @@ class Expression:
         raise ExpressionFailed(where, self.text, at, hint=hint)
 
     def _check_cost(self, tree: Node, seen: dict[str, Any]) -> None:
-        cost = Cost(self.text)
+        cost = Cost(self.text, is_condition=self._is_condition)
         cost.add(tree, {}, seen)
         EFFORT.steps += int(min(cost.work + MEASURE_STEPS * cost.largest, WORK_MAX))
         if cost.work > WORK_MAX or cost.largest > SIZE_MAX:
@@ -186,6 +207,8 @@ class Expression:
             )
 
     def _fail(self, error: BaseException, scope: Mapping[str, Any]) -> NoReturn:
+        if isinstance(error, KeyError) and (fault := FAULTS.get(str(error).strip("'\""))):
+            raise ExpressionFailed(fault, self.text) from None
         for reference in self.references:
             if not reference.tested and isinstance(error, KeyError):
                 # Raises an error that names the missing path, if it is written out.

@@ -79,6 +79,8 @@ class _Walk:
                 self._compare(parts[0], _members(parts[1]))
             case ("unary", _) | ("binary", "+" | "-" | "*" | "/" | "%"):
                 found = _members(parts)
+            case "method", "lowerAscii" | "upperAscii":
+                found = [""]
             case "call" | "method", "size":
                 if not self._is_validated and any(
                     isinstance(one, str) and _JSON.match(one) for one in parts[0]

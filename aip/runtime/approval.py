@@ -25,6 +25,7 @@ import msgspec
 
 from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, ErrorRecord, InvalidPayload
 from ..ids import name_in_plan, plain_type
+from . import codec
 from .envelope import OWN, Envelope
 from .waits import DOUBT, combined, each
 
@@ -140,11 +141,13 @@ def asked(error: ErrorRecord, run: str) -> Asked | None:
 def demand(
     approval: Approval, envelope: Envelope, arguments: Any, holds: Callable[[str, Any], bool] | None
 ) -> None:
-    """Raise `ApprovalNeeded` unless this call is approved, or needs no approval. `arguments` are plain JSON."""
+    """Raise `ApprovalNeeded` unless this call is approved, or needs no approval."""
     unclear = ""
     if approval.when and holds is not None:
+        from .arguments import plain_values  # As JSON, a decimal would be a text.
+
         try:
-            if not holds(approval.when, arguments):
+            if not holds(approval.when, plain_values(arguments)):
                 return
         except AIPError as error:
             unclear = f" (Asked since `{approval.when}` could not be evaluated: {error.message[:200]})"
@@ -155,6 +158,7 @@ def demand(
     # The key of a client's own call is the same for the repetition, if the client gave one at all.
     key = envelope.idempotency_key if envelope.chain else ""
     whom = agent if name_in_plan(envelope.recipient) else f"{agent}/{envelope.recipient.partition('/')[2]}"
+    arguments = codec.as_json(arguments)
     text = json.dumps(arguments, ensure_ascii=False)
     call = (envelope.run, whom, capability, envelope.payload, text, key, approval.approvers)
     mark = hashlib.sha256(_encode(call)).hexdigest()[:DIGEST_CHARS]

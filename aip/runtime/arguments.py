@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from typing import Any
 
 from ..errors import InvalidPayload
@@ -40,10 +41,11 @@ def _plain_scalar(value: Any) -> Any:
         return plain_values(value.get_secret_value())
     if isinstance(value, bytes | bytearray):  # A recipient may take them for text.
         return value.decode(errors="replace")
-    if isinstance(value, float | Decimal):
+    if isinstance(value, float | Decimal | Fraction):
         if not math.isfinite(value):  # As JSON's null it would pass for a missing argument.
             raise InvalidPayload(f"a rule cannot judge the argument {value}", hint="send a finite number")
-        return float(value)
+        is_long = 2**53 <= abs(float(value)) < 2**63  # A double would lose digits.
+        return int(value) if is_long else float(value)
     return codec.as_json(value)
 
 
@@ -52,8 +54,17 @@ def with_defaults(value: Any, schema: Any, root: Any = None, depth: int = 0) -> 
     if not isinstance(schema, Mapping) or depth > DEPTH_MAX:
         return value
     root = root or schema
-    if isinstance(reference := schema.get("$ref"), str) and isinstance(root.get("$defs"), Mapping):
-        return with_defaults(value, root["$defs"].get(reference.removeprefix("#/$defs/")), root, depth + 1)
+    if isinstance(reference := schema.get("$ref"), str):
+        folder, _, name = reference.removeprefix("#/").partition("/")
+        if isinstance(root.get(folder), Mapping):
+            return with_defaults(value, root[folder].get(name), root, depth + 1)
+    branches = schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf")
+    if isinstance(branches, list) and not schema.keys() & {
+        "properties",
+        "items",
+    }:  # Such as an optional object.
+        others = [one for one in branches if one != {"type": "null"}]
+        return with_defaults(value, others[0], root, depth + 1) if len(others) == 1 else value
     if isinstance(value, list):
         return [with_defaults(one, schema.get("items"), root, depth + 1) for one in value]
     if not isinstance(value, dict) or not isinstance(known := schema.get("properties"), Mapping):

@@ -232,7 +232,7 @@ class CellTurn:
         if self._has_rules():
             judge_call(self, spec, terms)
         if terms.approval is not None:
-            arguments = codec.as_json(given if spec is None else spec.with_defaults(given))
+            arguments = given if spec is None else spec.with_defaults(given)
             approval.demand(terms.approval, envelope, arguments, cell.services.holds)
         if not terms.durable or cell.steps is None:
             return await self._handle(instance, spec, terms, given)

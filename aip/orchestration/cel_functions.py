@@ -1,0 +1,112 @@
+"""Additions to the CEL library, and the rewriting of an expression that makes it call them. Pure.
+
+All expressions have `lowerAscii` and `upperAscii`, of CEL's extension for strings. A condition on a call's arguments also departs
+from CEL in two points, because its caller chooses how a value is written:
+
+    numbers are of one type, and decimal    `3 * 0.1 == 0.3`, `5 / 2 == 2.5`
+    null is absent                          `has(args.cc)` is false for it, unless the condition itself compares it with null
+
+The library prints the exceptions of a function. So a function returns its value in a map, and fails by leaving the map empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import Context, Decimal
+from typing import Any
+
+from .cel import CASES, TOKEN, Node, path_of
+
+# The keys of the values, and the fault that the lack of each means.
+FAULTS = {
+    "aip_number": "an operand has the wrong type, a divisor is zero, or the result is too large",
+    "aip_text": "lowerAscii and upperAscii need a text",
+}
+_EXACT = Context(prec=40, Emax=307)  # Two factors of 64 bits fit, and each result fits a double.
+_OPERATORS = {
+    "+": _EXACT.add,
+    "-": _EXACT.subtract,
+    "*": _EXACT.multiply,
+    "/": _EXACT.divide,
+    "%": _EXACT.remainder,
+}
+
+
+def _compute(left: Any, sign: str, right: Any) -> dict[str, Any]:
+    with suppress(ArithmeticError, TypeError, ValueError):
+        if type(left) in (int, float) and type(right) in (int, float):
+            result = _OPERATORS[sign](Decimal(repr(left)), Decimal(repr(right)))
+            whole = int(result)
+            return {"aip_number": whole if whole == result and abs(whole) < 2**63 else float(result)}
+        if sign in "+-" and bool not in (type(left), type(right)):  # Texts, lists and times.
+            return {"aip_number": left + right if sign == "+" else left - right}
+    return {}
+
+
+def _in_case(text: Any, name: str) -> dict[str, str]:
+    change = bytes.lower if name == "lowerAscii" else bytes.upper
+    return {"aip_text": change(text.encode()).decode()} if isinstance(text, str) else {}
+
+
+ADDED = {"aip_compute": _compute, "aip_case": _in_case}
+
+
+def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
+    """The text for the library; `text` itself if it needs no addition."""
+    nodes = list(_nodes(tree))
+    compared = (one.children for one in nodes if one.kind == "binary" and one.name in ("==", "!="))
+    with_null = {
+        path_of(one, frozenset())
+        for pair in compared
+        for one in pair
+        if "null" in (pair[0].name, pair[1].name)
+    }
+
+    def is_changed(node: Node) -> bool:
+        if node.kind == "has":  # Only of a path: its operand is written twice.
+            return (
+                is_condition
+                and _is_place(node.children[0])
+                and path_of(node.children[0], frozenset()) not in with_null - {()}
+            )
+        return (node.kind == "method" and node.name in CASES) or (
+            is_condition and node.kind == "binary" and node.name in _OPERATORS
+        )
+
+    def written(node: Node) -> str:
+        if not node.children and node.kind in ("name", "text", "number"):
+            return next(TOKEN.finditer(text, node.at))[0]
+        parts = [written(one) for one in node.children]
+        first, name, rest = "".join(parts[:1]), node.name, ", ".join(parts[1:])
+        if is_changed(node):
+            return {
+                "has": f"(has({first}) && {first} != null)",
+                "method": f"aip_case({first}, '{name}').aip_text",
+                "binary": f"aip_compute({first}, '{name}', {rest}).aip_number",
+            }[node.kind]
+        if node.kind == "binary" and (node.children[0].kind, node.children[0].name) == ("binary", name):
+            first = first[1:-1]  # The library limits the depth of brackets, but not the length of a chain.
+        return {
+            "field": f"{first}.{name}",
+            "index": f"{first}[{rest}]",
+            "list": f"[{', '.join(parts)}]",
+            "map": "{" + ", ".join(map("{}: {}".format, parts[::2], parts[1::2])) + "}",
+            "method": f"{first}.{name}({rest})",
+            "macro": f"{first}.{name}({node.variable}, {rest})",
+            "unary": f"({name}{first})",
+            "binary": f"({first} {name} {rest})",
+            "choice": f"({first} ? {' : '.join(parts[1:])})",
+        }.get(node.kind, f"{name}({', '.join(parts)})")
+
+    return written(tree) if any(map(is_changed, nodes)) else text
+
+
+def _is_place(node: Node) -> bool:
+    return all(one.kind in ("name", "field", "index", "text", "number") for one in _nodes(node))
+
+
+def _nodes(node: Node) -> Iterator[Node]:
+    yield node
+    for child in node.children:
+        yield from _nodes(child)
