@@ -98,6 +98,14 @@ def test_a_dotenv_file_is_read_as_people_write_it(line, value, encoding, garbage
     assert all(variables_in(garbage).values())
 
 
+def test_a_wrong_address_in_a_dotenv_file_matters_only_without_an_exported_key(tmp_path, monkeypatch):
+    (tmp_path / ".env").write_text(f"OPENAI_API_KEY={FILED}\nOPENAI_BASE_URL=your-address-here")
+    with pytest.raises(UsageError, match=r"OPENAI_BASE_URL in \.env"):
+        Vendors(Home(tmp_path), {}, None)
+    monkeypatch.setenv("ANTHROPIC_API_KEY", EXPORTED)
+    assert {vendor for vendor, _ in Vendors(Home(tmp_path), {}, None).upstreams} == {"anthropic"}
+
+
 def test_the_known_ways_around_the_proxy_are_named_without_their_keys(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", EXPORTED)
     monkeypatch.setenv("OPENROUTER_API_KEY", EXPORTED)  # The program gets the proxy's key for it.

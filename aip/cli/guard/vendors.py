@@ -66,9 +66,13 @@ class Vendors:
             urls = dict.fromkeys(keys.values(), url)  # By key: a file's address gets only that file's keys.
             for path, variables in self._files.items():
                 written = _keys(vendor, variables)
-                keys = keys or written
-                for key in written.values():
-                    urls[key] = url or urls.get(key) or _base_url(vendor, variables, f" in {path}")
+                # A file that is not needed must not stop the start.
+                with suppress(
+                    *([UsageError] if keys or any(_keys(one, os.environ) for one in BASE_URLS) else [])
+                ):
+                    for key in written.values():
+                        urls[key] = url or urls.get(key) or _base_url(vendor, variables, f" in {path}")
+                    keys = keys or written
             if keys or url:
                 self._keys |= keys or {usual.key: ""}
                 for key, address in (urls or {"": url}).items():
