@@ -305,7 +305,9 @@ def endpoint_error(
     message = f"{where} answered {status}: {text}" if status else f"{where} reports an error: {text}"
     words = text.lower()
     details: dict[str, Any] = {"status": status} if status else {}
-    if status == 402 or codes & QUOTA_CODES or QUOTA_WORDS.search(words) or _is_daily(said):
+    # Gemini's quota of a day. The pause beside it is only that until the next minute.
+    is_daily = re.search(r"'quotaId': '\w{0,100}PerDay", str(more))
+    if status == 402 or codes & QUOTA_CODES or QUOTA_WORDS.search(words) or is_daily:
         return QuotaExhausted(message, **details)
     if codes & FILTER_CODES or any(word in words for word in FILTER_WORDS) or _moderated(said, status):
         return Filtered(message, **details)
@@ -362,11 +364,6 @@ def _delay_s(said: Mapping[str, Any]) -> float | None:
         if isinstance(delay, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})?s", delay):
             return float(delay[:-1])
     return None
-
-
-def _is_daily(said: Mapping[str, Any]) -> bool:
-    """Gemini's quota of a day, in a google.rpc.QuotaFailure. The pause beside it is only that until the next minute."""
-    return re.search(r"'quotaId': '\w{0,100}PerDay", str(said.get("details"))) is not None
 
 
 def _moderated(said: Mapping[str, Any], status: int | None) -> bool:

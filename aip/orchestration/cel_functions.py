@@ -64,18 +64,16 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
     }
 
     def is_changed(node: Node) -> bool:
-        if node.kind == "has":  # Only of a path: its operand is written twice.
-            return (
-                is_condition
-                and _is_place(node.children[0])
-                and path_of(node.children[0], frozenset()) not in with_null - {()}
-            )
+        if node.kind == "has" and is_condition:  # Its operand is written twice, so it must be cheap.
+            (place,) = node.children
+            is_cheap = all(one.kind in ("field", "index") or not one.children for one in _nodes(place))
+            return is_cheap and path_of(place, frozenset()) not in with_null - {()}
         return (node.kind == "method" and node.name in CASES) or (
             is_condition and node.kind == "binary" and node.name in _OPERATORS
         )
 
     def written(node: Node) -> str:
-        if not node.children and node.kind in ("name", "text", "number"):
+        if node.kind in ("name", "text", "number"):
             return next(TOKEN.finditer(text, node.at))[0]
         parts = [written(one) for one in node.children]
         first, name, rest = "".join(parts[:1]), node.name, ", ".join(parts[1:])
@@ -100,10 +98,6 @@ def rewritten(text: str, tree: Node, *, is_condition: bool) -> str:
         }.get(node.kind, f"{name}({', '.join(parts)})")
 
     return written(tree) if any(map(is_changed, nodes)) else text
-
-
-def _is_place(node: Node) -> bool:
-    return all(one.kind in ("name", "field", "index", "text", "number") for one in _nodes(node))
 
 
 def _nodes(node: Node) -> Iterator[Node]:
