@@ -1,6 +1,6 @@
 """A sorted map of bytes in the pages of a journal (`journal_pages.py`): a B-tree of two levels, copied on write.
 
-    page        checksum u32 | the entries of a range of keys, as a map of MessagePack
+    page        magic 8s | number u64 | zero 8 | checksum u32 | the entries of a range of keys, as a map of MessagePack
     snapshot    the first key and the number of each page, and the changes that are not yet in one
 
 Memory has the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The price is
@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from functools import lru_cache
+from struct import Struct
 from zlib import crc32
 
 import msgspec
@@ -24,6 +25,8 @@ PAGE_BYTES = 64 * 2**10  # A larger one is divided, unless it has one entry.
 CACHED_PAGES = 32
 ENTRY_BYTES = 150  # Of a change in memory, beside key and value.
 
+# An encrypted home knows a journal's file by "AIP", and leaves its first 24 bytes readable (`sealed_journal.py`).
+_MAGIC, _HEAD = b"AIPsort1", Struct("<8sQ8xI")
 _entries = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 
 
@@ -91,9 +94,9 @@ class PagedMap:
             return [], {}
         assert self.pages is not None
         page = memoryview(self.pages.read(number))
-        if page[:4] != crc32(page[4:], number).to_bytes(4):
+        if page[: _HEAD.size] != _HEAD.pack(_MAGIC, number, crc32(page[_HEAD.size :])):
             raise corrupt(page_name(number), 0, "the page does not verify")
-        found = _entries(page[4:])
+        found = _entries(page[_HEAD.size :])
         return list(found), found
 
     def waiting_bytes(self) -> int:
@@ -130,5 +133,5 @@ def _divided(entries: list[tuple[bytes, bytes]]) -> Iterator[dict[bytes, bytes]]
 
 def _add(pages: Pages, entries: dict[bytes, bytes]) -> tuple[bytes, int]:
     number, data = pages.next_number, msgspec.msgpack.encode(entries)
-    pages.add(crc32(data, number).to_bytes(4) + data)
+    pages.add(_HEAD.pack(_MAGIC, number, crc32(data)) + data)
     return next(iter(entries)), number
