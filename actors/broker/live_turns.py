@@ -1,7 +1,7 @@
 """The turns of chats that are at work, and their readers.
 
-A tool call and its result are journaled when they come, so that a turn that is stopped after a crash still has them. Text waits
-for the next of those, or for the attempt's end: the next attempt would say it again (`aip/messaging/turn_log.py`).
+A tool call is journaled before its agent goes on, and its result when it comes: a turn that is stopped, also after a crash, has
+all that it may have done. Text waits for the next of those, or for the attempt's end (`aip/messaging/turn_log.py`).
 
 The stop button of a front end only closes its connection, as a broken network does. So a turn is *left* first, and is stopped
 unless a reader asks for it in time.

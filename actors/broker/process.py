@@ -56,6 +56,7 @@ from aip.messaging.webhooks import Webhooks
 from aip.projects import DEFAULT
 from aip.runtime import codec, history_refs
 from aip.runtime.approval import APPROVED, Grant, digest, label
+from aip.runtime.calls import RECEIPTS
 from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.disk_space import with_room
@@ -387,7 +388,7 @@ class Broker(Process):
             if is_turn := message.id in project.messages.chats:
                 await self.types.read([message.recipient])
                 payload = project.turns.arguments(message, self.types.manifest(type_of(message.recipient)))
-                labels += history_refs.labels(payload)
+                labels += [(RECEIPTS, "call"), *history_refs.labels(payload)]
             if approved:
                 labels.append((APPROVED, label(_as_sent_by(cell.address, message, payload, approved))))
             updates = project.updates

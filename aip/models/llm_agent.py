@@ -376,7 +376,10 @@ class LLMAgent(Agent):
 
     def _is_own(self, history: History | None, ctx: Context) -> bool:
         """Whether the earlier turns are those of the checkpoint. Outside a chat, a given history only begins them."""
-        return history is None or (bool(self.config.memory.turns_max) and not conversation_owner(ctx.agent))
+        is_chat = "turn" in history[-1] if history else False
+        return history is None or bool(
+            self.config.memory.turns_max and not (is_chat or conversation_owner(ctx.agent))
+        )
 
     def _own_turns(self, history: History | None, prompt: str) -> tuple[list[Exchange], str, _Kept]:
         for turn in () if self._has_talked else alternating(history or (), prompt)[0]:

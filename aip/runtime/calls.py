@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import takewhile
@@ -29,6 +29,7 @@ from .envelope import Cancel, Envelope, Item, Part, Probe, Reply
 from .guard import Fence
 from .ports import Clock, Locator
 
+RECEIPTS = "aip.receipts"  # A label of a stream, by which its reader can journal an intent before the act.
 Listener = Callable[[float | None, str], None]
 
 NEVER = float("inf")
@@ -83,6 +84,12 @@ class Call:
             self.arrived += 1
             if self.wake is not None:
                 self.wake.set()
+
+
+def receipt_check(labels: Mapping[str, str]) -> Callable[[bytes], bool]:
+    """Whether the writer of a stream waits until its reader has handled a part: a map whose first key is `labels[RECEIPTS]`."""
+    keys = (codec.encode(labels[RECEIPTS]),) if RECEIPTS in labels else ()
+    return lambda part: part.startswith(keys, 1)
 
 
 class OpenCalls:

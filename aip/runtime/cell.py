@@ -34,7 +34,7 @@ from ..settings import DEFAULT_LIMITS, Limits
 from . import codec
 from .activation import Activation, AgentType
 from .caller_log import LogReader, send_to_callers
-from .calls import Call, Durations, Listener
+from .calls import Call, Durations, Listener, receipt_check
 from .credential import Credentials
 from .envelope import (
     Cancel,
@@ -292,13 +292,17 @@ class Cell:
         call = self.calls.open(envelope, now)
         call.parts, call.wake = deque(), asyncio.Event()
         error: AIPError | None = None
-        ended = False
+        ended, needs_receipt = False, receipt_check(dict(envelope.labels))
         try:
             self.router.route(envelope)
             while True:
                 while call.parts:
                     part = call.parts.popleft()
                     call.read += 1
+                    if needs_receipt(part):
+                        yield part
+                        self.router.send(call.cell, Credit(envelope.id, call.read))
+                        continue
                     if call.read % (self.limits.stream_window // 2 or 1) == 0 and call.cell:
                         self.router.send(call.cell, Credit(envelope.id, call.read))
                     yield part

@@ -36,6 +36,7 @@ from .activation import Activation
 from .agent_error import agent_error as agent_error  # Adapters and sandboxes import it from here.
 from .agent_error import sendable
 from .audit_note import PREFIX, audit_note
+from .calls import receipt_check
 from .codec import all_parts
 from .credential import MAY, condition, end_after, person_of
 from .envelope import WAITED_S_MAX, Envelope, Kind, Part, Progress
@@ -313,7 +314,7 @@ class CellTurn:
         cell, envelope = self.cell, self.envelope
         if envelope.kind == Kind.CALL:
             return await all_parts(promised, parts, cell.limits)
-        number = 0
+        number, needs_receipt = 0, receipt_check(self.labels)
         self.wake = asyncio.Event()
         async with aclosing(parts):  # What the agent's generator still has to clean up belongs to this turn.
             async for part in parts:
@@ -323,6 +324,9 @@ class CellTurn:
                         await self.wake.wait()
                     data = codec.encode(promised(part), cell.limits)
                     cell.router.send(envelope.origin, Part(envelope.id, number, data))
+                    while needs_receipt(data) and self.credited <= number:
+                        self.wake.clear()
+                        await self.wake.wait()
                 number += 1
         return codec.encode(number)
 

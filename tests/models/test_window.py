@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 from typing import Any
 
 import pytest
@@ -252,3 +253,84 @@ def test_shortening_ends_and_leaves_a_valid_request(
     assert not window.shorten()
     assert first == {"role": "user", "content": "now"}
     assert len(last) == (1 + len(rounds[-1]) if rounds else 0)
+
+
+def turn_of_chat(number: int, prompt: str, **details: Any) -> list[dict[str, Any]]:
+    said = {
+        "role": "assistant",
+        "content": "ok",
+        "turn": {"number": number, "at_s": float(number), **details},
+    }
+    return [{"role": "user", "content": prompt}, said]
+
+
+async def test_a_large_result_is_cut_before_a_turn_leaves_and_the_model_reads_on() -> None:
+    endpoint = Endpoint(12_000, *pages(1, 50_000))
+
+    def reads_on(request: dict[str, Any]) -> Any:
+        mark = re.search(r'id="(\w+)", offset=(\d+)', request["messages"][-1]["content"])
+        if mark and chars(request) <= 12_000:
+            assert request["tools"][-1]["function"]["name"] == "read_more"
+            endpoint.calls.append(("read_more", {"id": mark[1], "offset": 50_000}))
+        return endpoint(request)
+
+    with scripted(reads_on) as server:
+        async with platform(Reader, model(server)) as p:
+            await p.call("reader/a", "ask_stream", prompt="Read it", history=turn_of_chat(1, "I am Ada"))
+    sent = endpoint.taken[-1]["messages"]
+    assert (sent[1]["content"], sent[-1]["content"]) == ("I am Ada", "x" * len("page 0 "))
+
+
+def test_the_marks_of_cut_pieces_lead_through_the_whole_text() -> None:
+    whole, window, seen = " ".join(map(str, range(20_000))), Window([], "", [], "go", "go"), ""
+    piece = whole
+    while piece:
+        window.add_round({"role": "assistant"}, [{"role": "tool", "tool_call_id": "c", "content": piece}])
+        window.fit(16_000)
+        assert window.size_bytes() <= 16_000
+        text, _, mark = window.messages()[-1]["content"].partition("\n[cut: ")
+        seen, found = seen + text, re.search(r'id="(\w+)", offset=(\d+)', mark)
+        piece = found and window.read({"id": found[1], "offset": int(found[2])})
+    assert seen == whole
+
+
+async def test_one_paste_does_not_wipe_the_memory_of_asks() -> None:
+    with scripted(Endpoint(10**6)) as server:
+        async with platform(configured(Reader, memory={"turns_max": 20}), model(server)) as p:
+            for prompt in ("I am Ada", "contract " + "é" * 30_000, "And?"):
+                await p.call("reader/a", "ask", prompt=prompt)
+    assert [one["content"][:8] for one in server.requests[-1]["messages"][1::2]] == [
+        "I am Ada",
+        "contract",
+        "And?",
+    ]
+
+
+async def test_the_summary_of_a_chat_is_made_once_and_holds_only_in_its_branch() -> None:
+    agent = "reader/a"
+    history = [one for number in (1, 2, 3) for one in turn_of_chat(number, f"q{number}")]
+    with scripted(Endpoint(10**6)) as server:
+        async with platform(reader(turns_max=2, summary=True), model(server)) as p:
+            state = (await p.call(agent, "ask_stream", prompt="q4", history=history))[-2]["state"]
+            await p.call(
+                agent, "ask_stream", prompt="q5", history=history + turn_of_chat(4, "q4", state=state)
+            )
+            await p.call(agent, "ask_stream", prompt="edited", history=turn_of_chat(1, "q1", state=state))
+    assert len(list(filter(is_summary, server.requests))) == 1
+    later, edited = (
+        [one["content"] for one in request["messages"][1::2]] for request in server.requests[-2:]
+    )
+    assert ("gist" in later[0], later[0][-2:], later[1:], edited) == (
+        True,
+        "q3",
+        ["q4", "q5"],
+        ["q1", "edited"],
+    )
+
+
+async def test_no_tool_runs_with_tool_choice_none_though_the_model_asks() -> None:
+    with scripted(Endpoint(10**6, *pages(1, 5))) as server:
+        async with platform(Reader, model(server)) as p:
+            await p.call("reader/a", "ask_stream", prompt="A title", tool_choice="none")
+    assert server.requests[0]["tool_choice"] == "none"
+    assert server.requests[-1]["messages"][-1]["content"].startswith("refused")

@@ -32,6 +32,7 @@ from ...runtime import codec
 from ...runtime.activation import AgentType
 from ...runtime.agent_error import agent_error
 from ...runtime.branches import Branches
+from ...runtime.calls import receipt_check
 from ...runtime.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.credential import MAY, condition
 from ...runtime.question import Question
@@ -240,12 +241,16 @@ class Guest:
     ) -> Any:
         if not streaming:
             return codec.decode(await codec.all_parts(promise, parts))
-        number = 0
+        number, needs_receipt = 0, receipt_check(turn.labels)
         async with contextlib.aclosing(parts):
             async for part in parts:
                 promised = promise(part)
                 await turn.room.acquire()
-                self.send(wire.Part(turn.number, codec.encode(promised)))
+                self.send(wire.Part(turn.number, data := codec.encode(promised)))
+                if needs_receipt(data):  # The whole window is free once the host has passed it on.
+                    for _ in range(STREAM_WINDOW):
+                        await turn.room.acquire()
+                    turn.room = asyncio.Semaphore(STREAM_WINDOW)
                 number += 1
         return number
 

@@ -1,0 +1,153 @@
+"""Q14, Q15: what a conversation keeps when it is stopped, regenerated or edited, and what its turns store."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import Any
+
+import pytest
+from test_chat import Desk, Model, Scene, scene  # noqa: F401
+
+from aip.actors.broker import live_turns
+from aip.messaging import messages
+from aip.messaging.chat_context import CUT_OFF, REPLACED, STANDS
+from aip.runtime.history_refs import GONE
+from aip.runtime.transcript_reader import TranscriptReader
+from aip.stored_runs.transcripts import transcript_reader
+
+# ruff: noqa: F811
+
+
+def shown(*texts: str, **more: Any) -> dict[str, Any]:
+    """What a front end sends with a message."""
+    history = [{"role": ("user", "assistant")[place % 2], "content": one} for place, one in enumerate(texts)]
+    return {"history": history, "branch": True, **more}
+
+
+def read() -> list[str]:
+    return [text for _, text in Model.requests[-1]]
+
+
+async def test_an_edit_withdraws_approvals_and_tells_what_was_done(scene: Scene) -> None:
+    first = await scene.talk("a", "A")
+    Model.script += [[("refund", {"usd": 1})], [("refund", {"usd": 2})]]
+    old = await scene.send("my secret", first)
+    (asked,) = (await scene.read(old))[-1]["interrupts"]
+    await scene.chat.resume(old["conversation"], [{"id": asked["id"], "approve": True}])
+    await scene.read(old)
+    assert (await scene.talk("c", "C", **shown("a", "A")))["conversation"] == first["conversation"]
+    assert (read()[2], read()[4], read()[-2:], "my secret" in read()) == (
+        REPLACED,
+        "paid 1.0",
+        [STANDS, "c"],
+        False,
+    )
+    assert (await scene.sender.ask("waiting", by="user:ada"), Desk.paid) == ([], [1])
+    await scene.restart()
+    await scene.talk("back", "B", **shown("a", "A", "my secret", "It waits."))
+    turns = (await scene.chat.conversation(first["conversation"]))["turns"]
+    assert [one["prompt"] for one in turns] == ["a", "my secret", "back"]
+    assert [(one["decision"], one["by"]) for one in turns[1]["decisions"]] == [
+        ("approved", "user:ada"),
+        ("withdrawn", ""),
+    ]
+
+
+async def test_a_history_is_found_though_it_is_shortened_and_only_for_its_user(scene: Scene) -> None:
+    async def of(*texts: str, user: str = "u1") -> str:
+        return (
+            await scene.talk(texts[-1], f"{texts[-1].upper()} and more", **shown(*texts[:-1], user=user))
+        )["conversation"]
+
+    own, other = await of("a"), await of("a", user="u2")
+    assert await of("a", "A and more", "b") == own
+    assert await of("a", "A and more", "b", user="u2") == other
+    assert await of("a", "A and more", "b", user="") not in (own, other)
+    assert await of("a", "A and more", "b", "B an", "c") == own
+    assert (await of("c", "C and more", "d"), read()) == (own, ["c", "C and more", "d"])
+    assert (await of("a", "A and more", "b", "edited", "e"), read()[2:]) == (own, ["b", "edited", "e"])
+
+
+async def test_requests_with_the_same_examples_do_not_replace_each_other(scene: Scene) -> None:
+    turns = [await scene.talk(text, text.upper(), **shown("2+2", "4")) for text in "abc"]
+    assert len({one["conversation"] for one in turns}) == 3
+
+
+async def test_a_turn_that_is_left_stops_unless_it_has_a_reader(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Model.script += [["Once ", more := asyncio.Event(), "upon"], ["Twice ", asyncio.Event()]]
+    turn = await scene.send("A story")
+    await scene.first(turn)
+    project, reading = scene.sender.brokers[-1].project(""), asyncio.ensure_future(scene.read(turn))
+    monkeypatch.setattr(live_turns, "RECONNECT_S", 100.0)
+    await scene.chat.leave(turn["conversation"], turn["turn"], stops=True)
+    while project.turns.left:
+        await asyncio.sleep(0.01)
+    more.set()
+    assert (await reading)[-1]["state"] == "done"
+    monkeypatch.setattr(live_turns, "RECONNECT_S", 0.0)
+    await scene.first(turn := await scene.send("Another"))
+    await scene.chat.leave(turn["conversation"], turn["turn"], stops=True)
+    assert (await scene.read(turn))[-1]["state"] == "cancelled"
+
+
+async def test_no_tool_runs_before_the_log_has_its_call(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gather, call, arrived, made = live_turns.LiveTurns.gather, Desk._call, asyncio.Event(), []
+
+    async def stalled(parts: Any) -> Any:
+        async for part in parts:
+            if "call" in part:
+                arrived.set()
+                await asyncio.Event().wait()
+            yield part
+
+    monkeypatch.setattr(
+        live_turns.LiveTurns, "gather", lambda self, id, parts: gather(self, id, stalled(parts))
+    )
+    monkeypatch.setattr(Desk, "_call", lambda *given: made.append(1) or call(*given))
+    Model.script += [[("order", {"id": "A17"})], ["Here."]]
+    turn = await scene.send("Where?")
+    await arrived.wait()
+    await scene.chat.stop(turn["conversation"])
+    assert not made
+
+
+async def test_a_stopped_turn_keeps_the_result_of_the_faster_call(scene: Scene) -> None:
+    Model.script += [[("colour", {}), ("order", {"id": "A17"})]]
+    await scene.read(turn := await scene.send("Both"))
+    await scene.chat.stop(turn["conversation"])
+    await scene.talk("And?", "Well.", turn)
+    assert read()[2:4] == [CUT_OFF, "A17 is a lamp"]
+
+
+async def test_a_key_outlives_the_message_of_its_turn(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "ANSWERED_BYTES_MAX", 0)
+    first = await scene.talk("a", "A", key="k")
+    await scene.talk("b", "B")
+    assert first["turn"] not in scene.sender.brokers[-1].project("").messages
+    again = await scene.send("a", key="k")
+    assert (again["turn"], (await scene.read(again))[-1]["answer"]) == (first["turn"], "A")
+
+
+async def test_a_late_turn_writes_what_an_early_one_does_and_its_transcript_is_whole(scene: Scene) -> None:
+    home, turn, sizes = scene.sender.made.site.home, None, []
+    for number in range(1, 41):
+        Model.script.append([("order", {"id": secrets.token_hex(100)})])
+        turn = await scene.talk(secrets.token_hex(200), secrets.token_hex(200), turn)
+        if number in (4, 40):
+            reader = transcript_reader(home)
+            (row,) = reader.transcripts(message=turn["turn"])["transcripts"]
+            sizes.append(sum(map(len, reader._log(row["id"]).entries)))
+    assert sizes[1] < sizes[0] + 100
+    await scene.sender.brokers[-1].project("").journal.compact()
+    whole = transcript_reader(home).transcript(row["id"], whole=True)
+    assert [one["content"] for one in whole["steps"][-1]["request"]["messages"]] == read()
+    assert len(whole["arguments"]["history"]) == 2 * 39
+    alone = TranscriptReader(home.state).transcript(row["id"], whole=True)
+    assert [one["content"] for one in alone["steps"][-1]["request"]["messages"]] == [GONE] * 4 * 39 + read()[
+        -3:
+    ]
