@@ -24,6 +24,7 @@ from bench_rows import (
     cluster,
     compute,
     consensus,
+    conversations,
     durable,
     economy,
     effects,
@@ -274,6 +275,9 @@ BENCHES: dict[str, Callable[[Options], Iterator[Plain]]] = {
     "kill": killing,
     "gateway": http,
     "chat": chatting,
+    "conversations": lambda options: plain(
+        conversations.rows(conversations.COUNT_LARGE if options.large else conversations.COUNT)
+    ),
     "guard": guarded_server,
     "proxy": model_proxy,
     "governance": governance,

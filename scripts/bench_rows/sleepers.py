@@ -85,10 +85,10 @@ async def _step(step: str, folder: Path, agents: int) -> dict[str, float]:
             assert answer.state == (b"%d." % number).ljust(STATE_BYTES)
         found["wake_s"] = quantile(times, 0.5)
     await journal.close(snapshot=True)
-    return {**found, "mib": _most_mib()}
+    return {**found, "mib": most_mib()}
 
 
-def _most_mib() -> float:
+def most_mib() -> float:
     """The highest resident set. On Linux `getrusage` would count that of the parent process too."""
     if sys.platform != "linux":
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / MIB
