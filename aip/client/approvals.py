@@ -129,15 +129,18 @@ def _of_run(
 
 
 def budget_warning(status: BudgetStatus) -> str:
-    from ..formats.amounts import figure, unit_name
+    from ..formats.amounts import dollars, figure, unit_name
+
+    def shown(amount: int) -> str:
+        return dollars(round(amount, -4) or amount) if name.endswith("usd_micro") else figure(name, amount)
 
     name, people, is_spent = status["budget"], status["people"], status["state"] == "spent"
-    limit, budget = figure(name, status["limit"]), f"The budget {unit_name(name)} of {status['plan']}"
+    limit, budget = shown(status["limit"]), f"The budget {unit_name(name)} of {status['plan']}"
     if people is not None:
         whom = "1 person" if people == 1 else f"{people:,} people"
         return f"{budget} ({limit}) {'refuses the calls of' if is_spent else 'is nearly spent for'} {whom}."
     state = "has too little left, and refuses calls" if is_spent else "is nearly spent"
-    return f"{budget} {state}: {figure(name, status['spent'] or 0)} of {limit} is spent."
+    return f"{budget} {state}: {shown(status['spent'] or 0)} of {limit}."
 
 
 def how_to_raise(run: str, status: Mapping[str, Any] | None) -> str:

@@ -63,6 +63,8 @@ def shown(caller: Caller, value: Shown) -> Shown:
         if error["code"].startswith("refused")
         else "the agent could not answer"
     )
+    if (budget := str((error.get("details") or {}).get("budget"))).startswith("per_person."):
+        said = f"your budget for {'this month' if 'per_month' in budget else 'today'} is used up"
     return cast(
         Shown, {**value, "error": {**error, "message": said, "hint": "try again later", "details": {}}}
     )
