@@ -18,6 +18,7 @@ from aip.actors.records.run_spec import ownership, read_spec
 
 from .agent import Agent, Context, capability
 from .errors import InvalidPayload, NotFound, UsageError
+from .governance.audit.erasure import Disclosure
 from .governance.audit.index import LIMIT_MAX, AuditIndex, Query
 from .ids import pool_of, project_of
 from .settings import Home
@@ -112,4 +113,6 @@ def _entries(home: Home, run: str, until: float | None) -> tuple[list[dict[str, 
         ends = index.search(Query(kinds=_LOSSES, since=spec.submitted_at, until=until, limit=LIMIT_MAX))
     lost = [one for one in ends.entries if one["subject"] in own or pool_of(one["subject"]) in pools]
     found = sorted([*of_run.entries, *lost], key=lambda one: (one["at"], one["index"]), reverse=True)
+    if not spec.serves:  # The content of a service is that of its callers.
+        found = [*map(Disclosure.of(home).disclosed, found)]
     return found, of_run.complete and ends.complete

@@ -5,7 +5,7 @@ An entry is signed within a second, or after a thousand entries. One checkpoint 
 covers all that came during the last one. Witnesses cosign the latest checkpoint in the background (`nodes/witnesses.py`): a
 slow one delays nothing. Sealed segments are compressed in the background too.
 
-Personal values are sealed before they are written (`aip.governance.audit`). If the log does not open or its disk fails,
+Content and personal values are sealed before they are written (`sealing.py`). If the log does not open or its disk fails,
 `append` is not answered. Every effect waits for its record, so there are no effects then. On a full disk the last room
 is for durable entries, such as kill orders and removals; others wait with their producers.
 """
@@ -40,7 +40,6 @@ from aip.governance.audit.segments import (
 )
 from aip.governance.audit.settings import MIB, AuditSettings
 from aip.governance.audit.signed_note import signer_of
-from aip.runtime.audit_note import PERSONAL
 from aip.runtime.disk_space import Reserve
 from aip.runtime.journal import DiskFull
 from aip.telemetry.metrics import Measure
@@ -52,6 +51,7 @@ from ..ipc.request import handles
 from ..nodes.witnesses import Cosigner, witnesses_of
 from ..records.live_settings import LOOK_EVERY_S as SETTINGS_EVERY_S
 from ..records.live_settings import LiveSettings
+from .sealing import Sealer
 
 if TYPE_CHECKING:
     from ..keys.keeper import Keeper
@@ -73,6 +73,7 @@ class AuditLog(Process):
         self._writer = await asyncio.to_thread(LogWriter, home.audit, self._signer)
         self._reserve = Reserve(home)
         self._vault = Vault(PersonKeyFolder(home), os.urandom)
+        self._sealer = Sealer(home, self._vault)
         self._settings = LiveSettings(home, settings.NAME, AuditSettings(), self.feed.note)
         self._message_records = MessageRecordWriter(
             log_path(home.audit), self._settings.value.keep_messages_mib * MIB
@@ -132,10 +133,10 @@ class AuditLog(Process):
     async def _append(self, batch: Batch) -> None:
         if not batch.durable and self._reserve.is_low():
             raise DiskFull("the disk has no room for the audit log")
-        if any(PERSONAL in note.detail for note in batch.notes):
+        if any(map(self._sealer.is_needed, batch.notes)):
             # In a thread: a person who is new to the log gets a key, which takes two fsyncs.
             async with self._sealing:
-                sealed = await asyncio.to_thread(lambda: [self._vault.sealed(note) for note in batch.notes])
+                sealed = await asyncio.to_thread(lambda: [self._sealer.sealed(note) for note in batch.notes])
             batch = msgspec.structs.replace(batch, notes=sealed)
         first = self._writer.size
         if self._writer.append(batch) and batch.flushes:

@@ -54,7 +54,7 @@ from ..ipc.label_sync import LabelSync
 from ..ipc.link import Endpoint, Handler
 from ..ipc.paths import NodePaths
 from ..ipc.peers import NAMESPACE, RUN, NotOpen, Peers, Position
-from ..ipc.platform_keys import is_admitted, link_key, write_client_key
+from ..ipc.platform_keys import credentials_of, is_admitted, link_key, write_client_key
 from ..ipc.request import Client, handlers_of, handles
 from ..records.health import HealthPage
 from .clock import clock_of
@@ -137,7 +137,12 @@ class Process:
             self.peers = self.peers_as(lambda: PeerIdentity(self.name, self.generation))
             self.fence = Fence(self.site.fence, self.name)
             self.kill_check = KillCheck.at(self.fence, self.places())
-            self.feed = AuditFeed(f"{self.name}#{self.generation}", self._send_audit, self.clock)
+            self.feed = AuditFeed(
+                f"{self.name}#{self.generation}",
+                self._send_audit,
+                self.clock,
+                credentials_of(self.site.home).salt,
+            )
             self.meter = MetricsReporter(self)
             log_as_json(self)
             self.page = HealthPage(self.site.health, self.name)

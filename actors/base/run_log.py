@@ -33,14 +33,15 @@ from multiprocessing.util import Finalize, register_after_fork
 from pathlib import Path
 from typing import Any, TextIO
 
-from aip.at_rest.lines import LineWriter
+from aip.at_rest.lines import LineWriter, line_opener
 from aip.results.runs import LogLine
-from aip.runtime.context_propagation import OutputStream, callers_of, catch_programs, inherit
-from aip.runtime.conversations import conversation_owner
+from aip.runtime.context_propagation import OutputStream, callers_of, catch_programs, inherit, person_behind
+from aip.runtime.conversations import conversation_owner, owner_name
 from aip.runtime.ports import Clock
 from aip.runtime.turn import CURRENT
 from aip.stored_runs import LOG_FILE, OLD_LOG_FILE, SPEC_FILE
 from aip.system import NO_ROOM
+from aip.system.private_file import write_private
 
 LINE_CHARS_MAX = 8_000
 LOG_BYTES_MAX = 64 * 2**20
@@ -69,6 +70,25 @@ def begin_new_log(path: Path) -> None:
                 path.replace(path.with_name(OLD_LOG_FILE))
         finally:
             os.close(folder)
+
+
+def erase_lines(runs: Path, run: str, person: str) -> int:
+    """Remove the lines that were written for a person, and return their number. Writers go on in the new file."""
+    opened, owner, count = line_opener(log_path(runs, run)), owner_name(person), 0
+
+    def stays(line: bytes) -> bool:
+        told = json.loads(opened(line))
+        return bool(told.get("owner") != owner and told.get("person") != person)
+
+    for path in (log_path(runs, run), runs / run / OLD_LOG_FILE):
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            lines = [line for line in file if line.endswith(b"\n")]
+            if len(kept := [*filter(stays, lines)]) < len(lines):
+                count += len(lines) - len(kept)
+                write_private(path, b"".join(kept), replace=True)
+                with path.open("ab", buffering=0) as new:  # The lines that came meanwhile.
+                    new.write(b"".join(line for line in file if line.endswith(b"\n") and stays(line)))
+    return count
 
 
 class RunLogs:
@@ -101,10 +121,27 @@ class RunLogs:
         turn = turn or CURRENT.get()
         if turn is None or not turn.run:
             return False
-        self.append(turn.run, turn.agent, turn.labels.get("task", ""), level, text, callers_of(turn))
+        self.append(
+            turn.run,
+            turn.agent,
+            turn.labels.get("task", ""),
+            level,
+            text,
+            callers_of(turn),
+            person_behind(turn),
+        )
         return True
 
-    def append(self, run: str, agent: str, task: str, level: str, text: str, callers: Iterable[str]) -> None:
+    def append(
+        self,
+        run: str,
+        agent: str,
+        task: str,
+        level: str,
+        text: str,
+        callers: Iterable[str],
+        person: str = "",
+    ) -> None:
         """Write one line to the log of a run. `callers` are the agents for which the work is done."""
         entry: LogLine = {
             "at": round(self._clock(), 3),
@@ -115,6 +152,8 @@ class RunLogs:
         }
         if owner := next(filter(None, map(conversation_owner, callers)), ""):
             entry["owner"] = owner  # The line may tell what was said in that person's conversation.
+        elif person:
+            entry["person"] = person
         try:
             self._append(run, json.dumps(entry, ensure_ascii=False).encode("utf-8", "replace") + b"\n")
         except OSError as error:
@@ -125,7 +164,7 @@ class RunLogs:
     def _append(self, run: str, line: bytes) -> None:
         with self._lock:  # Another thread may reuse the descriptor for another run.
             file = self._open(run)
-            if file.size_bytes > LOG_BYTES_MAX // 2:
+            if not file.has_room(LOG_BYTES_MAX // 2):
                 self._files.pop(run).close()
                 begin_new_log(log_path(self._runs, run))
                 file = self._open(run)

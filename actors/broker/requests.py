@@ -15,7 +15,7 @@ from aip.messaging import NewMessage, Webhook, queues, views
 from aip.messaging.addresses import is_url
 from aip.messaging.chat_log import Turn
 from aip.messaging.chats import REMOVED_AT_ONCE_MAX
-from aip.messaging.messages import Message, Progress, State
+from aip.messaging.messages import ENDED, Message, Progress, State
 from aip.messaging.topics import Subscription
 from aip.results.messages import (
     MessagePage,
@@ -29,6 +29,7 @@ from aip.results.messages import (
 )
 from aip.runtime import codec
 from aip.runtime.conversations import is_of
+from aip.runtime.credential import person_of
 from aip.runtime.question import encode_answers
 from aip.runtime.waits import DIVERGED
 
@@ -209,6 +210,20 @@ class BrokerRequests:
         await project.journal.durable()
         project.delivery.serve(project.messages.get(id)[0].line)
         return await (self._settled(id, tenant) if wait else self._show(id, tenant))
+
+    @handles(BrokerClient.erase_messages)
+    async def _erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
+        project, sender, of_runs = self._broker.project(tenant), sender_of(person), set(runs)
+        ids = [
+            message.id
+            for message, progress in project.messages.listed()
+            if (message.sender == sender or message.run in of_runs or person_of(message.credential) == person)
+            and not is_of(message.recipient, person)  # Those go with their conversations.
+            and (progress.state in ENDED or not message.keep_s)
+        ]
+        await project.delivery.erase(ids)
+        await project.journal.compact()
+        return len(ids)
 
     @handles(BrokerClient.erase_conversations)
     async def _erase_conversations(self, person: str, tenant: str) -> int:

@@ -196,6 +196,10 @@ class BrokerClient(OnDemandClient):
         """Answer the questions of a message's agent, by their ids or names. `said` is added to the conversation."""
 
     @idempotent
+    async def erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
+        """Cancel and forget the messages that were sent for a person or by these runs. Effects that are still due stay."""
+
+    @idempotent
     async def erase_conversations(self, person: str, tenant: str) -> int:
         """Cancel the messages and timers of a person's conversations, and remove them from the disk: how many there were."""
 

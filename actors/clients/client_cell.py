@@ -160,7 +160,10 @@ class ClientCell:
         self.placement = Placement(decode(payload))
         self.peers.where = self.placement.node
         self._feed = AuditFeed(
-            self.name, AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append, time.time
+            self.name,
+            AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append,
+            time.time,
+            self._credentials.salt,
         )
         self._kill_check = KillCheck(self._fence.revision, self._fence.orders)
         self._cell = Cell(

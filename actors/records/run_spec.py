@@ -125,6 +125,7 @@ class Ownership(msgspec.Struct, frozen=True):
     idempotency_key: str = ""
     project: str = ""
     demand: Demand = Demand()
+    serves: tuple[str, ...] = ()
 
 
 _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode

@@ -61,6 +61,7 @@ from aip.runtime import codec
 from aip.runtime.approval import APPROVED
 from aip.runtime.calls import Listener
 from aip.runtime.cell import Cell
+from aip.runtime.credential import person_of
 from aip.runtime.disk import DiskStorage
 from aip.runtime.disk_space import is_no_room, with_room
 from aip.runtime.drain import CellDrain, Step, Work
@@ -744,7 +745,13 @@ class ActiveRun:
         text += f"; {error.hint}" if error.hint else ""
         with contextlib.suppress(OSError):  # A full disk must not take the place of the caller's error.
             self._shared.logs.append(
-                self.run, call.recipient, agent, "ERROR", text, (*call.chain, call.recipient)
+                self.run,
+                call.recipient,
+                agent,
+                "ERROR",
+                text,
+                (*call.chain, call.recipient),
+                person_of(call.credential),
             )
 
     # Updates of a service (`service_update.py`)

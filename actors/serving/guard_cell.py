@@ -61,6 +61,7 @@ from ..guard.principal import PrincipalCheck
 from ..ipc.link import Endpoint
 from ..ipc.paths import CONTROL
 from ..ipc.peers import Peers
+from ..ipc.platform_keys import credentials_of
 from ..ipc.request import handlers_of, handles
 from ..launch.detached import start_detached
 from ..records.membership import decode
@@ -241,6 +242,7 @@ class GuardCell:
             outside=frozenset(self._kinds),
         )
         placement = Placement(membership)
+        self._feed.salt = credentials_of(self._home).salt
         ledger = LedgerClient(_OwnLedger(self.name, self._budget), self.name)
         self._account = f"{self.name}/calls" if self._budget else ""
         self._policy = LocalPolicy(

@@ -154,8 +154,7 @@ class ShardDoubts:
             await asyncio.sleep(pause_s + (time.process_time() - began_s) / REVIEW_SHARE_MAX)
 
     async def _review(self, touched: set[str]) -> None:
-        path = log_path(self._process.site.home.audit)
-        entries = await asyncio.to_thread(lambda: unended_effects(about_effects(path)))
+        entries = await asyncio.to_thread(self._unended)
         if not entries:
             return
         living = {f"{cell.cell_id}#{cell.generation}" for cell in (await self._members()).cells()}
@@ -171,6 +170,13 @@ class ShardDoubts:
             elif name == EffectsClient.process or name.startswith("cell-"):
                 self._left_open(entry, is_of_connector=name == EffectsClient.process)
         await self._process.feed.flush()
+
+    def _unended(self) -> list[dict[str, Any]]:
+        from aip.governance.audit.erasure import Disclosure
+
+        home = self._process.site.home
+        shown = Disclosure.of(home).disclosed
+        return [shown(dict(one)) for one in unended_effects(about_effects(log_path(home.audit)))]
 
     def _left_open(self, entry: Mapping[str, Any], is_of_connector: bool) -> None:
         agent, detail = entry["subject"], entry["detail"]
@@ -194,5 +200,8 @@ class ShardDoubts:
             request=bytes.fromhex(detail.get("request", "")),
             **about,
         )
-        if (known := self._table.doubt_of(agent, doubt.key)) is None or known.request != doubt.request:
+        if (known := self._table.doubt_of(agent, doubt.key)) is None or doubt.request not in (
+            b"",
+            known.request,
+        ):
             self._list(doubt, is_audited=False)

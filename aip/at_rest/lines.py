@@ -39,6 +39,11 @@ class LineWriter:
     def size_bytes(self) -> int:
         return os.fstat(self._file).st_size
 
+    def has_room(self, size_bytes_max: int) -> bool:
+        """False too if the file was replaced."""
+        found = os.fstat(self._file)
+        return found.st_nlink > 0 and found.st_size <= size_bytes_max
+
     def write(self, lines: bytes) -> None:
         """Append whole lines with their ends: all, or none and an `OSError`."""
         if self._cipher is not None:

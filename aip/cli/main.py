@@ -134,6 +134,7 @@ SECTIONS = {
             "backup:backup", "Write the data directory to one file, while the platform runs or not."
         ),
         "restore": Listed("backup:restore", "Restore a backup into a new data directory."),
+        "erase": Listed("erase:erase", "Erase a person in all projects, and list what stays."),
         "gc": Listed(
             "gc:gc",
             "Remove old runs, conversations and code, and archive the audit log, as `retention` in aip.yaml says.",

@@ -156,3 +156,4 @@ class LogLine(TypedDict):
     level: str
     text: str
     owner: NotRequired[str]
+    person: NotRequired[str]  # For whom a shared agent has worked.

@@ -33,6 +33,7 @@ from threading import Thread
 from typing import Any, TextIO
 
 from .agent_error import agent_error
+from .credential import person_of
 from .turn import CURRENT
 
 CHUNK_BYTES = 64 * 2**10  # As much as a pipe holds.
@@ -108,7 +109,9 @@ class _PooledWork:
 
     def __reduce__(self) -> tuple[Any, ...]:
         turn = self.value
-        names = turn and _Names(turn.run, turn.agent, dict(turn.labels), callers_of(turn))
+        names = turn and _Names(
+            turn.run, turn.agent, dict(turn.labels), callers_of(turn), person_behind(turn)
+        )
         return _unpickled, (names, self.function)
 
 
@@ -120,11 +123,16 @@ class _Names:
     agent: str
     labels: Mapping[str, str]
     callers: tuple[str, ...]
+    person: str
 
 
 def callers_of(turn: Any) -> tuple[str, ...]:
     """The sender of a turn's message and the agents that wait for it, also in a process that works for the turn."""
     return turn.callers if isinstance(turn, _Names) else (turn.envelope.sender, *turn.envelope.chain)
+
+
+def person_behind(turn: Any) -> str:
+    return turn.person if isinstance(turn, _Names) else person_of(turn.envelope.credential)
 
 
 def _unpickled(names: _Names | None, function: Callable[..., Any]) -> _PooledWork:

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hashlib
 import hmac
 import math
 import re
@@ -108,6 +109,7 @@ class Credentials:
         self.owner = owner
         self._epoch = epoch
         self._key = key
+        self._salts = hashlib.blake2s(key=hmac.digest(key, b"aip audit salts\x01", "sha256"), digest_size=16)
         self._of_owner = Credential(Claims(owner, (OWNER_ROLE,)))
         self._verified: dict[str, Credential] = {}
         # By what is in them, encoded: for a dict of claims 1 and True would be the same.
@@ -125,6 +127,12 @@ class Credentials:
                 self._issued.clear()
             self._issued[made_of] = known
         return known
+
+    def salt(self, name: str) -> bytes:
+        """A secret for one message or key in the audit log. It tells nothing of the others."""
+        made = self._salts.copy()
+        made.update(name.encode(errors="surrogatepass"))
+        return made.digest()
 
     def of(self, envelope: Envelope) -> Credential:
         """The credential of a message, also of one that carries none. Raises `CredentialInvalid`."""

@@ -16,6 +16,7 @@ accepts growing numbers of a sender's newest generation only, so a duplicated or
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable
 from enum import IntEnum
 
@@ -168,11 +169,30 @@ decode_ack: Callable[[bytes], Ack] = msgspec.msgpack.Decoder(Ack).decode
 decode_record: Callable[[bytes], Envelope] = msgspec.msgpack.Decoder(Envelope).decode
 
 
-def record(envelope: Envelope, person: str = "") -> bytes:
+Salt = Callable[[str], bytes]  # `Credentials.salt`
+SALTED = b"s"  # Follows the digest of a record. Earlier versions had no salt.
+_CALL_DIGEST = re.compile(r"(?<![0-9a-f])[0-9a-f]{24}(?![0-9a-f])")  # `model_tools.digest`
+
+
+def masked(key: str, salt: Salt) -> str:
+    """An idempotency key without the digest of a tool call's arguments."""
+    return _CALL_DIGEST.sub(lambda _: f"~{salt(key).hex()[:16]}", key)
+
+
+def record(envelope: Envelope, person: str = "", salt: Salt | None = None) -> bytes:
     """The audit log's record of an admitted message, a leaf of the Merkle root of a flush.
 
-    It has the SHA-256 of payload and answers in place of these, and the person in place of the credential.
+    It has the SHA-256 of payload and answers in place of these, and the person in place of the credential. The salt of the
+    message goes before them, so that a reader of the log cannot try guesses. The label `approved` has plain digests.
     """
-    payload = hashlib.sha256(envelope.payload).digest()
-    answers = hashlib.sha256(envelope.answers).digest() if envelope.answers else b""
-    return encode(msgspec.structs.replace(envelope, payload=payload, answers=answers, credential=person))
+    first, key, labels = salt(envelope.id) if salt else b"", envelope.idempotency_key, envelope.labels
+    return encode(
+        msgspec.structs.replace(
+            envelope,
+            payload=hashlib.sha256(first + envelope.payload).digest() + (first and SALTED),
+            answers=envelope.answers and hashlib.sha256(first + envelope.answers).digest(),
+            credential=person,
+            idempotency_key=masked(key, salt) if key and salt else key,
+            labels=labels and tuple(one for one in labels if one[0] != "approved"),
+        )
+    )

@@ -38,7 +38,7 @@ class Turn:
         self.run = run
         self.agent = f"agent/{run}"
         self.labels = {"task": f"task-{run}"}
-        self.envelope = SimpleNamespace(id=run, sender=f"run/{run}", chain=())
+        self.envelope = SimpleNamespace(id=run, sender=f"run/{run}", chain=(), credential="")
 
 
 def die(run: str) -> None:

@@ -125,7 +125,7 @@ def test_log_lines_of_work_for_a_conversation_are_its_persons(tmp_path: Path) ->
         ("for her", "tool/1", (HERS, "tool/0")),
         ("shared", "tool/1", ()),
     ):
-        envelope = SimpleNamespace(sender=f"run/{RUN}", chain=chain)
+        envelope = SimpleNamespace(sender=f"run/{RUN}", chain=chain, credential="")
         logs.write("INFO", text, SimpleNamespace(run=RUN, agent=agent, labels={}, envelope=envelope))
     lines = last_logs(home, RUN, None, 10)
     assert [one["text"] for one in lines if reads_line(caller("user:ada"), one)] == [

@@ -9,6 +9,7 @@ from ray_kit import until
 
 from aip.errors import AIPError
 from aip.governance.audit import entries
+from aip.governance.audit.erasure import Disclosure
 from aip.governance.policy import rollout
 
 pytestmark = pytest.mark.ray
@@ -34,7 +35,9 @@ def asked(platform):
 def denials(platform, revision):
     """The audit log's details of messages that this policy refused."""
     refused = (
-        entry["detail"] for entry in entries(platform.home.audit) if entry["kind"] == "message.refused"
+        Disclosure.of(platform.home)(entry)["detail"]
+        for entry in entries(platform.home.audit)
+        if entry["kind"] == "message.refused"
     )
     return (detail for detail in refused if detail.get("revision") == revision)
 

@@ -99,6 +99,7 @@ def export(
 
 def _personal_writer(session: Session, log: Path, out: BinaryIO) -> Callable[[dict[str, Any]], None]:
     """A function that writes the decrypted personal values of an entry as one line."""
+    from ...governance.audit.content import CONTENT
     from ...runtime.audit_note import PERSONAL
 
     disclosed = disclosure(session, log)
@@ -107,6 +108,10 @@ def _personal_writer(session: Session, log: Path, out: BinaryIO) -> Callable[[di
         if PERSONAL in entry["detail"]:
             values = disclosed(entry)["detail"][PERSONAL]
             out.write(msgspec.json.encode({"index": entry["index"], PERSONAL: values}) + b"\n")
+        elif CONTENT in entry["detail"]:
+            out.write(
+                msgspec.json.encode({"index": entry["index"], "detail": disclosed(entry)["detail"]}) + b"\n"
+            )
 
     return write
 

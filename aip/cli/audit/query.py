@@ -6,6 +6,7 @@ import heapq
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...errors import UsageError
+from ...errors import AIPError, UsageError
 from ...ids import RUN as WHOLE_ID
 from ..framework import text
 from ..framework.arguments import RUN, RunAddress
@@ -24,7 +25,7 @@ from .log import PATH, LogReader, disclosure, filters, log_of, selection_of
 
 if TYPE_CHECKING:
     from ...governance.audit.entry_fields import Selection
-    from ...runtime.envelope import Envelope
+    from ...runtime.envelope import Envelope, Salt
 
 POLL_EVERY_S = 0.3  # One line of a file is read each time.
 TAIL_ENTRIES = 2_000  # `tail` looks at so many first, and at older ones only if too few of them match.
@@ -212,6 +213,8 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
 
     Each message is verified against the root hash in its `flush` entry.
     """
+    from aip.actors.ipc.platform_keys import KEY_FILE, credentials_of
+
     from ...governance.audit.entry_fields import Selection
     from ...governance.audit.message_records import KIND, MessageRecords
     from ...runtime.envelope import decode_record
@@ -221,7 +224,10 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     matches = replace(selection, kinds=(), since=None, until=None)
     required = [part.encode() for part in (matches.run, matches.subject, matches.tenant) if part]
     found: list[Json] = []
-    kept, gone = MessageRecords(log), 0
+    kept, gone, salt = MessageRecords(log), 0, None
+    if log.parent == session.home.audit and (session.home.platform / KEY_FILE).exists():
+        with suppress(AIPError):  # The log stays readable without the key of a sealed home.
+            salt = credentials_of(session.home).salt
     for entry in reversed(flushes):
         raw = kept.raw(entry)
         gone += raw is None
@@ -230,7 +236,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
         shared = {"index": entry["index"], "at": entry["at"], "kind": "message"}
         messages = map(decode_record, reversed(kept.of(entry)))
         rows: list[Json] = [
-            {**shared, "subject": one.recipient, "detail": message_fields(one)} for one in messages
+            {**shared, "subject": one.recipient, "detail": message_fields(one, salt)} for one in messages
         ]
         found += filter(matches, rows)
         if len(found) >= limit:
@@ -245,7 +251,7 @@ def find_messages(session: Session, log: Path, selection: Selection, limit: int)
     return found[:limit][::-1]
 
 
-def message_fields(message: Envelope) -> Json:
+def message_fields(message: Envelope, salt: Salt | None = None) -> Json:
     """The recorded fields of a message that have a value."""
     from ...formats.spelling import spelled
 
@@ -255,7 +261,8 @@ def message_fields(message: Envelope) -> Json:
         "recipient": message.recipient,
         **spelled(message.capability),
         "person": message.credential,
-        "payload_sha256": message.payload.hex(),
+        "payload_sha256": message.payload[:32].hex(),
+        "payload_salt": salt(message.id).hex() if salt and message.payload[32:] else "",
         "run": message.run,
         "causation": message.causation,
         "conversation": message.conversation,

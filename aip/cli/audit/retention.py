@@ -66,7 +66,7 @@ def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) ->
     entries = sum(count_sealed_with(lines(log), key) for key in keys.values())
     if not dry_run:
         also = f", and {text.count(transcripts, 'transcript')}" if has_transcripts else ""
-        _confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}{also}?")
+        confirm(session, yes, f"Erase one person's values in {text.count(entries, 'record')}{also}?")
         with session.platform_if_any() as platform:
             if platform is not None:
                 for spelling in keys:
@@ -140,7 +140,7 @@ def retain(session: Session, days: float, short: bool, dry_run: bool, yes: bool)
     entries = sum(segment.end - segment.first for segment in segments)
     dropped = 0
     if segments and not dry_run:
-        _confirm(session, yes, f"Delete the content of {text.count(entries, 'record')}?")
+        confirm(session, yes, f"Delete the content of {text.count(entries, 'record')}?")
         with session.platform_if_any() as platform:
             if platform is not None:
                 while more := platform.get(platform.audit.retain(days, short, person()))["dropped"]:
@@ -164,7 +164,7 @@ def retain(session: Session, days: float, short: bool, dry_run: bool, yes: bool)
     show_value(session, {"segments": len(segments), "entries": entries, "dropped": dropped}, render)
 
 
-def _confirm(session: Session, yes: bool, question: str) -> None:
+def confirm(session: Session, yes: bool, question: str) -> None:
     if yes:
         return
     if session.machine or not sys.stdin.isatty():

@@ -349,15 +349,17 @@ def _read_input(path: str) -> Any:
 def _recorded_input(session: Session, wanted: str) -> Any:
     """The input of a decision in the audit log, by the number of its entry or by the decision's id."""
     from ...governance.audit import entries
+    from ...governance.audit.erasure import Disclosure
 
     for entry in entries(session.home.audit, int(wanted) if wanted.isdecimal() else 0):
         detail = entry.get("detail") or {}
         if wanted not in (str(entry.get("index")), detail.get("decision"), detail.get("id")):
             continue
+        detail = Disclosure.of(session.home)(entry).get("detail") or {}
         if not isinstance(detail.get("input"), dict):
             raise NotFound(
                 f"audit entry {entry.get('index')} ({entry.get('kind')}) has no input of a decision",
-                hint="`aip audit tail --kind message.refused` lists refusals; those by a policy have one",
+                hint="`aip audit tail --kind message.refused` lists refusals; those by a policy have one until it is erased",
             )
         return detail["input"]
     raise NotFound(f"no audit entry or decision {wanted}", hint="see `aip audit tail --kind message.refused`")

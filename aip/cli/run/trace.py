@@ -72,11 +72,13 @@ def trace(session: Session, address: RunAddress, send: bool, content: bool) -> N
 
 def read_trace(session: Session, run_id: str, view: Json, events: Iterator[Json]) -> Trace:
     """Without an audit log the trace is made from the run's journal alone."""
+    from ...governance.audit.erasure import Disclosure
     from ...governance.audit.lookup import about_run
     from ...governance.audit.segments import log_path
     from ...telemetry.trace import trace_of
 
-    return trace_of(run_id, view, events, about_run(log_path(session.home.audit), run_id))
+    entries = about_run(log_path(session.home.audit), run_id)
+    return trace_of(run_id, view, events, map(Disclosure.of(session.home).disclosed, entries))
 
 
 def _spans(session: Session, found: Trace, content: bool) -> Iterator[Span]:

@@ -108,7 +108,7 @@ def person_of(entry: Entry) -> str:
 
 
 def reason_of(entry: Entry) -> str:
-    """The reason that an entry gives."""
+    """The reason that an entry gives, unless that is encrypted content."""
     return text_of(entry, "error") or text_of(entry, "why") or text_of(entry, "reason")
 
 

@@ -6,6 +6,8 @@ and every proof commit to the ciphertext:
 
     "personal": {"key": "9f2c…", "sealed": "base64 of nonce and ciphertext"}
 
+The content of the platform's own entries (`content.py`) is sealed in the same way, as the member "content".
+
 After the key is destroyed, nobody can read the values, in the log, in copies of it or in exports. The log does not change, and
 all proofs hold. The erasure is an entry (`audit.erased`), durable before the key is destroyed, that names the key and not the
 person. The next note about the same person gets a new key.
@@ -24,6 +26,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -41,13 +44,15 @@ from ...ids import person_name
 from ...runtime.audit_note import PERSON_CHARS_MAX, PERSONAL, is_person
 from ...settings import Home
 from ...system.private_file import shred, write_private
+from .content import CONTENT, holder
 from .entry import ERASED, OWN_NUMBER, Note, decode_head
 from .lookup import lines_of_kinds
-from .segments import lines
+from .segments import lines, log_path
 
 KEY_BYTES = 32
 NONCE_BYTES = 12
 KEY_ID_BYTES = 16
+CONTENT_BYTES_MAX = 2**19  # In Base64 it fits a line, with the facts.
 _ERASED_KIND = f'"kind":"{ERASED}"'.encode()
 _SEALED = b'"sealed":'
 TICK_NS = 50_000_000  # File systems stamp changes with a clock that ticks every 4 to 10 ms.
@@ -74,19 +79,30 @@ class Vault:
             return msgspec.structs.replace(
                 note, detail={**note.detail, PERSONAL: {"refused": "not from personal()"}}
             )
+        return self._with(note, PERSONAL, personal["of"], canonical(make_canonical(personal)))
+
+    def with_content(self, note: Note, person: str, content: Mapping[str, Any]) -> Note:
+        plain = canonical(make_canonical(content))
+        if len(plain) > CONTENT_BYTES_MAX:
+            plain = canonical({"cut_bytes": len(plain)})
         try:
-            key_id, key = self._key_of(personal["of"])
+            return self._with(note, CONTENT, person, plain)
+        except OSError as error:  # A full disk has no room for a key, and must not keep the facts out.
+            return msgspec.structs.replace(note, detail={**note.detail, CONTENT: {"refused": error.strerror}})
+
+    def _with(self, note: Note, member: str, person: str, plain: bytes) -> Note:
+        try:
+            key_id, key = self._key_of(person)
         except (HomeKeyNeeded, Corrupt) as error:  # The log goes on without these values.
-            return msgspec.structs.replace(note, detail={**note.detail, PERSONAL: {"refused": error.message}})
-        plain = canonical(make_canonical(personal))
+            return msgspec.structs.replace(note, detail={**note.detail, member: {"refused": error.message}})
         nonce = self._entropy(NONCE_BYTES)
         cipher = AESGCM(key).encrypt(nonce, plain, _bound_to(note.kind, key_id))
         sealed = {"key": key_id, "sealed": base64.b64encode(nonce + cipher).decode()}
-        return msgspec.structs.replace(note, detail={**note.detail, PERSONAL: sealed})
+        return msgspec.structs.replace(note, detail={**note.detail, member: sealed})
 
-    def opened(self, entry: Mapping[str, Any]) -> dict[str, Any] | None:
-        """The personal values of an entry, as `of` and `values`. None if it has none, or if the key was destroyed."""
-        personal = entry["detail"].get(PERSONAL)
+    def opened(self, entry: Mapping[str, Any], member: str = PERSONAL) -> dict[str, Any] | None:
+        """An entry's content, or its personal values as `of` and `values`. None if it has none, or the key was destroyed."""
+        personal = entry["detail"].get(member)
         if not isinstance(personal, Mapping) or "sealed" not in personal:
             return None
         key = self._keys.by_id(personal["key"])
@@ -111,7 +127,7 @@ class Vault:
 
     def spellings(self, person: str, log: Iterable[bytes]) -> dict[str, str]:
         """The ids of a person's keys, by name. Agents may have written `user:Ada` and `ada`, and each name has its own key."""
-        found = {person: key_id} if (key_id := self.key_id(person)) else {}
+        found = {name: key_id for name in (person, holder(person)) if (key_id := self.key_id(name))}
         seen = set(found.values())
         for line in log:
             if _SEALED in line and line.endswith(b"\n"):  # Decode only lines that may match.
@@ -207,6 +223,8 @@ class Disclosure:
         "personal": "erased"                                      the log has an entry about the destruction of the key
         "personal": {"key": …, "sealed": …}                       neither: the keys are elsewhere
 
+    Content returns to its fields, or is "erased" likewise.
+
     The result is a copy for people to read. Proofs need the entry itself, whose hash is over the sealed values.
     """
 
@@ -216,18 +234,28 @@ class Disclosure:
         self._erased: set[str] = set()
         self._next = 0  # The first entry that was not searched for erasures yet.
 
+    @classmethod
+    def of(cls, home: Home) -> Disclosure:
+        return cls(Vault(PersonKeyFolder(home), os.urandom), log_path(home.audit))
+
     def __call__(self, entry: dict[str, Any]) -> dict[str, Any]:
+        return self.disclosed(self.disclosed(entry, PERSONAL))
+
+    def disclosed(self, entry: dict[str, Any], member: str = CONTENT) -> dict[str, Any]:
         detail = entry.get("detail")
-        sealed = detail.get(PERSONAL) if isinstance(detail, Mapping) else None
+        sealed = detail.get(member) if isinstance(detail, Mapping) else None
         if not isinstance(sealed, Mapping) or "sealed" not in sealed:
             return entry
         try:
-            personal: Any = self._vault.opened(entry)
+            values: Any = self._vault.opened(entry, member)
         except HomeKeyNeeded:
-            personal = None  # The log stays readable without the key of a sealed home.
-        if personal is None:
-            personal = "erased" if self._is_erased(str(sealed.get("key"))) else sealed
-        return {**entry, "detail": {**entry["detail"], PERSONAL: personal}}
+            values = None  # The log stays readable without the key of a sealed home.
+        rest = {name: value for name, value in entry["detail"].items() if name != member}
+        if values is None:
+            values = "erased" if self._is_erased(str(sealed.get("key"))) else sealed
+        elif member == CONTENT:
+            return {**entry, "detail": rest | values}
+        return {**entry, "detail": {**rest, member: values}}
 
     def _is_erased(self, key_id: str) -> bool:
         if key_id not in self._erased:

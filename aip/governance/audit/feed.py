@@ -19,7 +19,7 @@ import msgspec
 from ...errors import AIPError, PlatformUnavailable
 from ...formats.spelling import normal_name, spelled
 from ...runtime.credential import person_of
-from ...runtime.envelope import Envelope, record
+from ...runtime.envelope import Envelope, Salt, record
 from . import Batch, Note
 from .merkle_tree import merkle_root
 
@@ -43,7 +43,10 @@ OnNote = Callable[[str, str, Mapping[str, Any]], None]  # Called with each note,
 class AuditFeed:
     """The `Audit` of a cell or any other actor. `run()` is its flushing task."""
 
-    def __init__(self, producer: str, send: Send, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, producer: str, send: Send, clock: Callable[[], float], salt: Salt | None = None
+    ) -> None:
+        self.salt = salt
         self._producer = producer
         self._send = send
         self._clock = clock
@@ -142,7 +145,7 @@ class AuditFeed:
         admitted, self._admitted = self._admitted, []
         if not admitted:
             return
-        records = [record(envelope, person_of(envelope.credential)) for envelope in admitted]
+        records = [record(envelope, person_of(envelope.credential), self.salt) for envelope in admitted]
         root, whole = merkle_root(records), _encode(records)
         self.note("flush", self._producer, {"admitted": len(admitted), "root": root.hex()})
         if self._flushes_bytes + len(whole) <= RECORDS_BYTES_MAX:

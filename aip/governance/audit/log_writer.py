@@ -40,6 +40,7 @@ from ...runtime.audit_note import PERSONAL
 from ...settings import Home
 from ...system import sync_data
 from ...system.private_file import cut_file, sync_folder, write_private
+from .content import CONTENT
 from .entry import DROPPED, ERASED, Batch
 from .erasure import Vault
 from .merkle_tree import FileLevels, Tree, Unverified, leaf_hash, leaf_hashes
@@ -463,6 +464,6 @@ def count_sealed_with(lines: Iterable[bytes], key_id: str) -> int:
     count = 0
     for line in lines:
         if sought in line and line.endswith(b"\n"):  # Decode only lines that may match.
-            told = msgspec.json.decode(line)["detail"].get(PERSONAL)
-            count += isinstance(told, dict) and told.get("key") == key_id
+            told = map(msgspec.json.decode(line)["detail"].get, (PERSONAL, CONTENT))
+            count += any(isinstance(one, dict) and one.get("key") == key_id for one in told)
     return count

@@ -7,8 +7,8 @@
               …             the records in order (`runtime.envelope.record`), MessagePack
 
 `MessageRecords.of` returns the records of an entry only if they have its root (else it raises `Corrupt`), so the log vouches
-for each of them. `path_of` proves one record to a reader who has the entry. A record holds the SHA-256 of a message's content,
-not the content.
+for each of them. `path_of` proves one record to a reader who has the entry. A record holds a salted SHA-256 of a message's
+content, not the content.
 
 Records may be missing. The oldest file is removed when there are more than `keep_bytes`, and with the log's own segments; records
 are written without an fsync; a process that cannot reach the log drops them first; a disk error with them stops nothing else. The

@@ -1,0 +1,67 @@
+"""`aip erase`: erases a person everywhere, and says what stays (docs/operate/retention.md)."""
+
+from __future__ import annotations
+
+import click
+
+from .audit.log import vault_of
+from .audit.retention import confirm
+from .framework import text
+from .framework.command import Command
+from .framework.exit_code import ExitCode
+from .framework.output import show_value
+from .framework.session import Session, person
+
+
+@click.command(
+    "erase",
+    cls=Command,
+    examples="""
+    aip erase user:ada --dry-run
+    aip erase ada@example.org --reason "request 4711" --yes
+    """,
+)
+@click.argument("name", metavar="PERSON")
+@click.option(
+    "--reason",
+    default="",
+    metavar="TEXT",
+    help="The reason, which stays in the audit log: do not name the person.",
+)
+@click.option("--dry-run", is_flag=True, help="Only print the runs that would go, and what would stay.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def erase(session: Session, name: str, reason: str, dry_run: bool, yes: bool) -> None:
+    """Erase a person in all projects, and list what stays.
+
+    This removes their conversations, messages, transcripts, memories, log lines and ended runs, and destroys their key for the
+    audit log. It cannot be undone, and is safe to repeat. It exits with 4 if something of theirs is kept, such as a run that has
+    not ended. Starts the platform if none is running.
+    """
+    from ..client.erasure import NOT_REACHED, Erasure
+    from ..projects.project import check_member
+
+    whom = check_member(f"user:{name.removeprefix('user:')}")
+    with session.started_local_platform() as platform:
+        erasure = Erasure(platform, whom, person())
+        meant = text.line(
+            f"the data of {whom} in all projects, with {text.count(len(erasure.runs), 'ended run')}"
+        )
+        if not dry_run:
+            confirm(session, yes, f"Erase {meant}?")
+            erasure.perform(vault_of(session), reason)
+    erased = dict(+erasure.erased)
+
+    def render() -> None:
+        counts = ", ".join(text.count(count, kind[:-1].replace("_", " ")) for kind, count in erased.items())
+        if dry_run:
+            session.write("\n  ".join((f"would erase  {meant}", *erasure.runs)))
+        else:
+            session.write(f"erased       {counts or 'nothing: no data has this name'}")
+        for one in erasure.kept:
+            session.write(f"kept         {text.line(one['what'])}\n  next       {text.line(one['remedy'])}")
+        session.write("not reached  " + "\n             ".join(NOT_REACHED))
+
+    found = {"runs": [*erasure.runs], "erased": erased, "kept": erasure.kept, "not_reached": [*NOT_REACHED]}
+    show_value(session, {"person": whom, "dry_run": dry_run, **found}, render)
+    if erasure.kept and not dry_run:
+        click.get_current_context().exit(ExitCode.DENIED_OR_HELD)

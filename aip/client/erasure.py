@@ -1,0 +1,165 @@
+"""The erasure of a person in all projects and stores (semantics U5).
+
+Messages go first, so that none of them gives an agent a new state, and the audit log's keys last, since each step writes entries.
+A step that fails does not stop the others. It is reported, and a repetition completes it.
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from aip.actors.base.run_log import erase_lines
+from aip.actors.records.run_spec import ownership
+from aip.actors.retention.artifacts import GRACE_S
+
+from ..errors import AIPError
+from ..governance.audit.content import ANYBODY, CONTENT, split
+from ..governance.audit.erasure import Vault
+from ..governance.audit.feed import FLUSH_EVERY_S
+from ..governance.audit.segments import entries, lines, log_path
+from ..ids import ANY, person_name, well_known
+from ..memory.store import folders
+from ..orchestration.artifact import ArtifactStore
+from ..orchestration.run_lifecycle import ENDED
+from ..projects import ProjectStore
+from .conversations import erase_conversations
+
+if TYPE_CHECKING:
+    from .local import Platform
+
+NOT_REACHED = (
+    "their name and idempotency keys, in the audit log and in records of effects, payments and reputation",
+    "the sums of their budgets, under a hash of the name, until a day after each period",
+    "what shared agents keep in states and results of effects, and effects that are still due",
+    "what other people's runs and conversations, councils and kill orders say of them",
+    "backups, exports, the logs of Ray and of replicas, and copies at vendors and tools",
+)
+
+
+class Erasure:
+    """`kept` has what stays of this person in particular, each with a remedy. Making one changes nothing."""
+
+    def __init__(self, platform: Platform, person: str, by: str) -> None:
+        self._platform, self._person, self._by = platform, person, by
+        self._page = ProjectStore(platform.home).page()
+        self.erased = Counter[str]()
+        self.kept: list[dict[str, str]] = []
+        self.runs: dict[str, float] = {}  # Their workflows that have ended, and when.
+        self._services: list[str] = []
+        self._look()
+
+    def _keep(self, what: str, remedy: str) -> None:
+        self.kept.append({"what": what, "remedy": remedy})
+
+    @contextmanager
+    def _trying(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except AIPError as error:
+            self._keep(f"{what}: {error.message}", error.hint or "repeat this command")
+        except (OSError, ValueError) as error:
+            self._keep(f"{what}: {error}", "see `aip doctor`")
+
+    def _look(self) -> None:
+        platform, person, page = self._platform, self._person, self._page
+        names = {key.person for key in page.keys.values()}.union(
+            *(one.members for one in page.projects.values())
+        )
+        for row in platform.runs():
+            run, is_over = row["run"], row["state"] in ENDED
+            names.add(row["submitted_by"])
+            with self._trying(f"run {run}"):
+                if is_service := bool(ownership(platform.home, run).serves):
+                    self._services.append(run)
+                if row["submitted_by"] == person and is_over and not is_service:
+                    self.runs[run] = row["finished_at_s"] or 0.0
+                elif row["submitted_by"] == person:
+                    what = f"their {'service' if is_service else 'run'} {run}, which is {row['state']}"
+                    self._keep(what, f"aip run rm {run}" if is_over else f"aip cancel {run}")
+        for schedule in platform.schedules():
+            if schedule["created_by"] == person:
+                self._keep(f"their schedule {schedule['name']}", f"aip schedule rm {schedule['name']}")
+        for project in page.projects.values():
+            if person in project.members:
+                self._keep(
+                    f"their role in {project.name}",
+                    f"aip project grant {project.name} {shlex.quote(person)} --take-back",
+                )
+        for key in page.keys.values():
+            if key.person == person and key.state(time.time()) == "good" and not key.code:
+                self._keep(f"their key {key.id}", f"aip project key {key.project} --revoke {key.id}")
+        for name in sorted(names - {person}):
+            if person_name(name) == person_name(person):
+                self._keep(
+                    f"the conversations and runs of {name}",
+                    f"if that is the same person: aip erase {shlex.quote(name)}",
+                )
+
+    def perform(self, vault: Vault, reason: str) -> None:
+        platform, person, by, home = self._platform, self._person, self._by, self._platform.home
+        tenants = sorted({"", *(one.tenant for one in self._page.projects.values())})
+        for tenant in tenants:
+            with self._trying("messages"):
+                self.erased["messages"] += platform.get(
+                    platform.broker.erase_messages(person, tenant, [*self.runs])
+                )
+        store = ArtifactStore(home.artifacts)
+        for run, ended_s in self.runs.items():
+            with self._trying(f"run {run}"):
+                if store.held_by(run) | store.dropped_by(run):  # Younger artifacts would outlast their run.
+                    time.sleep(min(GRACE_S, max(0.0, ended_s + GRACE_S - time.time())))
+                self.erased["runs"] += len(platform.get(platform.orchestrator.remove_run(run, by)))
+        for tenant in tenants:
+            with self._trying("conversations"):  # It also compacts the journals in which the runs were.
+                done = erase_conversations(platform, person, tenant, by)
+                self.erased.update({kind: done[kind] for kind in ("messages", "agents", "transcripts")})
+            with self._trying("memories"):
+                self._erase_memories(tenant)
+        with self._trying("transcripts and spending"):
+            self.erased["transcripts"] += platform.get(platform.shard.erase_transcripts(person, None, by))
+            platform.get(platform.orchestrator.erase_spender(person, None))
+        with self._trying("effects in doubt"):
+            for doubt in platform.get(platform.shard.doubts()):
+                if doubt.person == person:
+                    self._keep(f"the effect in doubt {doubt.id}", f"aip effects resolve {doubt.id}")
+        time.sleep(3 * FLUSH_EVERY_S)  # For the last lines and entries of the work that was stopped.
+        for run in self._services:
+            with self._trying(f"the log of {run}"):
+                self.erased["log_lines"] += erase_lines(home.runs, run, person)
+        with self._trying("the audit log"):
+            self._erase_audit(vault, reason)
+
+    def _erase_memories(self, tenant: str) -> None:
+        call, kind = self._platform.call, well_known("memory", tenant)
+        for memory in call(f"{kind}/{ANY}", "memories") if folders(self._platform.home, tenant) else ():
+            with self._trying(f"the memory {memory['name']}"):
+                done = call(f"{kind}/{memory['key']}", "erase", {"person": self._person, "report": True})
+                self.erased["memory_items"] += done["erased"]
+                if done["doubtful"]:
+                    what = f"items of the memory {memory['name']} that may mean them ({done['doubtful']})"
+                    self._keep(
+                        what,
+                        f"list them in its project: aip memory erase {shlex.quote(self._person)} --dry-run",
+                    )
+
+    def _erase_audit(self, vault: Vault, reason: str) -> None:
+        platform = self._platform
+        names = [*vault.spellings(self._person, lines(log_path(platform.home.audit)))]
+        self.erased["audit_keys"] += len(names)
+        for name in [ANYBODY, *names] if self.erased.total() else ():  # A mistyped name destroys nothing.
+            platform.get(platform.audit.erase(name, self._by, reason))
+        marks = self._person, *self.runs
+        if plain := sum(
+            bool(split(one["kind"], one["detail"])[1].keys() - {CONTENT})
+            and any(mark in str(one) for mark in marks)
+            for one in entries(platform.home.audit)
+        ):
+            self._keep(
+                f"plain content in audit entries of an earlier version ({plain})",
+                "aip audit retain, once they are old enough",
+            )

@@ -1,0 +1,72 @@
+"""Separates the facts of an entry from its content, which the log has only under a person's key (`erasure.py`). Pure.
+
+Facts are numbers, and the fields in `FACTS`: names, ids and codes. All else is content, so a new field or kind is closed until it
+is listed here. A plain digest is content too, since a reader can try guesses on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ...ids import name_of_key, person_name
+from ...runtime.audit_note import PREFIX
+from ...runtime.conversations import NAME_CHARS_MAX, conversation_owner
+from .entry_fields import AGENT_FIELDS, run_said
+
+CONTENT = "content"  # The member of a detail that has it, encrypted.
+# The holder of content whose person is not known. It may be anybody's, so `aip erase` destroys this key too.
+ANYBODY = "aip:anybody"
+
+FACTS = frozenset(
+    """act address agent approvers asked at attempt budget buyer by capability cell code council decision doubt effect envelope
+    fence from holder id key kind member person personal persons policy primary project revision role root rows rules run sender
+    opa_decision opa_policy spelled state step task tasks tenant to transaction""".split()  # noqa: SIM905
+)
+# Kinds that no message reaches: the platform's health, and the acts of its operators. An agent's note has what its author chose.
+WITHOUT_CONTENT = (
+    PREFIX,
+    *"""agent.announced agent.blocked_loop artifacts. audit. cell.killed cell.not_adopted clock. code. consensus.
+    council.equivocation credential. disk. effect.connectors guard. home. keys. kill lease. node. platform. policy.
+    process.ended process.killed process.start project. retention. role. settings. site. slots. speaker.
+    supervisor. upgrade.""".split(),  # noqa: SIM905
+)
+KEYS = ("key", "asked")  # Of effects. Those of tool calls have a digest of the arguments.
+
+
+def split(
+    kind: str, detail: Mapping[str, Any], mask: Callable[[str], str] = str
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The facts and the content of a detail. `mask` hides the digests in a key."""
+    if kind.startswith(WITHOUT_CONTENT):
+        return dict(detail), {}
+    facts: dict[str, Any] = {}
+    content: dict[str, Any] = {}
+    for name, value in detail.items():
+        is_fact = name in FACTS or not value or isinstance(value, int | float)
+        (facts if is_fact else content)[name] = value
+        if name in KEYS and isinstance(value, str) and (masked := mask(value)) != value:
+            facts[name], content[name] = masked, value
+    if isinstance(reasons := content.get("reasons"), list):  # The text of a rule may quote arguments.
+        facts["rules"] = [one["rule"] for one in reasons if isinstance(one, Mapping) and "rule" in one]
+    return facts, content
+
+
+def holder(person: str) -> str:
+    """The name of the key of a person's content."""
+    return f"user:{person_name(person)}"
+
+
+def holder_of(kind: str, subject: str, facts: Mapping[str, Any], submitter: Callable[[str], str]) -> str:
+    """The holder of an entry's content: the person for whom the work was done. `submitter` gives that of a workflow."""
+    person = str(facts.get("person") or "")
+    for address in () if person else (subject, *(str(facts.get(name, "")) for name in AGENT_FIELDS)):
+        name = (
+            address.removeprefix("client/")
+            if address.startswith("client/user:")
+            else conversation_owner(address)
+        )
+        if 0 < len(name) <= NAME_CHARS_MAX:  # A longer one is a hash.
+            return holder(name_of_key(name))
+    person = person or submitter(run_said(str(facts.get("run") or ""), kind, subject))
+    return holder(person) if person else ANYBODY
