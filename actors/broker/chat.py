@@ -104,6 +104,8 @@ class BrokerChat:
             place, trunk = _place(
                 messages.chats, sender, user, agent, conversation, given, prompt, branch, now
             )
+            if run and not (place or given) and (same := _sent_before(messages, sender, message.key, now)):
+                place = chat_branches.first_again(*same, same[1].id in project.turns.left, now)
             if place is None:
                 made = new_id("c", now, broker.rng)
                 # Never the agent of a deleted conversation that had the same id.
@@ -294,8 +296,8 @@ class BrokerChat:
     @handles(BrokerClient.chat_stop)
     async def _stop(self, who: Who, conversation: str, turn: str) -> ConversationRow:
         project, chat = self._find(who, conversation)
-        for one in [_turn_of(chat, turn)] if turn else chat.open_turns():
-            project.turns.stop(one.id)
+        for one in [_turn_of(chat, turn)] if turn else chat.turns:
+            project.turns.stop(one.id, at_once=True)
         await project.journal.durable()
         return chat_views.conversation(chat)
 

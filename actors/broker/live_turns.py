@@ -4,7 +4,7 @@ A tool call is journaled before its agent goes on, and its result when it comes:
 all that it may have done. Text waits for the next of those, or for the attempt's end (`aip/messaging/turn_log.py`).
 
 The stop button of a front end only closes its connection, as a broken network does. So a turn is *left* first, and is stopped
-unless a reader asks for it in time.
+unless a reader asks for it in time. Such a stop lets an effect end that has begun: a closed tab must not put a payment in doubt.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .process import ProjectMessages
 
 RECONNECT_S = 2.0  # OpenAI's SDKs try again after half a second, and then after one.
+EFFECT_S_MAX = 30.0  # For which an effect outlives its turn.
 RETRY_S = 3_600.0  # For a request that a program may send again.
 
 
@@ -55,10 +56,15 @@ class LiveTurns:
         try:
             async with aclosing(parts):
                 async for part in parts:
+                    if turn.state not in OPEN and isinstance(part, dict) and "call" in part:
+                        break
                     if answering.add(part):
                         self._save(id, answering)
                     self._wake(chat)
-            answering.log.finish()
+                    if turn.state not in OPEN and not answering.effects:
+                        break
+                else:
+                    answering.log.finish()
         finally:
             del self._answering[id]
             self._save(id, answering)
@@ -88,10 +94,14 @@ class LiveTurns:
         if timer := self.left.pop(id, None):
             timer.cancel()
 
-    def stop(self, id: str) -> None:
+    def stop(self, id: str, *, at_once: bool = False) -> None:
         self.attend(id)
-        if id in self._chats and self._chats.turn(id)[1].state in OPEN:
-            self._project.delivery.cancel(id)
+        answering = self._answering.get(id)
+        if id in self._chats and (answering or self._chats.turn(id)[1].state in OPEN):
+            cuts = at_once or not (answering and answering.effects)
+            self._project.delivery.cancel(id, cuts=cuts)
+            if not cuts:
+                asyncio.get_running_loop().call_later(EFFECT_S_MAX, lambda: self.stop(id, at_once=True))
 
     def output(self, turn: Turn) -> Output:
         answering = self._answering.get(turn.id)

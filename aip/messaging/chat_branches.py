@@ -107,6 +107,17 @@ def find(
     return newest if is_recent and newest.repeats(prompt) else None
 
 
+def first_again(chat: Chat, turn: Turn, is_left: bool, now: float) -> Place | None:
+    """The same first message is a new chat, unless its turn has called a tool and is unfinished: then it is regenerated."""
+    has_calls = any(event.kind == "tool_call" for one in chat.turns for event in one.output.events)
+    is_cut = (is_left or turn.state not in (DONE, *OPEN)) and now - turn.at < REGENERATED_WITHIN_S
+    return (
+        Place(chat)
+        if has_calls and chat.turns[-1].id == turn.id and (is_cut or turn.state == "held")
+        else None
+    )
+
+
 def origins(chats: Chats, sender: str, given: Sequence[Exchange]) -> list[set[str]]:
     """For each answer in a client's history that is known, the addresses of the person's conversations that have it."""
     tags = {answer_tag(one.answer) for one in given if one.answer.strip()}

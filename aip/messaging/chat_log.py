@@ -61,7 +61,7 @@ class Turn(msgspec.Struct, array_like=True):
     # Whether its agent gets tool calls with the history. It never changes: with other arguments an attempt is new work.
     is_detailed: bool = False
     key: str = ""  # Its idempotency key.
-    run: str = ""  # A digest of the id of the AG-UI run that has sent it.
+    run: str = ""  # Names the request of a front end that has sent it.
     decisions: tuple[Decision, ...] = ()
 
     @property

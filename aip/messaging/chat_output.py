@@ -1,7 +1,7 @@
 """The parts of `ask_stream` as the output of a turn. Pure.
 
     "…" or {"delta": "…"}                             text
-    {"call": {"id", "name", "arguments"}, "extra"}    a tool call begins
+    {"call": {"id", "name", "arguments"}, "extra"}    a tool call begins; with `"effect": True`, one that should not be cut off
     {"tool": NAME, "result": "…", "id"}               its result
     {"spent": {"tokens", "usd_micro", …}}             the usage so far
     {"state": {…}}                                    what the agent wants back with the next turn
@@ -39,6 +39,7 @@ class Answering:
         self._state = self._taken_state = before.state
         self._earlier_state = state
         self._has_text = False
+        self.effects: set[str] = set()  # Calls of effects without a result.
 
     def output(self) -> Output:
         return Output(self.log.events(), dict(self._usage), self._answer, self._extra, self._state)
@@ -64,10 +65,12 @@ class Answering:
                 self.log.add_text(text)
             case {"call": {"id": str(id), "name": str(name), "arguments": arguments}}:
                 end = self.log.end
+                self.effects |= {id[:NAME_CHARS_MAX]} if part.get("effect") else set()
                 self.log.add_call(id[:NAME_CHARS_MAX], name[:NAME_CHARS_MAX], _json(arguments), _extra(part))
             case {"tool": str(name), "result": result}:
                 id, end = str(part.get("id") or "")[:NAME_CHARS_MAX], self.log.end
                 chars = max(LATE_RESULT_CHARS, (OUTPUT_BYTES_MAX - self.log.size_bytes) // 4)
+                self.effects.discard(id)
                 self.log.add_result(id, name[:NAME_CHARS_MAX], cut(_text(result), chars))
             case {"answer": answer}:
                 self._count(part.get("usage"))

@@ -136,9 +136,11 @@ class Delivery:
             self.write(*timers.go_off(self._messages, id, now, self._rng))
         self.serve(message.line)
 
-    def cancel(self, id: str) -> None:
-        self.write(*self._messages.cancel(id, self._clock()))
-        if (pending := self._pending.get(id)) is not None:
+    def cancel(self, id: str, *, cuts: bool = True) -> None:
+        """Without `cuts`, its attempt goes on until it ends or this is called again. Its line waits so long."""
+        for written in self._messages.cancel(id, self._clock()):
+            self._end_attempt(id, written)
+        if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
         if id in self._messages.chats:  # The next turn may have waited for it.
             self.serve(self._messages.get(id)[0].line)
@@ -156,7 +158,7 @@ class Delivery:
     async def erase(self, ids: Sequence[str]) -> None:
         """Cancel these messages, and forget them."""
         for id in ids:
-            if self._messages.get(id)[1].state not in ENDED:
+            if self._messages.get(id)[1].state not in ENDED - {State.CANCELLED}:
                 self.cancel(id)
         while any(id in self._pending for id in ids):  # noqa: ASYNC110 - an attempt looks at its message when it ends
             await asyncio.sleep(0.01)
@@ -196,6 +198,8 @@ class Delivery:
             self.write(self._messages.begin(id, self._clock()))
         attempt = await self._unless_cancelled(id, self._send(message, began.answers))
         if self._messages.get(id)[1].state is not State.WORKING:
+            if not attempt.cancelled():
+                attempt.exception()  # Else asyncio logs it.
             return  # A person has cancelled it.
         if self._is_cut and attempt.cancelled():
             return

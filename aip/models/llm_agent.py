@@ -341,7 +341,13 @@ class LLMAgent(Agent):
                     "name": call.name,
                     "arguments": object_in(call.arguments or "{}") or {},
                 }
-                yield {"call": told, **_extra_of(answer["message"], place)}
+                tool = checked[place].tool
+                is_effect = tool and (tool.is_effect or (tool.agent == "" and tool.capability in effects))
+                yield {
+                    "call": told,
+                    **({"effect": True} if is_effect else {}),
+                    **_extra_of(answer["message"], place),
+                }
             async with aclosing(self._act(ctx, children, limits, checked, pictures, window)) as ended:
                 async for place, results[place] in ended:
                     if history is not None:  # At once: a turn that is stopped keeps what it has told.

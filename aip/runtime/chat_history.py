@@ -118,7 +118,9 @@ def without_chat(part: dict[str, Any]) -> dict[str, Any]:
     if "delta" in part:
         return part
     return {
-        name: value for name, value in part.items() if name not in ("call", "spent", "id", "extra", "state")
+        name: value
+        for name, value in part.items()
+        if name not in ("call", "spent", "id", "extra", "state", "effect")
     }
 
 

@@ -1,4 +1,4 @@
-"""Q14, Q15: what a conversation keeps when it is stopped, regenerated or edited, and what its turns store."""
+"""Q15, Q16: what a conversation keeps when it is stopped, regenerated or edited, and what its turns store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from test_chat import Desk, Model, Scene, scene  # noqa: F401
 
 from aip.actors.broker import live_turns
 from aip.messaging import messages
-from aip.messaging.chat_context import CUT_OFF, REPLACED, STANDS
+from aip.messaging.chat_context import CUT_OFF, REPLACED, STANDS, STOPPED
 from aip.runtime.history_refs import GONE
 from aip.runtime.transcript_reader import TranscriptReader
 from aip.stored_runs.transcripts import transcript_reader
@@ -69,6 +69,16 @@ async def test_a_history_is_found_though_it_is_shortened_and_only_for_its_user(s
     assert (await of("a", "A and more", "b", "edited", "e"), read()[2:]) == (own, ["b", "edited", "e"])
 
 
+async def test_a_first_message_is_regenerated_only_while_its_work_is_unfinished(scene: Scene) -> None:
+    how = shown(key="k", fresh=True, run="r")
+    Model.script += [[("refund", {"usd": 1})]] * 2
+    for _ in range(2):
+        await scene.read(turn := await scene.send("Refund it", **how))
+    assert [one["message"] for one in await scene.sender.ask("waiting", by="user:ada")] == [turn["turn"]]
+    ids = [(await scene.talk("Refund it", answer, **how))["conversation"] for answer in ("No.", "Never.")]
+    assert turn["conversation"] == ids[0] != ids[1]
+
+
 async def test_requests_with_the_same_examples_do_not_replace_each_other(scene: Scene) -> None:
     turns = [await scene.talk(text, text.upper(), **shown("2+2", "4")) for text in "abc"]
     assert len({one["conversation"] for one in turns}) == 3
@@ -114,6 +124,27 @@ async def test_no_tool_runs_before_the_log_has_its_call(
     await arrived.wait()
     await scene.chat.stop(turn["conversation"])
     assert not made
+
+
+async def test_a_new_message_lets_an_effect_end_that_has_begun(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun, ends = asyncio.Event(), asyncio.Event()
+
+    async def slowly(*given: Any) -> str:
+        begun.set()
+        await ends.wait()
+        return "paid"
+
+    monkeypatch.setattr(Desk, "_call", slowly)
+    Model.script += [[("refund", {"usd": 1})], ["One."], ["Two."]]
+    turn = await scene.send("Pay")
+    await begun.wait()
+    later = await scene.send("No", **shown("Pay"))
+    assert (await scene.read(turn))[-1]["state"] == "cancelled"
+    ends.set()
+    await scene.read(later)
+    assert read()[2:] == ["paid", STOPPED, "No"]
 
 
 async def test_a_stopped_turn_keeps_the_result_of_the_faster_call(scene: Scene) -> None:

@@ -1,4 +1,4 @@
-"""Q13, Q14: generated sequences of send, stop, regenerate, edit, approve and crash, against the ledger of `simulate programs`.
+"""Q13, Q15: generated sequences of send, stop, regenerate, edit, approve and crash, against the ledger of `simulate programs`.
 
 A prompt wishes for acts at sites, also at those of earlier prompts. The model asks for each one unless it reads that it was or
 may have been done. So a site acts twice exactly if the conversation has forgotten it.
@@ -158,7 +158,7 @@ async def play(scene: Scene, seed: int) -> World:
         elif action == "approve":
             waiting = await scene.sender.ask("waiting", by="user:ada")
             shown = [turn["turn"] for turn in (await scene.chat.conversation(conversation))["turns"]]
-            world.check("Q14", all(one["message"] in shown for one in waiting), "a replaced turn still asks")
+            world.check("Q15", all(one["message"] in shown for one in waiting), "a replaced turn still asks")
             for one in (one for one in waiting if one["kind"] == "approval"):
                 world.decided[one["arguments"]["site"]] = approves = rng.random() < 0.8
                 answer = {"id": f"{one['message']}/{one['approval']}", "approve": approves}
@@ -179,9 +179,9 @@ async def play(scene: Scene, seed: int) -> World:
     await screen.reading
     last = (await scene.chat.conversation(screen.turn[0]))["turns"][-1]
     world.check("live", last["state"] == "done", f"the last turn is {last['state']}: {last['error']}")
-    world.check("Q14", len(screen.conversations) == 1, "the chat has got another agent")
+    world.check("Q15", len(screen.conversations) == 1, "the chat has got another agent")
     world.check(
-        "Q14",
+        "Q15",
         set(world.acted) <= NOW["known"],
         f"the model does not know of {set(world.acted) - NOW['known']}",
     )

@@ -1,4 +1,4 @@
-"""Q15: conversations lie in the pages of their journal, and cost the same at any number and length."""
+"""Q16: conversations lie in the pages of their journal, and cost the same at any number and length."""
 
 from __future__ import annotations
 

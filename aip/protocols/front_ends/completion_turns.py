@@ -148,6 +148,8 @@ async def begin(host: Host, asked: Request, key: str, is_retry: bool, now_s: flo
         "tool_choice": tool_choice,
         "conversation": mark.conversation if mark and waited else "",
     }
+    if (asked.stream or user) and not (key or is_retry or waited):
+        options["run"] = digest(now_s)  # A person has sent it, and may have pressed "regenerate".
     try:
         # A bookmark belongs to one chat, so the same request is the same turn: to regenerate is to look again.
         turn = await host.send(text, fresh=not (key or is_retry or waited), **options)
