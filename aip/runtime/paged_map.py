@@ -23,6 +23,7 @@ from .journal_pages import Pages
 
 PAGE_BYTES = 64 * 2**10  # A larger one is divided, unless it has one entry.
 CACHED_PAGES = 32
+INSERTED_MAX = 1_000  # More new keys are sorted together.
 ENTRY_BYTES = 150  # Of a change in memory, beside key and value.
 
 # An encrypted home knows a journal's file by "AIP", and leaves its first 24 bytes readable (`sealed_journal.py`).
@@ -47,6 +48,7 @@ class PagedMap:
     def restore(self, root: Root) -> None:
         self.root = root
         self._changed = sorted(root.changes)
+        self._unsorted: list[bytes] = []  # Further changed keys. A migration brings a million at once.
         self._touched = set(map(self._place, root.changes))
         self._size_bytes = 0
 
@@ -58,7 +60,7 @@ class PagedMap:
     def put(self, key: bytes, value: bytes | None) -> None:
         """None removes the key."""
         if key not in self.root.changes:
-            insort(self._changed, key)
+            self._unsorted.append(key)
             self._touched.add(self._place(key))
             self._size_bytes += ENTRY_BYTES + len(key)
         self._size_bytes += len(value or b"") - len(self.root.changes.get(key) or b"")
@@ -72,6 +74,10 @@ class PagedMap:
 
     def _merged(self, place: int, low: bytes = b"", high: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         firsts, changes = self.root.firsts, self.root.changes
+        if len(self._unsorted) > INSERTED_MAX:
+            self._changed, self._unsorted = sorted(self._changed + self._unsorted), []
+        while self._unsorted:
+            insort(self._changed, self._unsorted.pop())
         keys, stored = self._page(self.root.numbers[place])
         low, high = (
             max(low, firsts[place]),

@@ -89,7 +89,7 @@ def test_a_conversation_goes_on_across_an_approval_and_new_code_until_it_is_kill
             assert (text_of(before + after), after[0]["result"]) == ("One moment. It is paid.", "paid 80.0")
             cursor = next(chat.events(conversation, second["turn"]))["cursor"]
             said = [one["content"] for one in model.requests[2]["messages"]]
-            assert said == ["Version 2", "Refund it", "It is paid.", "Thanks"]
+            assert said == ["Version 2", "Refund it", "One moment. ", "paid 80.0", "It is paid.", "Thanks"]
             platform.kill(f"run/{run}", "a test")
             assert isinstance(error_of(read(platform, second, cursor)[-1]), Killed)
             assert platform.transcripts(run=run)["transcripts"]
