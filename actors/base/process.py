@@ -63,6 +63,8 @@ from .metrics import MetricsReporter
 ADMITTED_WITHIN_S = 120.0  # A process may be on a new node before the agent of that node.
 # At Python's 700 new objects, a process with thousands of calls in flight spends a fifth of its time in collections.
 GC_THRESHOLDS = 20_000, 2, 10
+COLLECT_EVERY_S = 30.0
+COLLECT_SHARE_MAX = 0.002  # Of the time.
 BEAT_S = 0.1
 REFUSALS_NOTED_EVERY_S = 1.0  # Repeated requests without proof fill no log: one entry a second,
 REASONS_NOTED_MAX = 16  # with this many different reasons and their numbers.
@@ -155,6 +157,7 @@ class Process:
             self.endpoint = await self._listen(self.name, self.methods)
             self.begin()
             self.task(self._beat())
+            self.task(_keep_collecting())
             self.task(self.meter.run())
             if self.name != AuditClient.process:
                 self.task(self.feed.run())
@@ -312,6 +315,16 @@ class Process:
 
     async def _send_audit(self, batch: Batch) -> None:
         await AuditClient(self.peers, timeout_s=APPEND_WITHIN_S).append(batch)
+
+
+async def _keep_collecting() -> None:
+    """The thresholds count objects, not bytes: under a light load, ended turns would hold their prompts for half an hour."""
+    took_s = 0.0
+    while True:
+        await asyncio.sleep(max(COLLECT_EVERY_S, took_s / COLLECT_SHARE_MAX))
+        began_s = time.thread_time()
+        gc.collect()
+        took_s = time.thread_time() - began_s
 
 
 def _limit_waiting(handler: Handler, payload: bytes) -> Awaitable[bytes]:
