@@ -82,6 +82,7 @@ class BrokerChat:
         if not agent and not conversation:
             raise UsageError("a message needs an agent or a conversation", hint="name one of them")
         agent = agent or messages.chats.get(sender, conversation).agent
+        await project.journal.keep_up()
         await broker.admitted([])  # For the guard's placement.
         record = await broker.types.current(who.tenant, agent)
         if not chats.is_for_chat(record.manifest):

@@ -267,6 +267,7 @@ class Broker(Process):
         while written := project.messages.outdated(self.clock()):
             project.delivery.write(*written)
             await asyncio.sleep(EXPIRE_PAUSE_S)
+            await project.journal.keep_up()
 
     @handles(WorkerClient.drain)
     async def _drain(self, step: Step) -> Work:

@@ -133,6 +133,12 @@ class StateJournal:
         """Return when all that was appended survives a power cut. Callers that wait together share one fsync."""
         await self._commit.durable()
 
+    async def keep_up(self) -> None:
+        """Wait while a snapshot is being written and the next is due: changed pages must not gather faster than they leave."""
+        if self._is_taking_snapshot.locked() and self._waiting_bytes() >= SNAPSHOT_BYTES:
+            async with self._is_taking_snapshot:
+                pass
+
     async def synced(self) -> None:
         """Return when the local disk has all that was appended, without waiting for replicas."""
         await self._commit.synced()

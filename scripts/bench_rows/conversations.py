@@ -110,6 +110,7 @@ async def _step(step: str, folder: Path, count: int) -> dict[str, float]:
         keep(shard.table.decide_release(agent, activated.incarnation))
         if done % AT_ONCE == 0:
             await journal.durable()
+            await journal.keep_up()
     for one in (journal, agents):
         await one.close(snapshot=True)
     return {"turn_s": (time.process_time() - began) / len(numbers), "mib": most_mib()}
