@@ -17,7 +17,7 @@ from aip.actors.records.deployed_types import TypeRecord
 from ..client.chat import LISTED, TURNS, Maps
 from ..client.chat_client import ChatClient, How, chat_agents
 from ..errors import BulkheadFull, NotFound
-from ..messaging.chats import is_for_chat
+from ..messaging.chats import is_for_chat, parameters
 from ..projects import Role
 from ..results.chat import ChatAgent, ConversationRow, ConversationView, TurnEvent, TurnView
 from .auth import Caller
@@ -86,6 +86,10 @@ class CallersChat:
     async def agents(self) -> list[ChatAgent]:
         self._client()
         return chat_agents(await self._offered())
+
+    async def takes_tool_choice(self, agent: str) -> bool:
+        record = (await self._offered()).get(agent)
+        return record is not None and "tool_choice" in parameters(record.manifest)
 
     async def send(
         self,

@@ -3,6 +3,7 @@
 The model goes by the last prompt, and numbers its answers, so that no two are the same:
 
     order X, refund X, renew X, book X   says a word, calls that tool, and tells its result
+    ship X                               likewise; the tool acts, and then waits for `POST /go/X`
     break X, stall X                     orders X; then the endpoint refuses, or waits for `POST /go/X`
     count X                              the words w1 to w40; after w20 it waits for `POST /go/X`
     same                                 always the same text
@@ -40,6 +41,7 @@ TOOLS = {
     "refund": "refund",
     "renew": "renew",
     "book": "book",
+    "ship": "ship",
     "break": "order",
     "stall": "order",
 }
@@ -59,7 +61,7 @@ class Shop(ThreadingHTTPServer):
         self.gates: dict[str, threading.Event] = defaultdict(threading.Event)
         self.numbers = itertools.count(1)
 
-    def deltas(self, messages: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    def deltas(self, messages: list[dict[str, Any]], may_call: bool) -> Iterator[dict[str, Any]]:
         prompt = next(one["content"] for one in reversed(messages) if one["role"] == "user")
         verb, _, item = prompt.partition(" ")
         if messages[-1]["role"] == "tool":
@@ -67,7 +69,7 @@ class Shop(ThreadingHTTPServer):
                 self.gates[item].wait(WAIT_S)
             yield {"content": f"Answer {next(self.numbers)}: "}
             yield {"content": messages[-1]["content"]}
-        elif verb in TOOLS:
+        elif verb in TOOLS and may_call:
             yield {"content": "One moment."}
             function = {"name": TOOLS[verb], "arguments": json.dumps({"item": item})}
             yield {"tool_calls": [{"index": 0, "id": "call_0", "type": "function", "function": function}]}
@@ -94,7 +96,7 @@ class _Handler(BaseHTTPRequestHandler):
         _, verb, item = f"{self.path}/".split("/")[:3]
         if verb == "v1":
             with suppress(ConnectionError):  # A kill order has ended the call.
-                self._complete(json.loads(body)["messages"])
+                self._complete(json.loads(body))
             return
         if verb == "go":
             self.server.gates[item].set()
@@ -102,15 +104,18 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.kill()
         else:
             self.server.effects.append(f"{verb} {item}")
+            if verb == "ship":
+                self.server.gates[item].wait(WAIT_S)
         self._send(200, {})
 
-    def _complete(self, messages: list[dict[str, Any]]) -> None:
+    def _complete(self, request: dict[str, Any]) -> None:
+        messages, may_call = request["messages"], "tools" in request and request.get("tool_choice") != "none"
         if messages[-1]["role"] == "tool" and messages[-3]["content"].startswith("break "):
             self._send(400, {"error": {"message": "Invalid request.", "type": "invalid_request_error"}})
             return
         self._begin(200, "text/event-stream")
         delta: dict[str, Any] = {}
-        for delta in self.server.deltas(messages):
+        for delta in self.server.deltas(messages, may_call):
             self._chunk(choices=[{"index": 0, "delta": delta, "finish_reason": None}])
         finish = "tool_calls" if "tool_calls" in delta else "stop"
         self._chunk(choices=[{"index": 0, "delta": {}, "finish_reason": finish}])

@@ -25,11 +25,19 @@ function say(agent, content, ...more) {
   return go(agent, ...more);
 }
 
+async function until(holds) {
+  for (let attempts = 0; !(await holds()); attempts++) {
+    assert.ok(attempts < 600, `timed out: ${holds}`);
+    await sleep(100);
+  }
+}
+
 const resume = (agent, payload, status = "resolved") =>
   go(agent, { resume: agent.pendingInterrupts.map(({ id }) => ({ interruptId: id, status, payload })) });
 const last = (agent) => agent.messages.at(-1).content;
 const roles = (agent) => agent.messages.map((one) => one.role).join(" ");
-const turns = async (agent) => (await http("GET", `/v1/chat/conversations/${agent.threadId}`, "ada")).turn_count;
+const conversation = (agent) => http("GET", `/v1/chat/conversations/${agent.threadId}`, "ada");
+const turns = async (agent) => (await conversation(agent)).turn_count;
 const WITH_TOOL = "user assistant tool assistant";
 
 await run({
@@ -58,7 +66,41 @@ await run({
     const said = agent.messages.map((one) => one.content);
     await say(agent, "on");
     assert.deepEqual(readIn(last(agent)), [...said, "on"]);
-    assert.equal(await turns(agent), 2);
+    assert.equal(await turns(agent), 3);
+  },
+  async last_step_is_regenerated_without_its_tool() {
+    const agent = thread();
+    await say(agent, "order fan");
+    const answers = [last(agent)];
+    for (const text of ["one", "two"]) {
+      await say(agent, text);
+      agent.setMessages(agent.messages.slice(0, 3));
+      await go(agent);
+      assert.equal(roles(agent), WITH_TOOL);
+      assert.ok(readIn(last(agent)).includes("order of fan is done"));
+      answers.push(last(agent));
+    }
+    assert.deepEqual([new Set(answers).size, await effects("order fan"), await turns(agent)], [3, 1, 1]);
+  },
+  async regeneration_leaves_one_approval() {
+    const agent = thread();
+    await say(agent, "refund kite");
+    const again = thread("shop.support", "ada", { threadId: agent.threadId, initialMessages: agent.messages.slice(0, 1) });
+    await go(again);
+    const waiting = (await http("GET", "/v1/approvals", "admin")).filter((one) => JSON.stringify(one).includes("kite"));
+    assert.deepEqual([waiting.length, again.pendingInterrupts.length], [1, 1]);
+  },
+  async abort_stops_the_turn() {
+    const agent = thread();
+    const running = say(agent, "ship crate").catch(() => {});
+    await until(() => effects("ship crate"));
+    agent.abortRun();
+    await running;
+    await until(async () => (await conversation(agent)).turns[0].state === "cancelled");
+    await http("POST", "/go/crate");
+    await say(agent, "Hello");
+    assert.ok(readIn(last(agent)).includes("ship of crate is done"));
+    assert.deepEqual([await effects("ship crate"), await turns(agent)], [1, 2]);
   },
   async context_and_parts() {
     const agent = thread();

@@ -21,6 +21,7 @@ from scenarios import run
 E = TypeVar("E", bound=Exception)
 
 AGENT = "shop.support"
+WAIT_S = 60.0
 WORDS = [f"w{number}" for number in range(1, 41)]
 
 
@@ -78,6 +79,34 @@ class Scenarios:
     async def turn_counts(self, title: str, person: str = "ada") -> list[int]:
         found = await self.http("GET", "/v1/chat/conversations", person)
         return sorted(one["turn_count"] for one in found if one["title"] == title)
+
+    async def states(self, title: str) -> list[str]:
+        """The states of the turns of the one conversation with this title."""
+        found = await self.http("GET", "/v1/chat/conversations", "ada")
+        (id,) = [one["conversation"] for one in found if one["title"] == title]
+        return [
+            one["state"] for one in (await self.http("GET", f"/v1/chat/conversations/{id}", "ada"))["turns"]
+        ]
+
+    async def hang_up(self, item: str, *, stream: bool, **more: Any) -> None:
+        """Close the connection while the tool ships an item."""
+        async with self.client("ada") as client:
+            asking = asyncio.ensure_future(
+                client.chat.completions.create(
+                    model=AGENT, messages=chat(f"ship {item}"), stream=stream, **more
+                )
+            )
+            async with asyncio.timeout(WAIT_S):
+                while not await self.effects(f"ship {item}"):
+                    await asyncio.sleep(0.05)
+            asking.cancel()
+            await asyncio.wait([asking])
+
+    async def deliver_once_stopped(self, item: str) -> None:
+        async with asyncio.timeout(WAIT_S):
+            while (await self.states(f"ship {item}"))[0] != "cancelled":
+                await asyncio.sleep(0.1)
+        await self.http("POST", f"/go/{item}")
 
     async def decide(self, answer: str, *, approve: bool) -> None:
         (id,) = re.findall(r"aip approve ([^`]+)`", answer)
@@ -185,6 +214,35 @@ class Scenarios:
         assert await self.effects("order pen") == 1
         await raised(openai.BadRequestError, self.say("order ink", extra_headers=key))
 
+    async def hang_up_stops_only_a_stream_without_a_key(self) -> None:
+        key, retry = {"Idempotency-Key": "k-2"}, {"x-stainless-retry-count": "1"}
+        await self.hang_up("bed", stream=False)
+        await self.hang_up("cot", stream=True, extra_headers=key)
+        await self.hang_up("box", stream=True)  # The last, so the others would be stopped before it.
+        await self.deliver_once_stopped("box")
+        for item, headers in (("bed", retry), ("cot", key)):
+            assert await self.states(f"ship {item}") == ["working"], item
+            await self.http("POST", f"/go/{item}")
+            assert (await self.say(f"ship {item}", extra_headers=headers)).endswith(f"ship of {item} is done")
+        assert [await self.effects(f"ship {item}") for item in ("bed", "cot", "box")] == [1, 1, 1]
+
+    async def next_message_stops_the_turn_that_was_left(self) -> None:
+        await self.hang_up("bag", stream=False)
+        said = "ship bag", "One moment.", "never mind"
+        answer, _ = await asyncio.gather(self.say(*said), self.deliver_once_stopped("bag"))
+        assert read_in(answer)[:3] == [*said[:2], "ship of bag is done"], answer
+        assert await self.states("ship bag") == ["cancelled", "done"]
+
+    async def user_keeps_people_behind_one_key_apart(self) -> None:
+        said = ["order ring", await self.say("order ring", user="u-1"), "which?"]
+        assert read_in(await self.say(*said, user="u-2")) == said
+        assert "order of ring is done" in read_in(await self.say(*said, user="u-1"))
+        assert await self.turn_counts("order ring") == [2, 2]
+
+    async def tool_choice_none_runs_no_tool(self) -> None:
+        assert read_in(await self.say("order bell", tool_choice="none")) == ["order bell"]
+        assert await self.effects("order bell") == 0
+
     async def next_turn_has_the_outcome_of_an_approval(self) -> None:
         said = ["refund vase", await self.say("refund vase"), "yes, approved"]
         other = await self.say("refund vase")
@@ -256,6 +314,10 @@ NAMES = [
     "fields_of_front_ends",
     "retry_repeats_no_effect",
     "idempotency_key_gives_the_same_answer",
+    "hang_up_stops_only_a_stream_without_a_key",
+    "next_message_stops_the_turn_that_was_left",
+    "user_keeps_people_behind_one_key_apart",
+    "tool_choice_none_runs_no_tool",
     "next_turn_has_the_outcome_of_an_approval",
     "next_message_answers_a_question",
     "unknown_model_and_key",

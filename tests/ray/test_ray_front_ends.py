@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -56,10 +56,12 @@ async def test_the_sdk_of_openai_talks_with_an_agent(scenarios: Scenarios, name:
     await getattr(scenarios, name)()
 
 
-async def run(scenarios: Scenarios, text: str, *resume: Any) -> Any:
+async def run(
+    scenarios: Scenarios, text: str, *resume: Any, then: Sequence[Any] = (), id: str = "r-1"
+) -> Any:
     """The events of a run on the thread of this text, or the status that refuses it."""
-    messages = [{"id": "u-1", "role": "user", "content": text}]
-    given = {"threadId": text, "runId": "r-1", "messages": messages, "resume": resume}
+    messages = [{"id": "u-1", "role": "user", "content": text}, *then]
+    given = {"threadId": text, "runId": id, "messages": messages, "resume": resume}
     async with httpx2.AsyncClient(
         timeout=120, headers={"Authorization": f"Bearer {scenarios.desk['ada']}"}
     ) as http:
@@ -90,3 +92,32 @@ async def test_a_resume_of_ag_ui_approves_only_for_an_approver(scenarios: Scenar
     )
     assert cancelled[-1]["outcome"] == {"type": "cancelled"}
     assert await scenarios.effects("refund rug") == 0
+
+
+def messages_in(events: Any) -> list[Any]:
+    found: dict[str, Any] = {}
+    for one in events:
+        if id := one.get("messageId"):
+            message = found.setdefault(id, {"id": id, "role": one.get("role"), "content": ""})
+            message["content"] += one.get("delta") or one.get("content") or ""
+    return list(found.values())
+
+
+async def test_the_last_step_of_an_answer_is_regenerated_without_its_tool(scenarios: Scenarios) -> None:
+    *steps, first = messages_in(await run(scenarios, "order fan"))
+    assert messages_in(await run(scenarios, "order fan", then=steps))[-1] == first  # The same run again.
+    (second,) = messages_in(await run(scenarios, "order fan", then=steps, id="r-2"))
+    assert second["content"] != first["content"]
+    assert "order of fan is done" in second["content"]
+    assert await scenarios.effects("order fan") == 1
+
+    await run(scenarios, "order fan", then=[*steps, second, {"id": "u-2", "role": "user", "content": "on"}])
+    conversation, turn, _ = second["id"].split("/")
+    shown = await scenarios.http("GET", f"/v1/chat/conversations/{conversation}", "ada")
+    assert (shown["turn_count"], shown["turns"][0]["turn"]) == (2, turn)
+
+
+async def test_a_run_from_within_an_answer_gets_no_later_answers(scenarios: Scenarios) -> None:
+    said = messages_in(await run(scenarios, "order jug"))
+    await run(scenarios, "order jug", then=[*said, {"id": "u-2", "role": "user", "content": "on"}])
+    assert messages_in(await run(scenarios, "order jug", then=said[:1], id="r-2")) == said[1:]

@@ -3,6 +3,9 @@
 A thread is a conversation, and a user's message is one turn until a run has read its end. After that, a new run that ends in the
 same message regenerates it. The ids of messages and interrupts name their conversation and turn.
 
+assistant-ui regenerates only the last step of an answer, so its run ends in a tool's result. So may one after a break that
+the gateway has not seen. The new turn therefore runs no tool: its model is told the results of the old one.
+
 A run reads its turns from their first event on, and sends what the client's `messages` lack (`ag_ui_messages.py`). So a run after
 a broken stream, a resume and a repeated resume are the same thing.
 """
@@ -19,7 +22,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from ...errors import AIPError, UsageError
-from .ag_ui_messages import Messages, call_id, place_of, turn_named
+from .ag_ui_messages import Messages, call_id, place_of, result_id, turn_named
 from .host import (
     IN_DOUBT,
     INSTRUCTING,
@@ -114,8 +117,14 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     turns = list(await turns_from(host, agent, *place)) if place else []
     if turns:
         await _resume(host, turns[0], given.resume or ())
+    asked = said[: max((at + 1 for at, one in enumerate(said) if one.role == "user"), default=0)]
+    *history, last = _history(asked) or [{}]
+    if place and not given.resume and last.get("role") == "user":
+        is_own = not turns or turns[0]["prompt"] == last["content"]
+        turns = turns[:1] if is_own else turns  # The client has dropped the later ones.
+        if is_own and _lacks_only_the_answer(said, turns) and await host.takes_tool_choice(agent):
+            return [await _send(host, agent, given, asked, history, last["content"], "none")]
     if is_asking:
-        *history, last = history_of((one.role, one.text or _unseen(one)) for one in said) or [{}]
         if last.get("role") != "user":
             raise UsageError("the user's message is empty")
         # An agent may ask before it has said anything. Then a resume has the turn's own message last.
@@ -125,6 +134,27 @@ async def begin(host: Host, agent: str, given: RunInput) -> Sequence[Json]:
     if not turns:
         raise UsageError("the run has no turn to continue", hint="end `messages` with a user's message")
     return turns
+
+
+def _lacks_only_the_answer(said: Sequence[Message], turns: Sequence[Json]) -> bool:
+    """Whether a client's messages end with all results of a turn that is done, or with a result of one that was replaced."""
+    held = {one.id for one in said}
+    return said[-1].role == "tool" and all(
+        turn["state"] == "done"
+        and all(result_id(turn, one["id"]) in held for one in turn["events"] if one["type"] == "tool_result")
+        for turn in turns
+    )
+
+
+def _history(said: Sequence[Message]) -> list[dict[str, str]]:
+    """An answer that has steps of several turns is that of the last of them."""
+    kept, answering = [], None
+    for one in reversed(said):
+        named = turn_named(one.id)
+        answering = None if one.role == "user" else answering or named
+        if not answering or named in (None, answering):
+            kept.append((one.role, one.text or _unseen(one)))
+    return history_of(reversed(kept))
 
 
 def _unseen(message: Message) -> str:
@@ -139,6 +169,7 @@ async def _send(
     said: Sequence[Message],
     history: Sequence[Json],
     text: str,
+    tool_choice: str = "",
 ) -> Json:
     thread = given.thread_id if _CONVERSATION.fullmatch(given.thread_id) else digest(given.thread_id)
     place = next(filter(None, (turn_named(one.id) for one in reversed(said))), None)
@@ -152,6 +183,7 @@ async def _send(
         "context": "\n\n".join(context).strip(),
         "key": f"ag-ui/{digest(agent, given.thread_id, said[-1].id, history, text)}",
         "temporary": True,
+        "tool_choice": tool_choice,
         "run": "" if given.resume else digest(given.run_id),
     }
     return await host.send(text, **options)

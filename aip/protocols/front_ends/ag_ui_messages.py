@@ -32,6 +32,10 @@ def call_id(turn: str, id: str) -> str:
     return f"{turn}.{id}"
 
 
+def result_id(turn: Json, call: str) -> str:
+    return f"{place_of(turn)}/result.{call}"
+
+
 class Messages:
     """The client's messages, as they are after the events so far."""
 
@@ -108,7 +112,7 @@ class Messages:
 
     def _result(self, event: Json) -> Iterator[Json]:
         yield from self._close()
-        id = f"{self._place}result.{event['id']}"
+        id = result_id(self._turn, event["id"])
         self._has_calls = self._has_results = True
         said = {"toolCallId": call_id(self._turn["turn"], event["id"]), "content": as_text(event["result"])}
         if self._held.get(id, {}).get("content") != said["content"]:

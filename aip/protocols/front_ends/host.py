@@ -30,6 +30,7 @@ class Host(Protocol):
     """The conversations of one client, as `aip.gateway.chat.CallersChat`."""
 
     async def agents(self) -> Sequence[Json]: ...
+    async def takes_tool_choice(self, agent: str) -> bool: ...
     async def send(
         self,
         text: str,

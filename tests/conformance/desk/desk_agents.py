@@ -31,6 +31,11 @@ class Support(aip.LLMAgent):
         """Order an item."""
         return await self._done("order", item)
 
+    @aip.capability(effect=True)
+    async def ship(self, item: str) -> str:
+        """Send an item, which takes a while."""
+        return await self._done("ship", item)
+
     @aip.capability(effect=True, approval=aip.Approval("role:admin"))
     async def refund(self, item: str) -> str:
         """Pay money back."""
