@@ -22,22 +22,26 @@ from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Literal, TypeVar
 
 import msgspec
 from pydantic import BaseModel, ConfigDict, Field
 
-from ..agent import Agent, Context, capability
+from ..agent import Agent, Approval, Context, capability
 from ..errors import UsageError
 from ..formats.amounts import money_limit, per_million
-from ..runtime.chat_history import alternating, without_chat
+from ..runtime import codec
+from ..runtime.chat_history import alternating, state_of, without_chat
+from ..runtime.conversations import conversation_owner
 from ..runtime.model_tools import Reference, offered
 from ..runtime.tool_list import ToolList
 from .errors import Table, Unpriced, translated
-from .turn_limits import TurnLimits
+from .request_view import Room
+from .turn_limits import APPROVAL, TurnLimits
 
-STEPS_MAX = 100  # Whatever a plan configures: each step of a model pays for the whole conversation again.
+STEPS_MAX = 2_000  # Whatever a plan configures.
 STEPS = 12  # The default, for plan and `agent_of`.
+STATE = "aip_state"  # In the `extra` of an answer, for a caller that keeps the history itself.
 
 Kind = TypeVar("Kind", bound="AdaptedAgent")
 
@@ -110,8 +114,13 @@ class AdaptedAgent(Agent):
     tools: ClassVar[Sequence[str]] = ()
     steps_max: ClassVar[int] = STEPS
     own_model: ClassVar[OwnModel | None] = None
+    approval: ClassVar[Approval] = APPROVAL
     is_one_loop: ClassVar[bool] = True  # Whether it asks its model in turn, never twice at once.
     made_at: ClassVar[str] = ""  # file:line of the author's `agent_of`.
+
+    @classmethod
+    def check_framework_agent(cls) -> None:
+        """Raise `UsageError` for a part of the author's agent that cannot work here. For `aip plan check`."""
 
     async def on_start(self, ctx: Context) -> None:
         config, kind = self.config, type(self)
@@ -124,30 +133,40 @@ class AdaptedAgent(Agent):
         self._tool_list = ToolList(
             [Reference.parse(text) for text in (kind.tools if config.tools is None else config.tools)]
         )
+        self._room = Room()
         self._steps_max = config.steps_max or kind.steps_max
 
     @capability(durable=True)
     async def ask(self, prompt: str, ctx: Context) -> Any:
         """Answer a question: text, or the value of the framework's output type."""
         async with self.working(ctx) as (turn, report):
+            turn.views.prompt = prompt
             return await self.answer(prompt, turn, report)
 
     @capability(durable=True)
     async def ask_stream(
-        self, prompt: str, ctx: Context, history: list[dict[str, Any]] | None = None
+        self,
+        prompt: str,
+        ctx: Context,
+        history: list[dict[str, Any]] | None = None,
+        tool_choice: Literal["auto", "none"] = "auto",
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer as it is written: `{"delta"}` of texts, `{"tool", "result"}` of calls, `{"answer", "usage"}` last."""
         earlier, prompt = alternating(history or (), prompt)
+        states, has_log = [one.extra.pop(STATE, None) for one in earlier], bool(conversation_owner(ctx.agent))
         async with self.working(ctx) as (turn, report):
+            turn.views.prompt = prompt
+            turn.has_tools, turn.state = tool_choice != "none", state_of(history)
+            if not has_log and not turn.state and states and isinstance(states[-1], dict):
+                turn.state = states[-1]
             if history is not None:
                 turn.go_on_from(earlier)
             told = 0  # Requests to the model.
-            async with aclosing(self.parts(prompt, turn, report)) as parts:
+            async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
                 async for given in parts:
-                    turn.check()
                     part = given
-                    if "answer" in part:
-                        part = {**part, "usage": dict(turn.used), "extra": turn.extra_of(part["answer"])}
+                    if "answer" in part and turn.state and not has_log:
+                        part["extra"][STATE] = turn.state
                     if history is not None and told < turn.spent["requests"]:
                         told = turn.spent["requests"]
                         yield {"spent": dict(turn.spent)}
@@ -162,7 +181,7 @@ class AdaptedAgent(Agent):
 
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
-        """Ask it after `turn.earlier`, and give `{"delta"}`, `{"call"}`, `{"tool", "result", "id"}`, and `{"answer"}` last."""
+        """Ask it after `turn.earlier`, and give `{"delta"}`, `{"call"}`, `{"tool"}`, `{"state"}`, and `{"answer"}` last."""
 
     def failures(self) -> Table:
         """The framework's exceptions that have an error class of their own here."""
@@ -174,6 +193,7 @@ class AdaptedAgent(Agent):
         budget = self.config.budget.model_dump(exclude_none=True)
         tools = offered(await self._tool_list.found(ctx))
         turn = TurnLimits(ctx, self._model, tools, budget, self.is_one_loop, self._tool_list.failed)
+        turn.approval, turn.views.room = self.approval, self._room
         turn.activate()
         try:
             if self.own_model is None or self._model:
@@ -190,6 +210,34 @@ class AdaptedAgent(Agent):
         finally:
             turn.close()
         turn.check()
+
+
+async def _completed(
+    parts: AsyncGenerator[dict[str, Any], None], turn: TurnLimits
+) -> AsyncGenerator[dict[str, Any], None]:
+    """A framework's parts with what the turn knows of them, and with the answer as text where that was held back."""
+    text = ""  # Since the last tool call.
+    async with aclosing(parts):
+        async for part in parts:
+            turn.check()
+            match part:
+                case {"delta": delta}:
+                    text += delta
+                case {"call": call}:
+                    text = ""
+                    if extra := turn.extra_fields.of_calls.get(call["id"]):
+                        part["extra"] = extra
+                case {"state": state}:
+                    if state == turn.state:
+                        continue
+                    turn.state = state
+                case {"answer": answer}:
+                    part.update(usage=dict(turn.used), extra=turn.extra_of(answer))
+                    whole = answer if isinstance(answer, str) else codec.as_json(answer)
+                    whole = whole if isinstance(whole, str) else msgspec.json.encode(whole).decode()
+                    if answer is not None and whole.strip() not in text:
+                        yield {"delta": f"\n\n{whole}" if text else whole}
+            yield part
 
 
 @asynccontextmanager
@@ -252,5 +300,10 @@ def _check(options: dict[str, Any]) -> None:
         )
     if not 1 <= options["steps_max"] <= STEPS_MAX:
         raise UsageError(f"agent_of(steps_max={options['steps_max']}): give 1 to {STEPS_MAX}")
+    if not isinstance(approval := options.get("approval", APPROVAL), Approval) or approval.when:
+        raise UsageError(
+            "agent_of(approval=…) takes an aip.Approval without `when`",
+            hint="it names the approvers; the framework decides which calls need them",
+        )
     for reference in options["tools"]:
         Reference.parse(reference)

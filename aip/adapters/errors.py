@@ -113,6 +113,22 @@ def missing(extra: str) -> Unavailable:
     )
 
 
+def cannot_wait(tool: str) -> UsageError:
+    """The error for a tool that needs a person, in an agent whose model's answers are not recorded."""
+    return UsageError(
+        f"{tool} needs a person, and an agent with its own model client cannot wait: it would repeat its work",
+        hint="give agent_of a model of the plan",
+    )
+
+
+def not_a_function(tool: Any) -> UsageError:
+    """The error for a tool that a vendor runs."""
+    return UsageError(
+        f"{type(tool).__name__} cannot work with the plan's model, which calls functions only",
+        hint="use a function or an MCP server for it, or keep the agent's own client: model=None, own_model=…",
+    )
+
+
 def expected(thing: Any, kind: type | tuple[type, ...], what: str) -> None:
     """Raise `UsageError` unless `thing` has the type that `agent_of` takes."""
     if not isinstance(thing, kind):

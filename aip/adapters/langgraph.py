@@ -11,22 +11,23 @@ The graph's threads live in the agent's checkpoint (`langgraph_checkpointer.py`)
 idempotency key continues its thread: steps that are in the journal are not repeated.
 
 A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns its question, for a gate to show, and `resume`
-continues it. Between the two nothing runs and nothing is paid for.
+continues it. Between the two nothing runs and nothing is paid for. In a chat, a message or a task, `ask` puts that question
+itself (`langgraph_interrupts.py`). A chat is one thread (`langgraph_state.py`), and shows the answer (`langgraph_stream.py`).
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from ..agent import Context, capability, turn_of
+from ..agent import Approval, Context, capability, turn_of
 from ..errors import UsageError
-from ..runtime.chat_history import messages_of
+from ..runtime.conversations import conversation_owner
 from .adapted_agent import AdaptedAgent, OwnModel, Report, adapted_class
 from .errors import Misbehaved, StepsExhausted, Table, missing
-from .turn_limits import TurnLimits
+from .turn_limits import APPROVAL, TurnLimits
 
 if TYPE_CHECKING:
     from .langgraph_model import PlanModel
@@ -41,6 +42,18 @@ class LangGraphAgent(AdaptedAgent):
     packages = ("langgraph", "langchain_core")
     is_one_loop = False
     keeps_conversation = True  # Its threads.
+
+    @classmethod
+    def check_framework_agent(cls) -> None:
+        if (
+            not inspect.isroutine(graph := cls.framework_agent)
+            and _needs_all_checkpoints(graph)
+            and not _has_checkpointer(graph)
+        ):
+            raise UsageError(
+                "a DeltaChannel needs all checkpoints of its thread, and AIP keeps the latest",
+                hint="compile the graph with a checkpointer of its own, or use a plain reducer",
+            )
 
     async def on_start(self, ctx: Context) -> None:
         from .langgraph_checkpointer import Threads
@@ -78,26 +91,64 @@ class LangGraphAgent(AdaptedAgent):
                 yield part
 
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
-        from .langgraph_model import final_answer, question
+        return [part async for part in self._ask(prompt, turn, report, streamed=False)][-1]["answer"]
 
-        return final_answer(await self._outcome(turn, report, question(prompt), ""))
+    def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
+        return self._ask(prompt, turn, report, streamed=True)
 
-    async def parts(
-        self, prompt: str, turn: TurnLimits, report: Report
+    async def _ask(
+        self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        from .langgraph_model import chat_parts, final_answer, question
+        """Run a graph of messages up to its answer. A repeated attempt tells again what its thread has, and goes on."""
+        from .langgraph_interrupts import answered, approve_breakpoints, resumable
+        from .langgraph_model import final_answer, usage_in
+        from .langgraph_state import ChatState
+        from .langgraph_stream import AnswerStream
+        from .langgraph_tools import CALLS_APART, set_calls_apart
 
-        asked, told = question(prompt, messages_of(turn.earlier)), set[tuple[str, str]]()
-        async with aclosing(self._run(turn, report, asked, "", streamed=True, retells=turn.is_chat)) as parts:
-            async for part in parts:
-                if "delta" in part:
+        ctx, name = turn.ctx, turn.ctx.idempotency_key
+        asks = turn.is_chat or not {"message", "attempt"}.isdisjoint(
+            ctx.labels
+        )  # Nobody could call `resume`.
+        built = await self._built(turn)
+        state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
+        graph = built
+        if not _has_checkpointer(built) or (asks and _forgets(built)):
+            graph = self._saved(built, turn, name, state.earlier)
+        thread = ctx.agent if graph is not built and turn.is_chat and conversation_owner(ctx.agent) else name
+        graph = resumable(graph)
+        with self._configured(turn, report, thread, [stream] if streamed else []) as config:
+            now = await graph.aget_state(config, subgraphs=True)
+            given: Any = None
+            if not state.has_begun(now) or now.metadata.get(CALLS_APART):
+                set_calls_apart(built)
+                config["metadata"] = {CALLS_APART: True}
+            if state.has_begun(now):
+                turn.spent.update(usage_in(now.values))
+                for part in stream.retold(now):
                     yield part
-                elif turn.is_chat and ("update" in part or "before" in part):
-                    values = part.get("update") or part.get("before")
-                    for one in chat_parts(values, told, with_text="before" in part):
-                        yield one
-                elif "output" in part:
-                    yield {"answer": final_answer(part)}
+            else:
+                given = await state.begin(graph, config, prompt)
+            modes = ["updates", "values", "messages"] if streamed else ["updates"]
+            while given is not None or (now.tasks and (asks or not now.interrupts)):
+                if given is None:
+                    await approve_breakpoints(graph, now, turn)
+                    given = await answered(now, turn)
+                running = graph.astream(given, config, stream_mode=modes, subgraphs=True, durability="sync")
+                async with aclosing(running) as events:
+                    async for namespace, mode, event in events:
+                        if mode == "updates" and not namespace:
+                            await ctx.progress(None, ", ".join(event))
+                        if mode == "values" and not namespace and turn.is_chat:
+                            yield {"state": state.during(event)}
+                        for part in stream.parts(namespace, mode, event):
+                            yield part
+                given, now = None, await graph.aget_state(config, subgraphs=True)
+        answer = final_answer(_outcome_of(graph, now, name))
+        if turn.is_chat:
+            yield {"state": await state.at_end(graph, now, prompt, answer)}
+        self._threads.drop(name)  # From memory; from the journal with the next checkpoint.
+        yield {"answer": answer}
 
     def failures(self) -> Table:
         from langchain_core.exceptions import OutputParserException
@@ -113,68 +164,67 @@ class LangGraphAgent(AdaptedAgent):
         return outcome
 
     async def _run(
-        self,
-        turn: TurnLimits,
-        report: Report,
-        given: Any,
-        thread: str,
-        *,
-        streamed: bool,
-        retells: bool = False,
+        self, turn: TurnLimits, report: Report, given: Any, thread: str, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Run one turn of the graph: give its events where `streamed`, and its outcome last.
 
-        A repeated attempt goes on from the thread's checkpoint. With `retells` it first gives the values from `before`.
+        A repeated attempt goes on from the thread's checkpoint.
         """
-        from langchain_core.callbacks import UsageMetadataCallbackHandler
         from langgraph.types import Command
 
-        from .langgraph_model import output_values, plain_values, stream_parts, usage_in
-        from .langgraph_tools import ToolGuard, task_name
+        from .langgraph_model import stream_parts
 
-        ctx, usage = turn.ctx, UsageMetadataCallbackHandler()
-        graph = await self._compiled(turn)
-        name, guard = thread or ctx.idempotency_key, ToolGuard(turn)
-        turn_of(ctx).keys.follow(task_name)
-        config: Any = {
-            "configurable": {"thread_id": name},
-            "recursion_limit": self._steps_max,
-            "callbacks": [usage, guard],
-        }
-        before = await graph.aget_state(config)
-        begun = self._begun(name, ctx.idempotency_key, before)
-        if isinstance(given, Command) and not before.interrupts and not begun:
-            raise UsageError(f"thread {name!r} does not wait for an answer", hint="was it given one before?")
-        # Not `next`: that is also empty between the results of a step's nodes and the checkpoint of the step.
-        over = begun and (not before.tasks or bool(before.interrupts))
-        if begun:
-            given = None  # The thread goes on from its last step.
-            if retells:
-                turn.spent.update(usage_in(before.values))
-                yield {"before": plain_values(before.values)}
-        try:
-            if not over:
+        ctx, graph = turn.ctx, await self._built(turn)
+        name = thread or ctx.idempotency_key
+        graph = graph if _has_checkpointer(graph) else self._saved(graph, turn)
+        with self._configured(turn, report, name) as config:
+            before = await graph.aget_state(config)
+            begun = self._begun(name, ctx.idempotency_key, before)
+            if isinstance(given, Command) and not before.interrupts and not begun:
+                raise UsageError(
+                    f"thread {name!r} does not wait for an answer", hint="was it given one before?"
+                )
+            # Not `next`: that is also empty between the results of a step's nodes and the checkpoint of the step.
+            if not begun or (before.tasks and not before.interrupts):
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]
-                running = graph.astream(given, config, stream_mode=modes, durability="sync")
+                running = graph.astream(
+                    None if begun else given, config, stream_mode=modes, durability="sync"
+                )
                 async with aclosing(running) as events:
                     async for mode, event in events:
                         if mode == "updates":
                             await ctx.progress(None, ", ".join(event))
                         for part in stream_parts(mode, event) if streamed else ():
                             yield part
+        after = await graph.aget_state(config)
+        if not thread and not after.interrupts:
+            self._threads.drop(name)
+        yield _outcome_of(graph, after, name)
+
+    @contextmanager
+    def _configured(
+        self, turn: TurnLimits, report: Report, thread: str, callbacks: Sequence[Any] = ()
+    ) -> Iterator[Any]:
+        """The configuration of a run, whose tools pass the guard and whose usage is reported."""
+        from langchain_core.callbacks import UsageMetadataCallbackHandler
+
+        from .langgraph_tools import ToolGuard, task_name
+
+        usage, guard = UsageMetadataCallbackHandler(), ToolGuard(turn)
+        turn_of(turn.ctx).keys.follow(task_name)
+        try:
+            yield {
+                "configurable": {"thread_id": thread},
+                "recursion_limit": self._steps_max,
+                "callbacks": [usage, guard, *callbacks],
+            }
         finally:
             guard.close()
-            spent = usage.usage_metadata.values()
-            if spent:
+            if spent := usage.usage_metadata.values():
                 report.tokens = (
                     sum(used["input_tokens"] for used in spent),
                     sum(used["output_tokens"] for used in spent),
                 )
-        after = await graph.aget_state(config)
-        if not thread and not after.interrupts:
-            self._threads.drop(name)  # From memory; from the journal with the next checkpoint.
-        interrupts = [{"id": one.id, "value": plain_values(one.value)} for one in after.interrupts]
-        yield {"output": output_values(graph, after.values), "interrupts": interrupts, "thread": name}
 
     def _begun(self, thread: str, attempt: str, before: Any) -> bool:
         """Whether an attempt at this piece of work has begun before: it was cut off, or finished."""
@@ -182,14 +232,12 @@ class LangGraphAgent(AdaptedAgent):
             return before.metadata is not None  # The thread belongs to this work alone.
         return self._threads.attempt(thread) == attempt
 
-    async def _compiled(self, turn: TurnLimits) -> Any:
-        """The author's graph, with the agent's checkpoint for its threads unless it brings a checkpointer of its own."""
+    async def _built(self, turn: TurnLimits) -> Any:
+        """The author's graph."""
         from langgraph.pregel import Pregel
 
-        from .langgraph_checkpointer import ThreadSaver
         from .langgraph_model import PlanModel, tools_of
 
-        ctx = turn.ctx
         # A graph that the author's function has made is made again when a server's tools have gone or come back.
         if self._graph is None or turn.tools != self._graph_tools:
             self._graph, self._graph_tools = self.framework_agent, turn.tools
@@ -198,11 +246,37 @@ class LangGraphAgent(AdaptedAgent):
                 if inspect.isawaitable(self._graph):
                     self._graph = await self._graph
                 _expect_graph(self._graph)
-        if self._graph.checkpointer not in (None, True, False):
-            return self._graph
-        return self._graph.copy(
-            {"checkpointer": ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint, turn.check)}
-        )
+        return self._graph
+
+    def _saved(self, graph: Any, turn: TurnLimits, thread: str = "", earlier: Sequence[Any] = ()) -> Any:
+        """The graph with its threads in the agent's checkpoint."""
+        from .langgraph_checkpointer import ThreadSaver
+
+        ctx = turn.ctx
+        saver = ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint, turn.check, thread, earlier)
+        return graph.copy({"checkpointer": saver})
+
+
+def _outcome_of(graph: Any, snapshot: Any, thread: str) -> dict[str, Any]:
+    from .langgraph_model import output_values, plain_values
+
+    interrupts = [{"id": one.id, "value": plain_values(one.value)} for one in snapshot.interrupts]
+    return {"output": output_values(graph, snapshot.values), "interrupts": interrupts, "thread": thread}
+
+
+def _has_checkpointer(graph: Any) -> bool:
+    return graph.checkpointer not in (None, True, False)
+
+
+def _needs_all_checkpoints(graph: Any) -> bool:
+    return any(type(one).__name__ == "DeltaChannel" for one in graph.channels.values())
+
+
+def _forgets(graph: Any) -> bool:
+    """Whether the graph's checkpointer would lose a waiting thread with its process, and the agent's can replace it."""
+    from langgraph.checkpoint.memory import InMemorySaver
+
+    return type(graph.checkpointer) is InMemorySaver and not _needs_all_checkpoints(graph)
 
 
 def agent_of(
@@ -213,11 +287,13 @@ def agent_of(
     steps_max: int = STEPS,
     own_model: OwnModel | None = None,
     name: str = "",
+    approval: Approval = APPROVAL,
 ) -> type[LangGraphAgent]:
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
     `graph` is compiled, with `plan_model()` in its nodes; or a function of `model` and `tools` that returns one. `model` is
     one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run.
+    `approval` names those who decide what the framework wants approved.
     """
     try:
         from langgraph.pregel import Pregel
@@ -236,6 +312,7 @@ def agent_of(
         tools=tuple(tools),
         steps_max=steps_max,
         own_model=own_model,
+        approval=approval,
     )
 
 

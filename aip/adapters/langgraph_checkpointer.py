@@ -11,10 +11,12 @@ parent is over. `DeltaChannel`s need the whole chain of checkpoints: a graph wit
 
 from __future__ import annotations
 
+import copy
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
@@ -25,11 +27,14 @@ from langgraph.checkpoint.base import (
     CheckpointTuple,
     get_checkpoint_metadata,
 )
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.types import Send
 
 THREADS_MAX = 64  # Each checkpoint of the agent carries all of them.
 # The same; a checkpoint may have 16 MiB, and the thread at work is kept whatever its size.
 BYTES_MAX = 4 * 2**20
 STATE_VERSION = 1
+EARLIER = {"aip": "the earlier messages"}
 
 # id, parent, attempt; checkpoint and metadata as (type, bytes); writes by "task/index".
 Record = dict[str, Any]
@@ -74,11 +79,41 @@ def _size(namespaces: Namespaces) -> int:
     )
 
 
+class _WithoutEarlier(JsonPlusSerializer):
+    """Writes a mark for the messages of earlier turns, where a list begins with all of them."""
+
+    def __init__(self, earlier: Sequence[BaseMessage]) -> None:
+        super().__init__()
+        self._earlier = [one.model_copy(deep=True) for one in earlier]  # A node may change its own in place.
+
+    def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
+        return super().dumps_typed(_replaced(obj, self._earlier, [EARLIER]))
+
+    def loads_typed(self, data: tuple[str, bytes]) -> Any:
+        return _replaced(super().loads_typed(data), [EARLIER], self._earlier)
+
+
+def _replaced(value: Any, old: list[Any], new: list[Any]) -> Any:
+    if type(value) is dict:
+        return {name: _replaced(one, old, new) for name, one in value.items()}
+    if type(value) is Send:
+        value = copy.copy(value)
+        value.arg = _replaced(value.arg, old, new)
+    elif type(value) is list and value:
+        if type(value[0]) is type(old[0]) and value[: len(old)] == old:
+            return [*map(copy.copy, new), *value[len(old) :]]
+        return [_replaced(one, old, new) for one in value] if type(value[0]) is Send else value
+    return value
+
+
 class ThreadSaver(BaseCheckpointSaver[str]):
     """LangGraph's checkpointer over `Threads`. `save` makes the agent's checkpoint, `attempt` is the piece of work at hand.
 
     `check` raises the error that has ended the turn. A node may have caught it and made a result of its text, which the next
     attempt must not find: it has to repeat that node.
+
+    In a chat the graph knows its thread by the conversation, and `thread` is the name under which this turn's is kept. Each
+    attempt gets the `earlier` messages anew, so checkpoints only refer to them.
     """
 
     def __init__(
@@ -87,8 +122,11 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         attempt: str,
         save: Callable[[Any], Awaitable[None]],
         check: Callable[[], None] = lambda: None,
+        thread: str = "",
+        earlier: Sequence[BaseMessage] = (),
     ) -> None:
-        super().__init__()
+        super().__init__(serde=_WithoutEarlier(earlier) if earlier else None)
+        self._thread = thread
         self._threads = threads
         self._attempt = attempt
         self._save = save
@@ -97,7 +135,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         where = config["configurable"]
         namespace = where.get("checkpoint_ns", "")
-        record = self._threads.of(where["thread_id"]).get(namespace)
+        record = self._threads.of(self._thread or where["thread_id"]).get(namespace)
         if record is None or where.get("checkpoint_id") not in (None, record["id"]):
             return None
         return CheckpointTuple(
@@ -138,7 +176,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
         self._check()
         where = config["configurable"]
         thread, namespace = where["thread_id"], where.get("checkpoint_ns", "")
-        namespaces = self._threads.of(thread)
+        namespaces = self._threads.of(self._thread or thread)
         if not namespace:
             # A step of the graph is over, and so are the subgraphs that worked in it: their namespaces name their task.
             for ended in [name for name in namespaces if ":" in name]:
@@ -159,7 +197,7 @@ class ThreadSaver(BaseCheckpointSaver[str]):
     ) -> None:
         self._check()
         where = config["configurable"]
-        record = self._threads.of(where["thread_id"]).get(where.get("checkpoint_ns", ""))
+        record = self._threads.of(self._thread or where["thread_id"]).get(where.get("checkpoint_ns", ""))
         if record is None or record["id"] != where["checkpoint_id"]:
             return  # The step is over, and its checkpoint holds these writes already.
         record["attempt"] = self._attempt

@@ -7,7 +7,7 @@ current turn when they are called.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
@@ -25,7 +25,6 @@ from langchain_core.utils.function_calling import convert_to_json_schema, conver
 
 from ..errors import UsageError
 from ..runtime.model_tools import Tool
-from .adapted_agent import call_part
 from .chat_completions import arguments_of
 from .errors import Interrupted
 from .langgraph_tools import OF_AN_AGENT
@@ -206,34 +205,6 @@ def _usage(answer: Mapping[str, Any]) -> UsageMetadata:
 # Values of a graph ------------------------------------------------------------------------------------------------------
 
 
-def question(prompt: str, earlier: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
-    """A prompt as the input of a graph of messages."""
-    return {"messages": [*earlier, {"role": "user", "content": prompt}]}
-
-
-def chat_parts(
-    values: Any, told: set[tuple[str, str]], *, with_text: bool = False
-) -> Iterator[dict[str, Any]]:
-    """The tool calls and results in the plain values of a graph of messages, behind the user's last one.
-
-    `told` has those that were given before, and gets these: a node may return all messages again.
-    """
-    found = values.get("messages") if isinstance(values, dict) else None
-    messages = [one for one in (found if isinstance(found, list) else [found]) if isinstance(one, dict)]
-    asked = max((place for place, one in enumerate(messages) if one.get("role") == "user"), default=-1)
-    for message in messages[asked + 1 :]:
-        role, content = message.get("role"), message.get("content")
-        if role == "assistant" and with_text and isinstance(content, str) and content:
-            yield {"delta": content}
-        for call in message.get("tool_calls") or ():
-            if "function" in call and ("call", call["id"]) not in told:
-                told.add(("call", call["id"]))
-                yield call_part(call["id"], call["function"]["name"], call["function"]["arguments"])
-        if role == "tool" and ("result", id := message.get("tool_call_id", "")) not in told:
-            told.add(("result", id))
-            yield {"tool": message.get("name", ""), "result": content, "id": id}
-
-
 def usage_in(values: Any) -> Counter[str]:
     """The usage of the streamed answers in the values of a graph of messages."""
     used = Counter[str]()
@@ -256,7 +227,7 @@ def final_answer(outcome: dict[str, Any]) -> Any:
         return output["structured_response"]
     if not isinstance(output, dict) or not output.get("messages"):
         raise UsageError("this graph does not answer with messages", hint="call `invoke` with its own input")
-    return output["messages"][-1]["content"]
+    return convert_to_openai_messages(output["messages"][-1:])[-1]["content"]
 
 
 def output_values(graph: Any, values: Any) -> Any:

@@ -7,16 +7,47 @@ the guard has admitted its call, and its end is the end of that call. A refusal 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import functools
 import hashlib
 from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.config import get_config
+from langgraph.func import task
+from langgraph.prebuilt import ToolNode
 
 from .turn_limits import NotRun, TurnLimits
 
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
+# In the metadata of a run, and so of its checkpoints. The records of a thread without it have other names of tasks.
+CALLS_APART = "aip_calls_apart"
+
+
+def set_calls_apart(graph: Any) -> None:
+    """Make each call of a `ToolNode` a task of its own, in runs with `CALLS_APART`.
+
+    Else an interrupt of one call runs the finished ones again, and its answer goes to whichever call asks first.
+    """
+    for one in (graph, *dict(graph.get_subgraphs(recurse=True)).values()):
+        for node in one.nodes.values():
+            if isinstance(node.bound, ToolNode) and "_arun_one" not in vars(node.bound):
+                vars(node.bound)["_arun_one"] = functools.partial(_run_apart, node.bound._arun_one)
+
+
+async def _run_apart(run: Any, call: Any, input_type: Any, runtime: Any) -> Any:
+    if input_type == "tool_calls" or not runtime.config.get("metadata", {}).get(CALLS_APART):
+        return await run(call, input_type, runtime)
+
+    async def tool_call() -> Any:
+        return await run(call, input_type, dataclasses.replace(runtime, config=get_config()))
+
+    outcome: Any = task(tool_call)()
+    await asyncio.wait(
+        [outcome]
+    )  # Durable work takes a wait for a bare future as busy, and would suspend late.
+    return outcome.result()
 
 
 def task_name() -> str:

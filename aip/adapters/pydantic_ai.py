@@ -11,17 +11,19 @@ pydantic-ai documents them. An agent with `deps_type=aip.Context` gets the turn'
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-from ..agent import Context
+from ..agent import Approval, Context
 from ..errors import UsageError
+from ..runtime.question import TEXT_CHARS_MAX
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
 from .chat_completions import openai_client
-from .errors import Misbehaved, StepsExhausted, Table, expected, missing
-from .turn_limits import NotRun, TurnLimits
+from .errors import Misbehaved, StepsExhausted, Table, cannot_wait, expected, missing, not_a_function
+from .turn_limits import APPROVAL, NotRun, TurnLimits
 
 
 class PydanticAIAgent(AdaptedAgent):
@@ -31,10 +33,27 @@ class PydanticAIAgent(AdaptedAgent):
     packages = ("pydantic_ai", "openai")
     deps: Any = None  # A function of the context, or None.
 
+    @classmethod
+    def check_framework_agent(cls) -> None:
+        from pydantic_ai.capabilities import HandleDeferredToolCalls
+
+        agent, own = cls.framework_agent, list[Any]()
+        agent.root_capability.apply(own.append)
+        for one in own if cls.model else ():
+            if one.get_toolset() is None and (
+                native := [tool for tool in one.get_native_tools() if not getattr(tool, "optional", True)]
+            ):
+                raise not_a_function(native[0])
+        if cls.model is None and not any(isinstance(one, HandleDeferredToolCalls) for one in own):
+            for toolset in agent.toolsets:
+                for name, tool in getattr(toolset, "tools", {}).items():
+                    if tool.requires_approval:
+                        raise cannot_wait(name)
+
     async def answer(self, prompt: str, turn: TurnLimits, report: Report) -> Any:
         given = self._run_options(turn)
         try:
-            return (await self.framework_agent.run(prompt, **given)).output
+            return _output(await self.framework_agent.run(prompt, **given))
         finally:
             _report_usage(report, given["usage"])
 
@@ -45,24 +64,27 @@ class PydanticAIAgent(AdaptedAgent):
         from pydantic_ai.run import AgentRunResultEvent
 
         given = self._run_options(turn)
+        is_live = _streams_its_answer(self.framework_agent)
         try:
             async with self.framework_agent.run_stream_events(prompt, **given) as events:
                 async for event in events:
                     match event:
-                        case messages.PartStartEvent(part=messages.TextPart(content=text)) if text:
+                        case messages.PartStartEvent(part=messages.TextPart(content=text)) if (
+                            text and is_live
+                        ):
                             yield {"delta": text}
-                        case messages.PartDeltaEvent(delta=messages.TextPartDelta(content_delta=text)):
+                        case messages.PartDeltaEvent(delta=messages.TextPartDelta(content_delta=text)) if (
+                            is_live
+                        ):
                             yield {"delta": text}
                         case messages.FunctionToolCallEvent(part=call):
                             yield call_part(call.tool_call_id, call.tool_name, call.args)
                         case messages.FunctionToolResultEvent(part=part):
-                            yield {
-                                "tool": part.tool_name,
-                                "result": str(part.content),
-                                "id": part.tool_call_id,
-                            }
+                            is_retry = isinstance(part, messages.RetryPromptPart)
+                            read = getattr(part, "model_response" if is_retry else "model_response_str")()
+                            yield {"tool": part.tool_name, "result": read, "id": part.tool_call_id}
                         case AgentRunResultEvent(result=result):
-                            yield {"answer": result.output}
+                            yield {"answer": _output(result)}
         finally:
             _report_usage(report, given["usage"])
 
@@ -100,11 +122,13 @@ def agent_of(
     steps_max: int = STEPS,
     deps: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
+    approval: Approval = APPROVAL,
 ) -> type[PydanticAIAgent]:
     """The class of AIP agents that answer with a `pydantic_ai.Agent`; a plan names it as `use: "module:name"`.
 
     `model` is one of the plan's; None for an agent with a model of its own, with an `own_model` that limits a run. `tools`
     are capabilities of other agents. `deps` makes the dependencies of a run.
+    `approval` names those who decide what the framework wants approved.
     """
     try:
         from pydantic_ai.agent import AbstractAgent
@@ -121,20 +145,55 @@ def agent_of(
         "tools": tuple(tools),
         "steps_max": steps_max,
         "own_model": own_model,
+        "approval": approval,
     }
     # As a static method: a function in a class body would become a method.
     bound = {"deps": None if deps is None else staticmethod(deps)}
     return adapted_class(PydanticAIAgent, agent, agent.name or "pydantic-ai-agent", "", **options, **bound)
 
 
-def _history(turn: TurnLimits) -> list[Any]:
-    from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
+def _streams_its_answer(agent: Any) -> bool:
+    """Whether the model's text is the answer as it is: a validator or an output type may reject or change it."""
+    from pydantic_ai import DeferredToolRequests
 
-    return [
-        message
-        for one in turn.earlier
-        for message in (ModelRequest([UserPromptPart(one.prompt)]), ModelResponse([TextPart(one.answer)]))
-    ]
+    while hasattr(agent, "wrapped"):
+        agent = agent.wrapped
+    kinds = agent.output_type if isinstance(agent.output_type, list | tuple) else [agent.output_type]
+    return all(kind in (str, DeferredToolRequests) for kind in kinds) and not getattr(
+        agent, "_output_validators", ()
+    )
+
+
+def _output(result: Any) -> Any:
+    from pydantic_ai import DeferredToolRequests
+
+    if isinstance(left := result.output, DeferredToolRequests):
+        raise UsageError(
+            f"{[*left.approvals, *left.calls][0].tool_name} was deferred again after its approval",
+            hint="check ctx.tool_call_approved, and ask for anything else with current_context().question",
+        )
+    return result.output
+
+
+def _history(turn: TurnLimits) -> list[Any]:
+    from pydantic_ai import messages
+
+    found: list[Any] = []
+    for one in turn.history():
+        if one["role"] == "user":
+            found.append(messages.ModelRequest([messages.UserPromptPart(one["content"])]))
+        elif one["role"] == "tool":
+            result = messages.ToolReturnPart(one["name"], one["content"], one["tool_call_id"])
+            others = found.pop().parts if found[-1].kind == "request" else []
+            found.append(messages.ModelRequest([*others, result]))
+        else:
+            parts: list[Any] = [messages.TextPart(one["content"])] if one["content"] else []
+            for call in one.get("tool_calls", ()):
+                parts.append(
+                    messages.ToolCallPart(call["function"]["name"], call["function"]["arguments"], call["id"])
+                )
+            found.append(messages.ModelResponse(parts))
+    return found
 
 
 def _model(turn: TurnLimits) -> Any:
@@ -152,14 +211,32 @@ def _guard_class() -> Any:
     @dataclass
     class Guard(AbstractCapability[Any]):
         turn: TurnLimits
+        unapproved: set[str] = field(default_factory=set)  # Ids of calls.
+
+        async def prepare_tools(self, ctx: Any, tool_defs: Any) -> Any:
+            return tool_defs if self.turn.has_tools else []
+
+        async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> Any:
+            """Let calls go on to `wrap_tool_execute`, which has them approved; ask the caller for external results."""
+            self.unapproved.update(call.tool_call_id for call in requests.approvals)
+            results = await asyncio.gather(*map(self._external, requests.calls))
+            return requests.build_results(calls=dict(results), approve_all=True)
+
+        async def _external(self, call: Any) -> tuple[str, str]:
+            self.turn.check_can_wait(call.tool_name)
+            text = f"What is the result of {call.tool_name} with {call.args_as_json_str()}?"
+            return call.tool_call_id, await self.turn.ctx.question(text[:TEXT_CHARS_MAX])
 
         async def wrap_tool_execute(
             self, ctx: Any, *, call: Any, tool_def: Any, args: Any, handler: Any
         ) -> Any:
-            if call.tool_name in self.turn.tools:
+            needs_approval = call.tool_call_id in self.unapproved
+            if call.tool_name in self.turn.tools and not needs_approval:
                 return await handler(args)
             try:
-                return await self.turn.own_tool(call.tool_name, args, lambda: handler(args), _as_read)
+                return await self.turn.own_tool(
+                    call.tool_name, args, lambda: handler(args), _as_read, needs_approval
+                )
             except NotRun as refused:
                 return str(refused)
 

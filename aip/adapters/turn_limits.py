@@ -22,23 +22,29 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any, NoReturn, TypeVar
 
 from ..agent import Context, turn_of
-from ..errors import AIPError, InvalidPayload, UsageError
+from ..errors import AIPError, Denied, InvalidPayload, UsageError
 from ..ids import capability_name
 from ..runtime import codec
-from ..runtime.chat_history import Exchange
-from ..runtime.model_tools import Pictures, Tool, digest, error_text
+from ..runtime.chat_history import Exchange, History, model_messages
+from ..runtime.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..runtime.recorder import ENDS_THE_ATTEMPT
+from ..runtime.terms import Approval
 from ..runtime.tool_list import ends_the_ask
 from ..runtime.turn import CURRENT
 from ..runtime.turn_keys import Scope
+from .errors import cannot_wait
+from .extra_fields import ExtraFields, distinct, has_extra
+from .request_view import Views
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
+APPROVAL = Approval("role:operator")  # As for a rule that names no approvers.
+NO_TOOLS = "no tool may be used for this answer"
 
 T = TypeVar("T")
 _LIMITS: ContextVar[TurnLimits | None] = ContextVar("aip_turn_limits", default=None)
@@ -110,12 +116,16 @@ class TurnLimits:
         self.tools = tools
         self.ended: AIPError | None = None
         self.extra_fields = ExtraFields()
+        self.views = Views(ctx, tools)
         self.pictures = Pictures()
         self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's model.
         # For a chat: in more detail, and with the answers that the framework has from earlier attempts.
         self.spent: Counter[str] = Counter()
         self.is_chat = False
         self.earlier: list[Exchange] = []  # The turns of a chat before this one.
+        self.state: dict[str, Any] = {}  # What the agent has kept at the end of those.
+        self.has_tools = True  # False under `tool_choice: none`.
+        self.approval = APPROVAL  # For what the framework wants approved.
         self._budget = dict(budget or {})
         self._keys = turn_of(ctx).keys
         self._loop = asyncio.get_running_loop()
@@ -128,9 +138,25 @@ class TurnLimits:
     def go_on_from(self, earlier: list[Exchange]) -> None:
         """Make this the turn of a chat, after these."""
         self.is_chat, self.earlier = True, earlier
-        for one in earlier:
-            if one.extra:
-                self.extra_fields.add({**one.extra, "role": "assistant", "content": one.answer})
+        for message in model_messages(earlier):
+            if message["role"] == "assistant" and has_extra(message):
+                self.extra_fields.add(message)
+
+    def history(self) -> History:
+        """The earlier turns as messages of chat completions, without extra fields. Results have the names of their tools."""
+        names, found = {}, []
+        for message in model_messages(self.earlier):
+            plain = {"role": message["role"], "content": message["content"] or ""}
+            for call in message.get("tool_calls") or ():
+                function = {key: call["function"][key] for key in ("name", "arguments")}
+                plain.setdefault("tool_calls", []).append(
+                    {"id": call["id"], "type": "function", "function": function}
+                )
+                names[call["id"]] = function["name"]
+            if id := message.get("tool_call_id"):
+                plain |= {"tool_call_id": id, "name": names.get(id, "")}
+            found.append(plain)
+        return found
 
     def extra_of(self, answer: Any) -> dict[str, Any]:
         """The fields that the endpoint wants back beside this answer in later turns."""
@@ -162,40 +188,58 @@ class TurnLimits:
 
     async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Ask the plan's model. Takes and returns what `ModelAgent.chat` does."""
+        (answer,) = [part async for part in self._asked(arguments, streamed=False)]
+        return answer
+
+    def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+        """Ask it for a stream: `{"delta"}` again and again, and the answer last."""
+        return self._asked(arguments, streamed=True)
+
+    async def _asked(
+        self, arguments: Mapping[str, Any], *, streamed: bool
+    ) -> AsyncGenerator[dict[str, Any], None]:
+        self.check()
         scope = self._scope()
+        view = await self.views.of(
+            {**arguments, "messages": self.extra_fields.restored(arguments["messages"])}, scope
+        )
         while True:
             self.check()
-            request = self._request(arguments)
+            begun, request, answer = False, self._request(view.request()), {}
             try:
                 with self._keys.within(scope):
-                    answer: dict[str, Any] = await self.ctx.call(
-                        self._address(), "chat", request, timeout_s=CALL_S_MAX
-                    )
+                    if streamed:
+                        parts: Any = self.ctx.stream(
+                            self._address(), "chat_stream", request, timeout_s=CALL_S_MAX
+                        )
+                    else:
+                        answer = await self.ctx.call(self._address(), "chat", request, timeout_s=CALL_S_MAX)
+                if streamed:
+                    async with aclosing(parts):
+                        async for answer in parts:
+                            begun = True
+                            if "delta" in answer:
+                                yield answer
             except AIPError as error:
-                self._raise_unless_pictures(error)
-            else:
-                return self._answered(answer, arguments)
-
-    async def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
-        """Ask it for a stream: `{"delta"}` again and again, and the answer last."""
-        scope = self._scope()
-        while True:
-            self.check()
-            begun, request = False, self._request(arguments)
-            with self._keys.within(scope):
-                parts: Any = self.ctx.stream(self._address(), "chat_stream", request, timeout_s=CALL_S_MAX)
-            try:
-                async with aclosing(parts):
-                    async for part in parts:
-                        begun = True
-                        yield part if "delta" in part else self._answered(part, arguments)
+                if not begun and (self.pictures.refused(error) or view.shortened(error)):
+                    continue
+                if isinstance(error, ENDS_THE_ATTEMPT):
+                    self._end(error)
+                raise
+            answer = self._answered(answer, view.messages)
+            if not view.reads_on(answer, request["messages"]):
+                yield (
+                    {**answer, "tool_calls": []}
+                    if not self.has_tools and request.get("tool_choice") == "none"
+                    else answer
+                )
                 return
-            except AIPError as error:
-                self._raise_unless_pictures(error, begun)
 
     async def call_tool(self, name: str, arguments: Mapping[str, Any]) -> str:
         """Call the capability behind an offered name, and return what the model reads of it."""
         self.check()
+        if not self.has_tools:
+            return error_text(Denied(NO_TOOLS))
         tool = self.tools[name]
         # Equal for the same call of the same task, so that a retry does not repeat effects.
         key = f"{self.ctx.idempotency_key}:{self._keys.numbered(digest(name, arguments))}"
@@ -208,7 +252,7 @@ class TurnLimits:
             if ends_the_ask(tool.agent, outcome := tool.outcome_of(error)):
                 self._end(outcome)
             return error_text(error)
-        return self.pictures.result_text(result)
+        return self.pictures.result_text(result, KEPT_CHARS_MAX if self.model else RESULT_CHARS_MAX)
 
     async def own_tool(
         self,
@@ -216,14 +260,19 @@ class TurnLimits:
         arguments: Mapping[str, Any],
         run: Callable[[], Awaitable[Any]],
         as_read: Callable[[Any], Any],
+        needs_approval: bool = False,
     ) -> Any:
         """Run a tool of the author as a call of this agent, and return its result or raise its exception.
 
         A repeated attempt gets `as_read(result)`, of which the model must read the same; if that is `NotImplemented`, the tool
-        runs again. Raises `NotRun` if the guard refuses it.
+        runs again. Raises `NotRun` if the guard or an approver refuses it.
         """
         self.check()
-        given = _plain(arguments)
+        if needs_approval:
+            self.check_can_wait(name)
+        if not self.has_tools:
+            raise NotRun(Denied(NO_TOOLS))
+        given, needs = _plain(arguments), self.approval if needs_approval else None
         scope = Scope(self._keys.numbered(digest(name, given)))
         results: list[Any] = []
         failures: list[Exception] = []
@@ -239,7 +288,7 @@ class TurnLimits:
 
         key = f"{self.ctx.idempotency_key}:{scope.name}"
         try:
-            recorded = await turn_of(self.ctx).call_own(capability_name(name), given, key, action)
+            recorded = await turn_of(self.ctx).call_own(capability_name(name), given, key, action, needs)
         except ENDS_THE_ATTEMPT as error:
             self._end(error)
         except AIPError as error:
@@ -249,6 +298,11 @@ class TurnLimits:
                 raise error.__cause__ from None
             raise NotRun(error) from None
         return (results or recorded)[0]
+
+    def check_can_wait(self, tool: str) -> None:
+        """End the turn if it could not go on after a wait for a person. A graph has its thread for that."""
+        if self._is_one_loop and not self.model:
+            self._end(cannot_wait(tool))
 
     def check(self) -> None:
         """Raise the error that ended the turn, if there was one."""
@@ -267,28 +321,22 @@ class TurnLimits:
         )
 
     def _request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        messages = self.pictures.shown(self.extra_fields.restored(arguments["messages"]))
+        messages = self.pictures.shown(arguments["messages"])
         request = {**arguments, "messages": messages}
+        if not self.has_tools and "tools" in request:
+            request.setdefault("tool_choice", "none")  # A call that the framework demands may be its output.
         if self._budget:
             request["limit"] = {unit: max(0, most - self.used[unit]) for unit, most in self._budget.items()}
         return request
 
-    def _answered(self, answer: dict[str, Any], arguments: Mapping[str, Any]) -> dict[str, Any]:
+    def _answered(self, answer: dict[str, Any], messages: History) -> dict[str, Any]:
         for unit in self.used:
             self.used[unit] += answer["usage"][unit]
         for unit in (*self.used, "input_tokens", "output_tokens"):
             self.spent[unit] += answer["usage"].get(unit, 0)
-        answer = distinct(answer, arguments["messages"])
+        answer = distinct(answer, messages)
         self.extra_fields.keep(answer)
         return answer
-
-    def _raise_unless_pictures(self, error: AIPError, begun: bool = False) -> None:
-        """Raise `error`, unless the question is to be asked again without the pictures that were refused."""
-        if not begun and self.pictures.refused(error):
-            return
-        if isinstance(error, ENDS_THE_ATTEMPT):
-            self._end(error)
-        raise error
 
     def _address(self) -> str:
         if not self.model:
@@ -297,96 +345,3 @@ class TurnLimits:
             )
         whole = "/" in self.model or self.model.startswith("models.")
         return self.model if whole else f"models.{self.model}"
-
-
-# What frameworks lose of a conversation ---------------------------------------------------------------------------------
-
-
-def distinct(answer: dict[str, Any], messages: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """`answer` with ids of tool calls that no earlier message has: some endpoints count from nought in every answer."""
-    taken = {call["id"] for message in messages for call in message.get("tool_calls") or ()}
-    calls = []
-    for call in answer["tool_calls"]:
-        unique, number = call["id"], len(taken)
-        while unique in taken:
-            unique, number = f"{call['id']}-{number}", number + 1
-        taken.add(unique)
-        calls.append({**call, "id": unique})
-    return {**answer, "tool_calls": calls}
-
-
-class ExtraFields:
-    """Fields beyond OpenAI's format that an endpoint wants back beside its model's answers.
-
-    Which these are differs between endpoints (docs/guides/models.md); here they are all that the framework's message lacks. A
-    message is recognised by the id of its first tool call, or by its text.
-    """
-
-    def __init__(self) -> None:
-        self._messages: dict[str, Mapping[str, Any]] = {}
-
-    def keep(self, answer: Mapping[str, Any]) -> None:
-        """Remember the message of an answer whose tool calls have the ids that the framework knows."""
-        message = answer.get("message")
-        if message and _has_extra(message):
-            calls = _renamed(message.get("tool_calls") or (), answer["tool_calls"])
-            self.add({**message, "tool_calls": calls} if calls else message)
-
-    def add(self, message: Mapping[str, Any]) -> None:
-        """Remember a message that was kept elsewhere, such as in a checkpoint."""
-        self._messages[_key(message)] = message
-
-    def of(self, answer: Mapping[str, Any]) -> Mapping[str, Any] | None:
-        """The message that was kept of an answer."""
-        return self._messages.get(_key({"content": answer["text"], "tool_calls": answer["tool_calls"]}))
-
-    def restored(self, messages: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """The framework's messages with the fields that it has lost."""
-        return [self._restored(one) if one.get("role") == "assistant" else one for one in messages]
-
-    def _restored(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
-        kept = self._messages.get(_key(message))
-        if kept is None:
-            return message
-        restored = _merged(message, kept)
-        if isinstance(kept.get("content"), list):  # Thinking, as a part of it.
-            restored["content"] = kept["content"]
-        if message.get("tool_calls"):
-            by_id = {call["id"]: call for call in kept["tool_calls"]}
-            restored["tool_calls"] = [
-                _merged(call, by_id.get(call.get("id"), {})) for call in message["tool_calls"]
-            ]
-        return restored
-
-
-def _key(message: Mapping[str, Any]) -> str:
-    if calls := message.get("tool_calls"):
-        return f"call {calls[0].get('id')}"
-    content = message.get("content")
-    parts = content if isinstance(content, list) else [{"type": "text", "text": content or ""}]
-    return "text " + "".join(str(part.get("text", "")) for part in parts if part.get("type") == "text")
-
-
-def _has_extra(message: Mapping[str, Any]) -> bool:
-    return (
-        not message.keys() <= {"role", "content", "tool_calls"}
-        or isinstance(message.get("content"), list)
-        or any(
-            not (
-                call.keys() <= {"id", "type", "function"} and call["function"].keys() <= {"name", "arguments"}
-            )
-            for call in message.get("tool_calls") or ()
-        )
-    )
-
-
-def _merged(given: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, Any]:
-    """The framework's fields over the kept ones: it may have changed some, such as the arguments of a call."""
-    merged = {**kept, **given}
-    if isinstance(given.get("function"), Mapping) and isinstance(kept.get("function"), Mapping):
-        merged["function"] = {**kept["function"], **given["function"]}
-    return merged
-
-
-def _renamed(calls: Iterable[Mapping[str, Any]], known: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    return [{**call, "id": same["id"]} for call, same in zip(calls, known, strict=True)]

@@ -82,7 +82,8 @@ from .waits import WAITS as WAITS
 if TYPE_CHECKING:
     from .turn import CellTurn
 
-STEPS_MAX = 10_000  # Of one piece of work: each attempt reads them all.
+STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
+RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
 STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
 WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
 SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
@@ -156,6 +157,7 @@ class Recorder:
         self._sequencer = Sequencer(turn)
         self._is_effect = False
         self._has_succeeded = False
+        self._had_time = False  # At an earlier step of an agent's loop.
         self._request = Request()  # The last one to a model that is on record.
         self._refs: HistoryRefs | None = None
         self._parted = ""
@@ -463,6 +465,7 @@ class Recorder:
                 await self._replay(slot, asked, found, found.ended)
                 return found.begun, found.ended
             self._admit(slot, asked)
+            self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbered(slot, asked)
             if asked.kind in ACTS and not self._is_closed:
@@ -471,6 +474,16 @@ class Recorder:
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
+
+    def _renew(self, slot: Slot, asked: Asked) -> None:
+        """Suspend between two steps of a loop, before the attempt's time limit cuts off a tool and counts as a failure."""
+        turn = self._turn
+        if not asked.scope.single or slot.lane.name or slot.lane.is_in_effect or turn.envelope.chain:
+            return
+        if turn.remaining_s() >= RENEWED_BEFORE_S:
+            self._had_time = True
+        elif self._had_time and "message" in turn.labels:
+            raise Sleeping(f"{turn.agent} goes on in a new attempt", until_s=self._clock())
 
     def _adopt(self, slot: Slot, asked: Asked, found: Step) -> None:
         slot.begun, slot.is_written = found.begun, True

@@ -25,7 +25,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -121,9 +121,38 @@ class Window:
         self._dropped_rounds = 0
         self._prompt = prompt
         self._asked = asked
+        self._question: list[Message] | None = None  # In place of the prompt, as a framework has written it.
         self._rounds: deque[list[Message]] = deque()
         self._fixed_bytes = fixed_bytes
         self._shows_summaries = True
+
+    @classmethod
+    def of(cls, messages: Sequence[Message], prompt: str, fixed_bytes: int, capped: Container[str]) -> Window:
+        """The window of a framework's request. Results stay whole while there is room, except those of `capped` tools."""
+        window, copies = (
+            cls((), "", (), prompt, prompt, fixed_bytes),
+            [{"content": None, **one} for one in messages],
+        )
+        users = [place for place, one in enumerate(copies) if one["role"] == "user"]
+        asked = ([place for place in users if copies[place]["content"] == prompt] or users or [-1])[-1]
+        first = users[0] if users else 0
+        window._opening, window._question = copies[:first], copies[asked : asked + 1]
+        names: dict[str, str] = {}
+        for place, one in enumerate(copies[first:], first):
+            names.update((call["id"], call["function"]["name"]) for call in one.get("tool_calls") or ())
+            if names.get(one.get("tool_call_id") or "", "") in capped:
+                window._cut(one, RESULT_CHARS_MAX)
+            if place < asked:
+                if one["role"] == "user":
+                    window._turns.append((Exchange("", "", {}), []))
+                window._turns[-1][1].append(one)
+            elif window._rounds and (one["role"] != "assistant" or len(window._rounds[-1]) == 1):
+                window._rounds[-1].append(one)
+            elif place > asked and one["role"] == "assistant":
+                window._rounds.append([one])
+            elif place > asked:
+                window._question.append(one)
+        return window
 
     def _shown(self, messages: Iterable[Message]) -> list[Message]:
         copies = [dict(one) for one in messages]
@@ -157,14 +186,15 @@ class Window:
         return [message for one in self._rounds for message in one]
 
     def messages(self) -> list[Message]:
-        talk = [*self._earlier(), {"role": "user", "content": self._asked}]
+        question = [{"role": "user", "content": self._asked}] if self._question is None else self._question
+        talk = [*self._earlier(), *question]
         work = self.work()
         if self.summary and self._shows_summaries:
             # Not as a system message, since it has the words of users and tools.
             talk[0] = {"role": "user", "content": f"{SUMMARY}\n{self.summary}\n\n{talk[0]['content']}"}
         if self.notes and self._shows_summaries:
             work[1] = {**work[1], "content": f"{work[1]['content']}\n\n{NOTES}\n{self.notes}"}
-        if self._dropped_rounds:
+        if self._dropped_rounds and len(work) > 1 and isinstance(work[1]["content"], str):
             note = f"[{self._dropped_rounds} steps before this one are not shown]"
             work[1] = {**work[1], "content": f"{note}\n{work[1]['content']}"}
         return [*self._opening, *talk, *work]
@@ -192,7 +222,7 @@ class Window:
             if excess > 0:
                 excess -= _free(cuts, -(-excess // step) * step)
         if size > bytes_max and excess > -step // 2 and not self._turns and len(self._rounds) > ROUNDS_KEPT:
-            excess -= _free(self._drop_rounds(ROUNDS_KEPT), excess + step)
+            excess -= _free(self._drop_rounds(ROUNDS_KEPT), -(-(excess + step) // step) * step)
         return excess < size - bytes_max
 
     def shorten(self) -> str:
@@ -243,7 +273,7 @@ class Window:
         for calls, *results in list(self._rounds)[:-1]:
             asked = {call["id"]: call["function"] for call in calls.get("tool_calls") or ()}
             for result in results:
-                whole, call = result["content"], asked.get(result["tool_call_id"], {})
+                whole, call = result["content"], asked.get(result.get("tool_call_id"), {})
                 if freed := self._cut(result, chars):
                     self.left_results.append(f"{call.get('name')}({call.get('arguments')}): {whole}")
                     yield freed
@@ -254,9 +284,9 @@ class Window:
             yield freed
 
     def _cut_last_results(self, chars_min: int) -> Iterator[int]:
-        while self._rounds:
-            longest = max(self._rounds[-1][1:], key=lambda result: len(result["content"]))
-            freed = self._cut(longest, max(chars_min, len(longest["content"]) * 3 // 4 - MARK_CHARS))
+        while self._rounds and len(self._rounds[-1]) > 1:
+            longest = max(self._rounds[-1][1:], key=lambda result: len(result["content"] or ""))
+            freed = self._cut(longest, max(chars_min, len(longest["content"] or "") * 3 // 4 - MARK_CHARS))
             if not freed:
                 return
             yield freed

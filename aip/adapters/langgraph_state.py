@@ -1,0 +1,160 @@
+"""Makes the turns of a chat one thread of a graph.
+
+Each turn runs in a new thread, so that a stopped one leaves no task behind. Its messages come from the conversation's log, and
+its first checkpoint has the other values that the last turn left. They are not input: reducers would take them a second time.
+
+    values     by namespace: the graph's without its messages, and all of each subgraph with `checkpointer=True`
+    messages   once the graph has removed some, such as for a summary: those that are left, `after` the turn of this digest
+
+A caller of `ask_stream` can write this state, and LangGraph's format names constructors. So only LangGraph's safe types and the
+author's own data classes are built from it.
+"""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import enum
+import functools
+import os
+import sys
+from typing import Any
+
+from langchain_core.messages import convert_to_messages
+from langgraph._internal._serde import build_serde_allowlist
+from langgraph.channels import EphemeralValue, UntrackedValue
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from pydantic import BaseModel
+
+from ..errors import InvalidPayload
+from ..runtime.model_tools import digest
+from .turn_limits import TurnLimits
+
+NO_STEP = -2  # LangGraph's number of a thread before its input.
+PREVIOUS = "__previous__"  # The channel in which an `entrypoint` saves.
+OF_ONE_TURN = ("messages", "structured_response")
+
+
+class ChatState:
+    """The state of a graph before, during and after one turn. `earlier` are the messages before the prompt."""
+
+    def __init__(self, graph: Any, turn: TurnLimits, made_at: str) -> None:
+        self._graph, self._state, self._made_at = graph, turn.state, made_at
+        self._lasting = {
+            name: one for name, one in graph.get_subgraphs(recurse=True) if one.checkpointer is True
+        }
+        self._values = self._loaded("values", dict)
+        history, kept = turn.history(), []
+        marks = [_mark(one.prompt, one.answer) for one in turn.earlier] if "after" in turn.state else []
+        if turn.state.get("after") in marks:  # Else the conversation has branched off before that turn.
+            later = turn.earlier[len(marks) - marks[::-1].index(turn.state["after"]) :]
+            history = history[len(history) - sum(len(one.details.work) + 2 for one in later) :]
+            kept = self._loaded("messages", list)
+        self._is_trimmed = bool(kept)
+        self.earlier = convert_to_messages([*kept, *history])
+        for place, message in enumerate(self.earlier):
+            message.id = f"earlier-{place}"
+            if message.type == "ai":
+                message.usage_metadata = None  # type: ignore[attr-defined]  # Another turn has paid it.
+        # Without LangGraph's reducer the nodes get the messages in the form in which they are given.
+        reducer = getattr(graph.channels.get("messages"), "operator", None)
+        self._given = (
+            self.earlier if getattr(reducer, "__module__", "").startswith("langgraph") else [*kept, *history]
+        )
+
+    @staticmethod
+    def has_begun(now: Any) -> bool:
+        return now.metadata is not None and now.metadata["step"] > NO_STEP
+
+    async def begin(self, graph: Any, config: Any, prompt: str) -> dict[str, Any]:
+        """Put the state into a new thread, and return the input of the graph."""
+        saver = graph.checkpointer
+        for namespace, owner in {"": self._graph, **self._lasting}.items():
+            if values := _state_in(owner, self._values.get(namespace)):
+                versions = dict.fromkeys(values, saver.get_next_version(None, None))
+                checkpoint = {
+                    **empty_checkpoint(),
+                    "v": 4,
+                    "channel_values": values,
+                    "channel_versions": versions,
+                }
+                metadata = {"source": "update", "step": NO_STEP, "parents": {}}
+                await saver.aput(_at(config, namespace), checkpoint, metadata, versions)
+        return {"messages": [*self._given, {"role": "user", "content": prompt}]}
+
+    def during(self, values: Any) -> dict[str, Any]:
+        """The state after a step, for a turn that fails or is stopped."""
+        own = {name: one for name, one in _state_in(self._graph, values).items() if name not in OF_ONE_TURN}
+        self._values[""] = own or self._values.get("")
+        return (
+            {**self._state, "values": self._dumped(self._values)}
+            if any(self._values.values())
+            else self._state
+        )
+
+    async def at_end(self, graph: Any, now: Any, prompt: str, answer: Any) -> dict[str, Any]:
+        for namespace, owner in self._lasting.items():
+            if saved := await graph.checkpointer.aget(_at(now.config, namespace)):
+                self._values[namespace] = _state_in(owner, saved["channel_values"])
+        if PREVIOUS in graph.channels:
+            return self.during((await graph.checkpointer.aget(now.config))["channel_values"])
+        state, messages = self.during(now.values), now.values.get("messages", [])
+        left = {getattr(one, "id", None) for one in messages}
+        has_removed = self._given is self.earlier and any(one.id not in left for one in self.earlier)
+        if self._is_trimmed or has_removed:
+            return {**state, "messages": self._dumped(messages), "after": _mark(prompt, answer)}
+        return state
+
+    @functools.cached_property
+    def _serde(self) -> JsonPlusSerializer:
+        allowed = set(_own_classes(os.path.dirname(self._made_at) + os.sep, len(sys.modules)))
+        for graph in (self._graph, *self._lasting.values()):
+            allowed |= build_serde_allowlist(channels=graph.channels)
+        return JsonPlusSerializer(allowed_msgpack_modules=allowed)
+
+    def _dumped(self, value: Any) -> str:
+        return base64.b64encode(self._serde.dumps_typed(value)[1]).decode()  # A history may travel as JSON.
+
+    def _loaded(self, name: str, kind: type) -> Any:
+        if name not in self._state:
+            return kind()
+        try:
+            return kind(self._serde.loads_typed(("msgpack", base64.b64decode(self._state[name]))))
+        except (TypeError, ValueError):
+            raise InvalidPayload(
+                "the graph's state in the history is damaged", hint="pass `extra` back as it came"
+            ) from None
+
+
+def _state_in(graph: Any, values: Any) -> dict[str, Any]:
+    """Those of the values that a thread keeps between runs, without the channels that start nodes."""
+    names = [PREVIOUS] if PREVIOUS in graph.channels else graph.stream_channels_list
+    return {
+        name: values[name]
+        for name in (names if isinstance(values, dict) else ())
+        if name in values and not isinstance(graph.channels[name], UntrackedValue | EphemeralValue)
+    }
+
+
+def _at(config: Any, namespace: str) -> dict[str, Any]:
+    return {"configurable": {"thread_id": config["configurable"]["thread_id"], "checkpoint_ns": namespace}}
+
+
+def _mark(prompt: str, answer: Any) -> str:
+    return digest(prompt.strip(), {"answer": str(answer).strip()})
+
+
+@functools.lru_cache(16)
+def _own_classes(folder: str, modules: int) -> frozenset[tuple[str, ...]]:
+    """The data classes of the modules in the author's folder, while so many `modules` are imported."""
+    return frozenset(
+        (name, kind.__name__)
+        for name, module in list(sys.modules.items())
+        if (file := str(getattr(module, "__dict__", {}).get("__file__"))).startswith(folder)
+        and "site-packages" not in file.removeprefix(folder)
+        for kind in vars(module).values()
+        if isinstance(kind, type)
+        and kind.__module__ == name
+        and (issubclass(kind, BaseModel | enum.Enum | tuple) or dataclasses.is_dataclass(kind))
+    )

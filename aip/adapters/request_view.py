@@ -1,0 +1,132 @@
+"""Fits the requests of a framework into its model's window (`runtime/window.py`). The framework keeps all of its messages.
+
+A view follows from the messages and from the room that is known. A graph's record of a request is found by its digest, and a
+repeated attempt skips the nodes that have learnt the room. So each task or loop records the room that it begins with.
+
+The model's calls of `read_more` are answered here; the framework does not see them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ..agent import Context, turn_of
+from ..errors import AIPError
+from ..runtime.turn_keys import Scope
+from ..runtime.window import FREED_PART, READ, READ_TOOL, Message, Window, room_bytes, size_bytes
+
+SMALL_BYTES = 8_192  # A smaller request is cut only after a refusal, and needs no record of the room.
+READS_MAX = 50  # Before one answer: the longest result has so many pages.
+
+
+@dataclass(slots=True)
+class Room:
+    """The bytes that fit into the model's window; 0 if that is not known."""
+
+    size_bytes: int = 0
+
+
+@dataclass(slots=True)
+class Views:
+    """The views of one turn. `room` is the agent's, and outlasts it."""
+
+    ctx: Context
+    capped: Container[str]
+    prompt: str = ""
+    room: Room = field(default_factory=Room)
+    _rooms: dict[str, Room] = field(default_factory=dict)  # By scope.
+    _reads: dict[str, list[Message]] = field(default_factory=dict)  # Of the agent's loop.
+
+    async def of(self, arguments: Mapping[str, Any], scope: Scope) -> View:
+        async def known() -> int:
+            return self.room.size_bytes
+
+        name = "" if scope.single else scope.name
+        if name not in self._rooms and size_bytes(arguments["messages"]) > SMALL_BYTES:
+            self._rooms[name] = Room(
+                await (self.ctx.step("aip.window", known) if turn_of(self.ctx).is_durable else known())
+            )
+        return View(self, arguments, self._rooms.get(name, Room()), self._reads if scope.single else {})
+
+
+class View:
+    """One request. `reads` has what the model has read on in, by the id of the tool call that it made next."""
+
+    def __init__(
+        self, views: Views, arguments: Mapping[str, Any], room: Room, reads: dict[str, list[Message]]
+    ) -> None:
+        self._views, self._arguments, self._room, self._reads = views, arguments, room, reads
+        self._read: list[Message] = []
+        self._tools: list[Any] = arguments.get("tools", [])
+        self.messages: list[Message] = []
+        for one in arguments["messages"]:
+            self.messages += [
+                *(reads.get(one["tool_calls"][0]["id"], ()) if one.get("tool_calls") else ()),
+                one,
+            ]
+        self._window = Window.of(self.messages, views.prompt, size_bytes(self._tools), views.capped)
+        if not _has_files(self.messages):
+            self._window.fit(room.size_bytes)
+
+    def request(self) -> dict[str, Any]:
+        more = {"tools": [*self._tools, READ_TOOL]} if self._may_read() else {}
+        return {**self._arguments, **more, "messages": self._window.messages()}
+
+    def shortened(self, error: AIPError) -> bool:
+        """Whether the request, refused with `error`, is to be sent again with less in it."""
+        if error.code != "model.too_long":
+            return False
+        refused = self._window.size_bytes()
+        self._room.size_bytes = refused - refused // FREED_PART
+        return self._window.fit(self._room.size_bytes) or bool(self._window.shorten())
+
+    def reads_on(self, answer: Mapping[str, Any], sent: Sequence[Message]) -> bool:
+        """Take the model's answer, and return whether it is to be asked again with the text that it has asked for."""
+        if not answer.get("instead_of") and not _has_files(sent):
+            room = room_bytes(answer, self._window.size_bytes(), self._arguments.get("max_output_tokens"))
+            self._room.size_bytes = room or self._room.size_bytes
+            self._views.room.size_bytes = self._room.size_bytes or self._views.room.size_bytes
+        calls = answer["tool_calls"]
+        if not self._may_read() or all(call["name"] != READ for call in calls):
+            if calls and self._read:
+                self._reads[calls[0]["id"]] = self._read
+            return False
+        named = [
+            {**raw, "id": call["id"]}
+            for raw, call in zip(answer["message"]["tool_calls"], calls, strict=True)
+        ]
+        asked = {**answer["message"], "tool_calls": named}
+        results = [
+            {"role": "tool", "tool_call_id": call["id"], "content": self._result(call)} for call in calls
+        ]
+        self._read += [asked, *results]
+        self.messages += [asked, *results]
+        self._window.add_round(asked, results)
+        self._window.fit(self._room.size_bytes)
+        return True
+
+    def _may_read(self) -> bool:
+        names = [tool["function"]["name"] for tool in self._tools]
+        return self._window.has_cuts and bool(names) and READ not in names and len(self._read) < 2 * READS_MAX
+
+    def _result(self, call: Mapping[str, Any]) -> str:
+        if call["name"] != READ:
+            return f"error: not called; call it again, without {READ} beside it"
+        try:
+            return self._window.read(msgspec.json.decode(call["arguments"], type=dict))
+        except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+            return self._window.read({})
+
+
+def _has_files(messages: Sequence[Message]) -> bool:
+    """Pictures and files have far fewer tokens than bytes, so that sizes say nothing."""
+    lists = (
+        one["content"]
+        for one in messages
+        if one["role"] != "assistant" and isinstance(one.get("content"), list)
+    )
+    return any(part.get("type") != "text" for parts in lists for part in parts)
