@@ -227,6 +227,8 @@ async def _completed(
                     text = ""
                     if extra := turn.extra_fields.of_calls.get(call["id"]):
                         part["extra"] = extra
+                    if call["name"] in turn.tools and turn.tools[call["name"]].is_effect and turn.is_chat:
+                        part["effect"] = True
                 case {"state": state}:
                     if state == turn.state:
                         continue

@@ -129,7 +129,7 @@ class LangGraphAgent(AdaptedAgent):
                     yield part
             else:
                 given = await state.begin(graph, config, prompt)
-            modes = ["updates", "values", "messages"] if streamed else ["updates"]
+            modes = ["updates", "values", "messages", "custom"] if streamed else ["updates"]
             while given is not None or (now.tasks and (asks or not now.interrupts)):
                 if given is None:
                     await approve_breakpoints(graph, now, turn)

@@ -10,6 +10,7 @@ back, so a model's text is shown as it comes only if all of this holds. Any othe
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -90,6 +91,8 @@ class AnswerStream(BaseCallbackHandler):
             )
 
     def parts(self, namespace: Sequence[str], mode: str, event: Any) -> Iterator[Part]:
+        if isinstance(event, asyncio.Event):  # A tool waits until the events before this one are read.
+            event.set()
         if any(isinstance(self._node(*place), ToolNode) for place in self._path(namespace)):
             return  # A graph within a tool answers the model, not the person.
         if mode == "updates":

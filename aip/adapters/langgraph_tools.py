@@ -18,7 +18,7 @@ from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.prebuilt import ToolNode
 
-from .turn_limits import NotRun, TurnLimits
+from .turn_limits import NotRun, TurnLimits, current_turn_limits
 
 OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
 # In the metadata of a run, and so of its checkpoints. The records of a thread without it have other names of tasks.
@@ -37,7 +37,13 @@ def set_calls_apart(graph: Any) -> None:
 
 
 async def _run_apart(run: Any, call: Any, input_type: Any, runtime: Any) -> Any:
-    if input_type == "tool_calls" or not runtime.config.get("metadata", {}).get(CALLS_APART):
+    is_apart = runtime.config.get("metadata", {}).get(CALLS_APART)
+    if (
+        is_apart and current_turn_limits().is_chat
+    ):  # The log must have a call before it acts, and a subgraph runs ahead.
+        runtime.stream_writer(read := asyncio.Event())
+        await read.wait()
+    if input_type == "tool_calls" or not is_apart:
         return await run(call, input_type, runtime)
 
     async def tool_call() -> Any:

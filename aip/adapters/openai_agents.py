@@ -15,6 +15,7 @@ Trap: the SDK's import name is `agents`. A module `agents.py` beside a plan shad
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import functools
 import importlib
@@ -75,6 +76,13 @@ class OpenAIAgentsAgent(AdaptedAgent):
         self, prompt: str, turn: TurnLimits, report: Report
     ) -> AsyncGenerator[dict[str, Any], None]:
         class Hooks(sdk().RunHooks):  # type: ignore[misc]
+            async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
+                # The log of a chat must have a call before it acts.
+                result._event_queue.put_nowait(
+                    mark := types.SimpleNamespace(type="starts", read=asyncio.Event())
+                )
+                await mark.read.wait()
+
             async def on_tool_end(self, context: Any, agent: Any, tool: Any, output: Any) -> None:
                 # The SDK tells of results when all calls of an answer have ended: a stopped turn would forget this one.
                 id = getattr(context, "tool_call_id", "")
@@ -82,7 +90,9 @@ class OpenAIAgentsAgent(AdaptedAgent):
 
         asked = [*_items(turn), {"role": "user", "content": prompt}] if turn.earlier else prompt
         agent = await self._agent(turn)
-        result = sdk().Runner.run_streamed(agent, asked, hooks=Hooks(), **self._run_options(turn))
+        result = sdk().Runner.run_streamed(
+            agent, asked, hooks=Hooks() if turn.is_chat else None, **self._run_options(turn)
+        )
         names: dict[str, str] = {}  # Of the calls without a result.
         try:
             async for event in result.stream_events():
@@ -98,6 +108,8 @@ class OpenAIAgentsAgent(AdaptedAgent):
                         if hasattr(call := event.item.raw_item, "call_id") and hasattr(call, "name"):
                             names[call.call_id] = call.name
                             yield call_part(call.call_id, call.name, getattr(call, "arguments", None))
+                    case "starts":
+                        event.read.set()
                     case "ended" if event.id in names:
                         yield {"tool": names.pop(event.id), "result": str(event.output), "id": event.id}
                     case "tool_output" | "handoff_occured" if (

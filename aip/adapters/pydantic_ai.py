@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -64,6 +65,7 @@ class PydanticAIAgent(AdaptedAgent):
         from pydantic_ai.run import AgentRunResultEvent
 
         given = self._run_options(turn)
+        guard = given["capabilities"][0]
         is_live = _streams_its_answer(self.framework_agent)
         try:
             async with self.framework_agent.run_stream_events(prompt, **given) as events:
@@ -79,6 +81,7 @@ class PydanticAIAgent(AdaptedAgent):
                             yield {"delta": text}
                         case messages.FunctionToolCallEvent(part=call):
                             yield call_part(call.tool_call_id, call.tool_name, call.args)
+                            guard.told[call.tool_call_id].set()
                         case messages.FunctionToolResultEvent(part=part):
                             is_retry = isinstance(part, messages.RetryPromptPart)
                             read = getattr(part, "model_response" if is_retry else "model_response_str")()
@@ -212,6 +215,7 @@ def _guard_class() -> Any:
     class Guard(AbstractCapability[Any]):
         turn: TurnLimits
         unapproved: set[str] = field(default_factory=set)  # Ids of calls.
+        told: defaultdict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
         async def prepare_tools(self, ctx: Any, tool_defs: Any) -> Any:
             return tool_defs if self.turn.has_tools else []
@@ -230,6 +234,11 @@ def _guard_class() -> Any:
         async def wrap_tool_execute(
             self, ctx: Any, *, call: Any, tool_def: Any, args: Any, handler: Any
         ) -> Any:
+            of_model = (one.tool_call_id for one in getattr(ctx.messages[-1], "tool_calls", ()))
+            if (
+                self.turn.is_chat and call.tool_call_id in of_model
+            ):  # The log must have a call before it acts.
+                await self.told[call.tool_call_id].wait()
             needs_approval = call.tool_call_id in self.unapproved
             if call.tool_name in self.turn.tools and not needs_approval:
                 return await handler(args)

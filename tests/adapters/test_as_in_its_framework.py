@@ -16,6 +16,7 @@ from chat_kit import AGENT, chat, obedient, wanted
 from langchain_core.messages import AIMessage, convert_to_openai_messages
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
@@ -228,6 +229,31 @@ async def test_a_result_is_told_while_another_call_still_runs(kind: str) -> None
     assert part["result"].startswith("A-1")
 
 
+def nested(model: Any, _: Any) -> Any:
+    async def inner(state: Any) -> Any:
+        return await built.ainvoke(state)
+
+    built = graph(model)
+    return StateGraph(MessagesState).add_node(inner).set_entry_point("inner").compile()
+
+
+@pytest.mark.parametrize(
+    "kind", [*(kind for kind, _ in list(KINDS.values())[1:]), langgraph.agent_of(nested)]
+)
+async def test_a_tool_starts_after_its_call_is_read(kind: Any) -> None:
+    class Slow(kind):  # type: ignore[misc]
+        async def parts(self, *given: Any) -> Any:
+            async for part in super().parts(*given):
+                if "call" in part:
+                    await asyncio.sleep(0.1)
+                    done.append("read")
+                yield part
+
+    async with chat(Slow) as talk:
+        await talk.say("do: book=A book=B")
+    assert done == ["read", "book A", "read", "book B"]
+
+
 def within(size_bytes: int, think: Any) -> Any:
     return lambda request: (
         PromptTooLong("too long") if len(json.dumps(request["messages"])) > size_bytes else think(request)
@@ -299,7 +325,6 @@ async def cost_of_a_step(kind: str, steps: int) -> tuple[float, ...]:
         store.append = counted
         await talk.say("Work.", ["true"])
     assert len(done) == len(set(done)) == steps - 1
-    print(kind, steps, len(talk.requests) / steps, len(sizes) / steps, sum(sizes) / steps)
     return len(talk.requests) / steps, len(sizes) / steps, sum(sizes) / steps
 
 
