@@ -51,9 +51,9 @@ def test_a_task_has_its_steps_in_spans_and_in_its_panel(platform, home, tmp_path
     until(lambda: "aip.sender" in str(spans()))  # The audit log has the messages, which must not count twice.
     plain = spans()
     assert Counter(one["name"] for one in plain if "aip.step" in str(one) and "chat" in one["name"]) == {
-        "chat writer": 6
+        "chat small-1": 6
     }
-    assert sum(one["name"] == "chat writer" for one in plain) == 6
+    assert sum(one["name"] == "chat small-1" for one in plain) == 6
     assert {one.get("parentSpanId") for one in plain} <= {None, *(one["spanId"] for one in plain)}
     assert "helper payer pay" not in str(plain)
     assert "helper payer pay" in str(spans("--content"))
