@@ -12,6 +12,7 @@ which answers 180 requests a second, and HAProxy, which binds to all interfaces 
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import json
 import os
@@ -168,6 +169,9 @@ def _in_ray(home: Home, *words: str) -> bytes:
 
 def build() -> Any:
     """Build the app of a replica from its environment. Serve calls this in the replica."""
+    from ..base.process import GC_THRESHOLDS  # It imports Ray.
+
+    gc.set_threshold(*GC_THRESHOLDS)
     data = json.loads(os.environ[DEPLOYMENT])
     module, _, name = data["app"].partition(":")
     return getattr(importlib.import_module(module), name)(Home.find(), data["places"], data["public"])

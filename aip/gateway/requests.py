@@ -170,6 +170,7 @@ class PartStream(Response):
         self._end = end
         self._problem = problem
         self._has_begun = False
+        self._writing = asyncio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -188,26 +189,26 @@ class PartStream(Response):
         await self._write(send, last, more=False)
 
     async def _send_parts(self, send: Send) -> None:
-        async with aclosing(self._parts) as parts:
-            while True:
-                coming = asyncio.ensure_future(anext(parts))
-                try:
-                    while not (await asyncio.wait({coming}, timeout=BEAT_S))[0]:
-                        await self._write(send, BEAT)
-                finally:
-                    if coming.cancel():
-                        await asyncio.wait({coming})  # A generator cannot be closed while it runs.
-                if isinstance(coming.exception(), StopAsyncIteration):
-                    return
-                part = coming.result()
-                id = f"id: {part[self._id_key]}\n".encode() if self._id_key else b""
-                await self._write(send, b"%sdata: %s\n\n" % (id, _encode(part)))
+        beating = asyncio.ensure_future(self._beat(send))
+        try:
+            async with aclosing(self._parts) as parts:
+                async for part in parts:
+                    id = f"id: {part[self._id_key]}\n".encode() if self._id_key else b""
+                    await self._write(send, b"%sdata: %s\n\n" % (id, _encode(part)))
+        finally:
+            beating.cancel()
+
+    async def _beat(self, send: Send) -> None:
+        while True:
+            await asyncio.sleep(BEAT_S)
+            await self._write(send, BEAT)
 
     async def _write(self, send: Send, event: bytes, *, more: bool = True) -> None:
-        if not self._has_begun:
-            self._has_begun = True
-            await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
-        await send({"type": "http.response.body", "body": event, "more_body": more})
+        async with self._writing:
+            if not self._has_begun:
+                await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+                self._has_begun = True
+            await send({"type": "http.response.body", "body": event, "more_body": more})
 
 
 async def read_arguments(request: Request) -> dict[str, Any]:
