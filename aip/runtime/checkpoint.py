@@ -725,8 +725,8 @@ def _with_successors(state: bytes) -> bytes:
 
 # Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
 # Version 4 has forgotten agents, and sleeping ones in pages.
-# Version 5 lists effects in doubt.
-FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift()))
+# Version 5 lists effects in doubt, and 6 may compress the directory of sleeping agents.
+FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift(), Lift()))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:

@@ -19,7 +19,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Set
 from struct import Struct
 from typing import TYPE_CHECKING, NamedTuple
-from zlib import crc32
+from zlib import compress, crc32, decompress
 
 import msgspec
 
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 PAGE_BYTES = 256 * 2**10  # Waking an agent reads a whole page; a million agents of 2 KB are 8,000 files.
 CHUNK_BYTES_MAX = 8 * 2**10  # A look-up searches one chunk, and a change copies it.
+# With more agents, chunks are compressed to about a third: a snapshot doubles the directory for a moment.
+PLAIN_AGENTS_MAX = 100_000
 
 # Flags: a cell holds the agent; it has a state; it has one from before an upgrade.
 HELD, STATE, BEFORE = 1, 2, 4
@@ -77,6 +79,7 @@ class Sleepers:
         self._pages = pages
         self.directory = directory
         self._last_read = 0, b""  # Neighbours often wake together.
+        self._last_changed = b""
 
     # One agent
 
@@ -102,7 +105,7 @@ class Sleepers:
         if (line := self._line(address)) is not None:
             self._outdate(address, line)
         name = _name(address)
-        chunk, begins = self.directory.chunks[self._place(name)], b"\n%s\t" % name
+        chunk, begins = self._chunk(self._place(name)), b"\n%s\t" % name
         self.directory.condemned.update(int(rest.partition(b"\n")[0]) for rest in chunk.split(begins)[1:])
         return None if line is None else int(line.split()[2])
 
@@ -111,7 +114,7 @@ class Sleepers:
     def beginning(self, key: str) -> Iterator[tuple[str, int]]:
         """Agents whose keys begin so, with their flags."""
         begins = key.encode()
-        for chunk in self.directory.chunks[self._place(begins) : self._place(begins + b"\xff") + 1]:
+        for chunk in map(self._chunk, range(self._place(begins), self._place(begins + b"\xff") + 1)):
             for name, flags in _SLEEPING.findall(chunk):
                 if name.startswith(begins):
                     yield _address(name), int(flags)
@@ -119,7 +122,7 @@ class Sleepers:
     def containing(self, text: str) -> Iterator[tuple[str, int]]:
         """Agents with this text in `KEY/TYPE` and the space behind it, with their flags."""
         part = text.encode()
-        for chunk in self.directory.chunks:
+        for chunk in map(_plain, self.directory.chunks):
             if part in chunk:
                 for name, flags in _SLEEPING.findall(chunk):
                     if part in name + b" ":
@@ -127,18 +130,18 @@ class Sleepers:
 
     def marked(self, pattern: re.Pattern[str], marks: Set[str]) -> Iterator[tuple[str, int]]:
         """Agents among which are all those in whose address the pattern finds one of the marks."""
-        for chunk in self.directory.chunks:
+        for chunk in map(_plain, self.directory.chunks):
             if not marks.isdisjoint(pattern.findall(chunk.decode())):
                 yield from ((_address(name), int(flags)) for name, flags in _SLEEPING.findall(chunk))
 
     def held(self) -> Iterator[str]:
-        for chunk in self.directory.chunks:
+        for chunk in map(_plain, self.directory.chunks):
             yield from map(_address, _SLEEPING_HELD.findall(chunk))
 
     def outdated_copies(self, text: str) -> Iterator[tuple[str, int]]:
         """Agents with this text in their key that a page has an outdated copy of, with that page."""
         part = text.encode()
-        for chunk in self.directory.chunks:
+        for chunk in map(_plain, self.directory.chunks):
             if part in chunk:
                 yield from ((_address(name), int(page)) for name, page in _OUTDATED.findall(chunk))
 
@@ -211,12 +214,24 @@ class Sleepers:
     def _place(self, name: bytes) -> int:
         return bisect_right(self.directory.firsts, name) - 1
 
+    def _chunk(self, place: int) -> bytes:
+        return _plain(self.directory.chunks[place])
+
+    def _change(self, place: int, *chunks: bytes) -> None:
+        """Replace a chunk. Names mostly come in order, so it is compressed only when another one changes."""
+        stored, last = self.directory.chunks, self._last_changed
+        stored[place : place + 1], self._last_changed = chunks, self.directory.firsts[place]
+        if self.directory.count > PLAIN_AGENTS_MAX:
+            for at in {self._place(last), place + len(chunks) - 1} - {place}:
+                if stored[at].startswith(b"\n"):
+                    stored[at] = compress(stored[at], 1)
+
     def _line(self, address: str) -> bytes | None:
         """The line of a sleeping agent."""
         if not self.directory.count or not can_sleep(address):
             return None
         name = _name(address)
-        chunk = self.directory.chunks[self._place(name)]
+        chunk = self._chunk(self._place(name))
         if (at := chunk.find(b"\n%s " % name)) < 0:
             return None
         end = chunk.find(b"\n", at + 1)
@@ -224,28 +239,26 @@ class Sleepers:
 
     def _outdate(self, address: str, line: bytes) -> None:
         name, flags, _, page, _ = line.split()
-        chunks, place = self.directory.chunks, self._place(name)
-        chunks[place] = chunks[place].replace(line, b"\n%s\t%s" % (name, page), 1)
+        place = self._place(name)
+        self._change(place, self._chunk(place).replace(line, b"\n%s\t%s" % (name, page), 1))
         self._count(address, int(flags), -1)
 
     def _remove_outdated(self, name: bytes, page: int) -> None:
         chunks, place = self.directory.chunks, self._place(name)
-        chunks[place] = (chunks[place] + b"\n").replace(b"\n%s\t%d\n" % (name, page), b"\n", 1)[:-1]
+        self._change(place, (self._chunk(place) + b"\n").replace(b"\n%s\t%d\n" % (name, page), b"\n", 1)[:-1])
         if place and not chunks[place]:
             del chunks[place], self.directory.firsts[place]
 
     def _insert(self, name: bytes, line: bytes) -> None:
-        chunks, place = self.directory.chunks, self._place(name)
-        chunks[place] += line
-        if len(chunks[place]) <= CHUNK_BYTES_MAX:
+        place = self._place(name)
+        self._change(place, chunk := self._chunk(place) + line)
+        if len(chunk) <= CHUNK_BYTES_MAX:
             return
-        lines = sorted(chunks[place].split(b"\n")[1:])
+        lines = sorted(chunk.split(b"\n")[1:])
         first = _NAME.findall(lines[len(lines) // 2])[0]
         if middle := bisect_right(lines, first):  # Lines of one name stay together.
-            chunks[place : place + 1] = [
-                b"\n".join([b"", *half]) for half in (lines[:middle], lines[middle:])
-            ]
             self.directory.firsts.insert(place + 1, first)
+            self._change(place, *(b"\n".join([b"", *half]) for half in (lines[:middle], lines[middle:])))
 
     def _count(self, address: str, flags: int, change: int) -> None:
         self.directory.count += change
@@ -255,6 +268,10 @@ class Sleepers:
             standing[kind] = [count + change, held + change * (flags & HELD)]
             if not count + change:
                 del standing[kind]
+
+
+def _plain(chunk: bytes) -> bytes:
+    return chunk if chunk[:1] in b"\n" else decompress(chunk)
 
 
 def _name(address: str) -> bytes:

@@ -37,6 +37,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_journal, "SNAPSHOT_BYTES", 3_000)
     monkeypatch.setattr(sleepers, "PAGE_BYTES", 600)
     monkeypatch.setattr(sleepers, "CHUNK_BYTES_MAX", 300)
+    monkeypatch.setattr(sleepers, "PLAIN_AGENTS_MAX", 5)
     monkeypatch.setattr(agent_store, "WAKING_BYTES", 100)
 
 
@@ -230,7 +231,10 @@ async def test_outdated_copies_do_not_pile_up(rounds: int) -> None:
     for _ in range(rounds * 50):
         await shard.visit(f"{CLERK}/{rng.randrange(100)}", state_of(0))
     assert sum(len(disk.read(name)) for name in disk.names() if name.startswith("page-")) < 3 * 100 * 220
-    assert sum(chunk.count(b"\n") for chunk in shard.table.store.contents()[1].chunks) <= 2 * 100
+    assert (
+        sum(sleepers._plain(chunk).count(b"\n") for chunk in shard.table.store.contents()[1].chunks)
+        <= 2 * 100
+    )
 
 
 async def test_an_erasure_leaves_no_copy_on_disk_not_even_of_a_forgotten_agent() -> None:
