@@ -40,7 +40,7 @@ _MOVED = {
     ("aip.actors", "aip.actors.retention"): "background_sealing",
     ("aip.actors", "aip.actors.root"): "leftovers orchestrator project_quotas readiness schedules well_known",
     ("aip.actors", "aip.actors.serving"): "guarded_server issuer shared_port",
-    ("aip.actors", "aip.actors.shard"): "model_charges step_store trial_watch",
+    ("aip.actors", "aip.actors.shard"): "step_store trial_watch",
     ("aip.actors", "aip.cli"): "doctor",
     ("aip.actors.consensus", "aip.actors.launch"): "formation",
     ("aip.actors.keys", "aip.actors.launch"): "unsealing",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from processes_kit import POOL, Waiter
@@ -33,6 +34,7 @@ async def test_erased_conversations_leave_no_byte_and_others_stay(
 
         made.platform.get = lambda request: asyncio.run_coroutine_threadsafe(request, loop).result()
         made.platform.broker, made.platform.shard = BrokerClient(peers), ShardClient(peers)
+        made.platform.orchestrator = ledger = AsyncMock()
         bob, admin = key(made, "user:bob"), key(made, "user:eve", Role.ADMIN)
         await note("user:ada", "Elm Street", {})
         await note("user:bob", "Oak Street", bob)
@@ -49,6 +51,7 @@ async def test_erased_conversations_leave_no_byte_and_others_stay(
         erased = await http.delete("/v1/conversations/user:ada", headers=admin)
         assert erased.json() == {"person": "user:ada", "agents": 2, "messages": 1, "transcripts": 0}
         assert (on_disk("Elm Street"), on_disk("Pine Street")) == (False, False)
+        ledger.erase_spender.assert_awaited_once_with("user:ada", "")
         assert (await http.get("/v1/messages")).json() == []
         assert await note("user:ada", "again", {}) == ["again"]
         assert await note("user:bob", "again", bob) == ["Oak Street", "again"]
