@@ -29,6 +29,7 @@ from ..errors import (
 WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.
 DIVERGED = "steps.diverged"  # Work that has failed so waits for other code: a person's retry continues it.
+CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
 
 
 def combined(errors: Sequence[AIPError]) -> AIPError:
