@@ -14,6 +14,8 @@ from aip.runtime.journal.log import DiskFull, Journal, JournalFailed
 from aip.runtime.journal.records import (
     RECORD_HEAD_BYTES,
     SEGMENT_HEAD_BYTES,
+    Form,
+    Lift,
     Record,
     SegmentHead,
     Snapshot,
@@ -277,6 +279,48 @@ def test_what_a_later_version_wrote_is_refused_as_such_and_left_alone() -> None:
         storage.remove(name)
         storage.write(name, ours)
     assert Journal(storage, SMALL).newest_snapshot() == Snapshot(0, 3, b"three")
+
+
+def form_of(version: int) -> Form:
+    """Each lift adds a dot to records and states."""
+    dotted = Lift(lambda kind, payload: (kind, payload + b"."), lambda state: state + b".")
+    return Form((dotted,) * (version - 1))
+
+
+@pytest.mark.parametrize(("old", "new"), [(1, 10), (9, 10), (10, 11), (12, 100), (99, 999)])
+def test_a_version_may_have_several_digits(old: int, new: int) -> None:
+    storage, dots = disk(), b"." * (new - old)
+    journal = Journal(storage, SMALL, form=form_of(old))
+    journal.append(1, b"first")
+    journal.snapshot(b"state")
+    journal.append(1, b"old")
+    journal.close()
+    journal = Journal(storage, SMALL, form=form_of(new))
+    journal.append(1, b"new")
+    journal.close()
+
+    journal = Journal(storage, SMALL, form=form_of(new))
+    assert journal.newest_snapshot() == Snapshot(0, 1, b"state" + dots, new)
+    assert [record.payload for record in journal.replay()] == [b"old" + dots, b"new"]
+    journal.close()
+    with pytest.raises(FromLater, match=f"segment.* has version {new} of"):
+        Journal(storage, SMALL, form=form_of(new - 1))
+    journal = Journal(storage, SMALL, form=form_of(new))
+    journal.snapshot(b"later")
+    journal.close()
+    with pytest.raises(FromLater, match=f"snapshot.* has version {new} of"):
+        Journal(storage, SMALL, form=form_of(new - 1))
+
+
+@pytest.mark.parametrize("bit", range(64))
+def test_a_flipped_bit_in_a_version_of_two_digits_is_damage(bit: int) -> None:
+    storage = disk()
+    journal = Journal(storage, SMALL, form=form_of(12))
+    journal.append(1, b"first")
+    journal.close()
+    storage.flip_bit(last_segment(storage), *divmod(bit, 8))
+    with pytest.raises(Corrupt):
+        Journal(storage, SMALL, form=form_of(12))
 
 
 def test_a_bad_end_of_a_segment_that_is_not_the_last_is_corrupt() -> None:

@@ -15,8 +15,8 @@ valid in its own segment only; each head names the CRC of the record before it, 
 in its own journal only. The mark lets the search for valid records behind a bad one run at the speed of
 `bytes.find`.
 
-The last byte of a magic is a digit: the version of the file's contents, which the journal's owner gives (`Form`). Files of a
-later version are refused with `FromLater`, and never treated as damage. A bit that flipped in the digit is damage: all else
+A magic ends in the version of the file's contents, which the journal's owner gives (`Form`): `AIPjrnl9`, `AIPjrn10`. Files of a
+later version are refused with `FromLater`, and never treated as damage. A bit that flipped in a digit is damage: all else
 verifies.
 """
 
@@ -35,8 +35,9 @@ INDEX_MAX = 2**63 - 1
 # CRC work on a bad tail. Only contents made to look like records need more, and they are refused.
 SEARCH_BYTES_MAX = 2**30
 
-VERSION_MAX = 9  # One digit.
+VERSION_MAX = 999  # The digits take the place of letters, and five of those tell the kind of file.
 
+_MAGIC_BYTES = 8
 _SEGMENT_MAGIC = b"AIPjrnl"
 _SNAPSHOT_MAGIC = b"AIPsnap"
 _MARK = b"\xa1\x9e"
@@ -86,13 +87,15 @@ def corrupt(name: str, offset: int, why: str) -> Corrupt:
 
 
 def _magic(family: bytes, version: int) -> bytes:
-    return b"%s%d" % (family, version)
+    digits = b"%d" % version
+    return family[: _MAGIC_BYTES - len(digits)] + digits
 
 
 def _version(data: bytes, family: bytes) -> int:
     """The version in the head of a file; 0 where it is none of this family."""
-    digit = data[len(family) : len(family) + 1]
-    return int(digit) if data.startswith(family) and b"1" <= digit <= b"9" else 0
+    magic = data[:_MAGIC_BYTES]
+    version = int(magic[len(magic.rstrip(b"0123456789")) :] or 0)
+    return version if version <= VERSION_MAX and magic == _magic(family, version) else 0
 
 
 def _from_later(name: str, version: int) -> FromLater:
@@ -278,7 +281,7 @@ def decode_snapshot(data: bytes, index: int, newest: int = 1) -> Snapshot | None
     """The snapshot, up to the `newest` version, or None where its bytes do not verify. Raises `FromLater`."""
     version = _version(data, _SNAPSHOT_MAGIC)
     if version > newest:
-        rest = data[len(_SNAPSHOT_MAGIC) + 1 :]
+        rest = data[_MAGIC_BYTES:]
         ours = (_magic(_SNAPSHOT_MAGIC, known) + rest for known in range(1, newest + 1))
         if all(decode_snapshot(one, index, newest) is None for one in ours):
             raise _from_later(snapshot_name(index), version)
