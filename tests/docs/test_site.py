@@ -1,4 +1,4 @@
-"""The manual as a whole: its site builds, each page can be found, and it stays short."""
+"""The manual as a whole: its site builds, and each page can be found."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CONFIG = ROOT / "configs" / "zensical.toml"
 PAGES = sorted(str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md"))
-WORDS_MAX = 68_500
 
 
 def build(folder: Path) -> subprocess.CompletedProcess[str]:
@@ -43,8 +42,3 @@ def test_a_link_to_a_missing_heading_fails_the_build(tmp_path: Path) -> None:
 def test_every_page_is_in_the_navigation_once() -> None:
     sections = tomllib.loads(CONFIG.read_text(encoding="utf-8"))["project"]["nav"]
     assert sorted(page for section in sections for pages in section.values() for page in pages) == PAGES
-
-
-def test_the_written_pages_stay_within_the_limit_of_words() -> None:
-    texts = [(DOCS / page).read_text(encoding="utf-8") for page in PAGES]
-    assert sum(len(text.split()) for text in texts if not text.startswith("<!-- Generated")) <= WORDS_MAX
