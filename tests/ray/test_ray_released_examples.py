@@ -26,7 +26,7 @@ from stored_home import unpack  # noqa: E402
 pytestmark = [pytest.mark.ray, pytest.mark.apart, pytest.mark.nightly]
 
 
-@pytest.fixture(scope="module", params=["e701232", "3b230011", "b1c29a8d"])
+@pytest.fixture(scope="module", params=["e701232", "3b230011", "b1c29a8d", "84fc0344"])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(tmp_path_factory.mktemp("released"), "examples.tar.xz") / str(request.param)
 

@@ -1,18 +1,34 @@
-"""The model and the bank that the work in the home of b1c29a8d talks to, before and after its upgrade."""
+"""The model, bank, MCP server and webhook sender that the work in stored homes talks to, before and after its upgrade."""
 
 from __future__ import annotations
 
 import errno
 import json
+import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
+import uvicorn
+from mcp.server import MCPServer
+from mcp.server.auth.provider import AccessToken
+from mcp.server.auth.settings import AuthSettings, ClientRegistrationOptions
 from ray_kit import until
 from scripted_server import Entry, Reply, Say, Status, scripted
 
+from aip.governance.effects.webhook import signatures
+
+sys.path += [str(Path(__file__).parents[1] / folder) for folder in ("protocols", "protocols/mcp_client")]
+from test_server_login import Accounts
+
 PORT = 28_451  # The stored plans and code name it. Below the ports that systems hand out by themselves.
 URL = f"http://127.0.0.1:{PORT}/v1"
+NOTES_PORT = PORT + 1
+NOTES_URL = f"http://127.0.0.1:{NOTES_PORT}/mcp"
+HOOK_SECRET = "whsec_" + "c3RvcmVk" * 4
 
 
 class World:
@@ -57,3 +73,40 @@ def outside_world(ledger: list[str], *, declines_cards: bool = False) -> Iterato
 
         until(listens)
         yield world
+
+
+@contextmanager
+def notes_server(tokens: list[str]) -> Iterator[Accounts]:
+    """An MCP server that needs a login, and knows these tokens. Enter it within `outside_world`, which waits for the ports."""
+    accounts = Accounts()
+    accounts.valid = {one: AccessToken(token=one, client_id="stored", scopes=["read"]) for one in tokens}
+    settings = AuthSettings(
+        issuer_url=NOTES_URL.removesuffix("/mcp"),
+        resource_server_url=NOTES_URL,
+        required_scopes=["read"],
+        validate_token_resource=False,
+        client_registration_options=ClientRegistrationOptions(enabled=True),
+    )
+    notes = MCPServer("notes", auth_server_provider=accounts, auth=settings, log_level="WARNING")
+    notes.add_tool(lambda: "Buy stamps.", "read")
+    app = notes.streamable_http_app()
+    server = uvicorn.Server(
+        uvicorn.Config(app, port=NOTES_PORT, log_level="error", timeout_graceful_shutdown=1)
+    )
+    thread = threading.Thread(target=server.run)
+    thread.start()
+    try:
+        until(lambda: server.started)
+        yield accounts
+    finally:
+        server.should_exit = True
+        thread.join()
+
+
+def deliver(gateway: Any, id: str) -> str:
+    """Send a signed event to the trigger `orders` of the service `office`. Returns its message."""
+    at = int(time.time())
+    signature = signatures(HOOK_SECRET, id, at, b"{}")
+    headers = {"webhook-id": id, "webhook-timestamp": str(at), "webhook-signature": signature}
+    answer = gateway.post("/hooks/office/orders", content=b"{}", headers=headers)
+    return str(answer.raise_for_status().json()["message"])

@@ -20,6 +20,16 @@ log. `home.json` holds what that commit printed about it with `-o json`.
     timers      a single and a repeating one
 
 `home-b1c29a8d.json` has its ids, its approvals and the bank's ledger.
+
+`home-84fc0344.tar.xz` was written by `write_office_home.py`, beside the same bank:
+
+    a service   with a webhook that has had an event, a cron trigger, and Ada's login at an MCP server
+    a chat      with a file, and turns that are rated good and bad
+    work        as messages and as tasks, in a sleep, a question and an approval: amid a loop of keyless effects, behind effects
+                that hold a time and a fresh id, explicit keys, a pydantic result, and a changed and checkpointed attribute
+    a message   that sleeps with a file
+
+`home-84fc0344.json` has its ids, its approvals, the ledger, the tokens of that login, and what that commit printed.
 """
 
 from __future__ import annotations

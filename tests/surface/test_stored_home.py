@@ -93,9 +93,12 @@ async def test_an_llm_agent_goes_on_with_a_conversation_of_3b230011(later_home: 
     assert said[-3:] == ["I like gooseberries.", "Noted: gooseberries.", "What do I like?"]
 
 
-def test_a_home_of_b1c29a8d_prints_the_same_fields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = unpack_at_its_time("b1c29a8d", tmp_path, monkeypatch)
-    for command, then in record_of("b1c29a8d")["stopped"].items():
+@pytest.mark.parametrize("commit", ["b1c29a8d", "84fc0344"])
+def test_a_home_with_waiting_work_prints_the_same_fields(
+    commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = unpack_at_its_time(commit, tmp_path, monkeypatch)
+    for command, then in record_of(commit)["stopped"].items():
         done = CliRunner().invoke(aip, [*command.split(), "-o", "json"], env={"AIP_HOME": str(home)})
         assert done.exit_code == 0, done.output
         assert lost(then, parsed(done.stdout.replace(str(home), "/tmp/aip-home"))) == [], command

@@ -25,6 +25,7 @@ SURFACES: dict[str, dict[str, Any]] = {
         "e701232": "surface.json",
         "3b230011": "surface-3b230011.json",
         "b1c29a8d": "surface-b1c29a8d.json",
+        "84fc0344": "surface-84fc0344.json",
     }.items()
 }
 
