@@ -15,6 +15,8 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, ScriptedModel("writer", "Hi"))    gives agents a model that follows a script
     platform(Clerk, policy="rules.yaml")              enforces a policy: rules, or a bundle
     platform(Clerk, data_dir=tmp_path)                is `ctx.data_dir` of all agents; without it, a temporary folder
+    platform(Clerk, skip_time=True)                   ends each `ctx.sleep` at once, by moving the clock
+    p.check_replay("clerk/a", "pay", usd=5)           is `p.call`, after interrupting the work at every step
     p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
 Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
@@ -52,7 +54,7 @@ from aip.actors.guard.principal import PrincipalCheck
 
 from ..agent import agent_of, type_name
 from ..documents import Unreadable
-from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, NotFound
+from ..errors import AIPError, NotFound
 from ..file import File, links_in, text_of
 from ..governance.effects.connector import CONCURRENCY_MAX, RATE_PER_S_MAX, ConnectorConfig
 from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
@@ -71,9 +73,8 @@ from ..runtime import codec
 from ..runtime.delivery.placement import CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.executor import executor_of
-from ..runtime.guard.approval import APPROVED, Asked, Grant, denial, label
+from ..runtime.guard.approval import Asked, Grant
 from ..runtime.guard.checks import Check, Guard, Permit
-from ..runtime.guard.correction import correct
 from ..runtime.guard.credential import Credentials
 from ..runtime.guard.question import encode_answers
 from ..runtime.hosting.cell import Cell
@@ -85,9 +86,10 @@ from ..runtime.state.doubt import Doubt
 from ..runtime.transcripts.step_log import MemorySteps
 from ..runtime.turns.agent_type import AgentType
 from ..runtime.turns.context_propagation import contain
-from ..runtime.waits import each
 from ..settings import DEFAULT_LIMITS, Limits
+from .clock import SkippingClock
 from .folders import with_folder_agents
+from .work import Work
 
 if TYPE_CHECKING:
     from aip.actors.guard.local_policy import LocalPolicy
@@ -462,6 +464,7 @@ class TestPlatform:
     Attributes:
         audit: The audit log, a `MemoryAudit`.
         approvals: The requests that the approver got.
+        clock: Returns the time of the cells, with all that was skipped.
         sent: Target, capability and content of each `ctx.send`. These messages are not delivered.
         timers: The timers that are set, by key. They never fire.
         added: The tasks of `ctx.add_tasks`, by name. They do not run.
@@ -481,8 +484,13 @@ class TestPlatform:
         answers: Mapping[str, Any] | None = None,
         approver: Approver | None = None,
         policy: str | os.PathLike[str] | None = None,
+        skip_time: bool = False,
     ) -> None:
         self.closing = ExitStack()
+        self.cells: dict[str, Cell] = {}
+        self.clock = SkippingClock(self.cells)
+        self.skip_time = skip_time
+        self._options = checks, budget, effects, policy
         self._grants: dict[str, list[Grant]] = {}  # By the idempotency key of the call.
         self.policy: LocalPolicy | None = None
         if policy is not None:
@@ -496,13 +504,12 @@ class TestPlatform:
         self.audit = MemoryAudit()
         self.checkpoints = MemoryCheckpoints()
         self.steps = MemorySteps()
-        self.cells: dict[str, Cell] = {}
         self.limits = limits
         self._kinds = kinds
         self._checks = checks
         self._orders = LocalKillOrders()
         fence = self._orders.check, self._orders.revision
-        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, time.time, self.policy)
+        self._gateway = effect_gateway(effects, self.checkpoints, self.audit, *fence, self.clock, self.policy)
         self._executor = executor_of(limits)
         self._ledger = Ledger()
         self._labels = self.policy or LocalLabels()
@@ -546,12 +553,12 @@ class TestPlatform:
             guard=Guard(self._orders.check, [PrincipalCheck(CREDENTIALS), *self._checks, *budgets.checks]),
             resolver=LocalResolver(self._kinds, self.added, self.updated, self.sent, self.timers, self.files),
             budgets=budgets,
-            effects=LocalEffects(self._gateway, name, generation, self._orders.revision, time.time),
+            effects=LocalEffects(self._gateway, name, generation, self._orders.revision, self.clock),
             credentials=CREDENTIALS,
             labels=self._labels,
             steps=self.steps,
             holds=holds,
-            clock=time.time,
+            clock=self.clock,
             rng=random.Random(generation),
             limits=self.limits,
             executor=self._executor,
@@ -585,12 +592,12 @@ class TestPlatform:
 
     def kill(self, target: str, level: Level = Level.TERMINATE) -> None:
         """Issue a kill order, which is in force on return, as with `aip kill`."""
-        order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", level=level)
+        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", level=level)
         self._orders.write(order)
 
     def lift(self, target: str) -> None:
         """Revoke the kill order on a target."""
-        order = KillOrder(check_target(target), time.time(), "user:test", "the test says so", lifted=True)
+        order = KillOrder(check_target(target), self.clock(), "user:test", "the test says so", lifted=True)
         self._orders.write(order)
 
     def resolve_effect(self, id: str, happened: bool, result: Any = None) -> None:
@@ -623,6 +630,7 @@ class TestPlatform:
             InputNeeded: The platform's `answers` lack one for a question.
             ApprovalNeeded: The call needs approval, and the platform has no `approver`.
             ApprovalDenied: The approver denied the call.
+            Sleeping: The work sleeps for more than two seconds, and the platform has no `skip_time`.
         """
         return await self.call_with(target, capability, arguments, timeout_s, fields)
 
@@ -634,42 +642,45 @@ class TestPlatform:
         timeout_s: float | None = None,
         fields: Any = None,
     ) -> Any:
-        """`call` with the arguments as a map. It is repeated after the decisions of the approver, as by a run."""
-        fields = dict(fields or {})
-        labels, grants, denials = tuple(fields.get("labels", ())), list[Grant](), dict[str, Any]()
-        decided: set[str] = set()
-        while True:
-            cell, envelope = self._envelope(target, capability, arguments, Kind.CALL, timeout_s, fields)
-            try:
-                return codec.decode(await cell.dispatch(envelope) or b"\xc0")
-            except ApprovalNeeded as needed:
-                if self.approver is None or "approval" not in needed.details:
-                    raise
-                told = [one.details["approval"] for one in each(needed) if "approval" in one.details]
-                several = msgspec.convert(told, list[Asked])
-                if any(asked.digest in decided for asked in several):
-                    raise
-            self.approvals += several
-            for asked in several:
-                decided.add(asked.digest)
-                decision = self.approver(asked)
-                comment = decision if isinstance(decision, str) else ""
-                edited = decision if isinstance(decision, dict) else None
-                if correction := correct(asked, edited, True, CREDENTIALS.owner, ""):
-                    grants += correction.grants(asked.approvers[0])
-                elif decision is True or edited is not None:
-                    grants.append(Grant(asked.digest, asked.approvers[0]))
-                elif asked.goes_on:
-                    denials[asked.digest] = denial(CREDENTIALS.owner, comment)
-                else:
-                    raise ApprovalDenied(
-                        f"{CREDENTIALS.owner} denied this", by=CREDENTIALS.owner, comment=comment
-                    )
-            fields["idempotency_key"] = envelope.idempotency_key or envelope.id
-            self._grants[fields["idempotency_key"]] = grants
-            work = (("message", fields["idempotency_key"]),) if self.policy else ()
-            fields["labels"] = (*labels, *work, (APPROVED, label(grants)))
-            fields["answers"] = encode_answers(self.answers | denials)
+        """`call` with the arguments as a map. It is repeated after approvals and skipped sleeps, as by a run."""
+        work = Work(
+            self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), self.skip_time
+        )
+        return await work.finish()
+
+    async def _attempt(self, cell: Cell, envelope: Envelope) -> bytes | None:
+        return await cell.dispatch(envelope)
+
+    async def check_replay(
+        self,
+        target: str,
+        capability: str,
+        /,
+        *,
+        world: Any = (),
+        reset: Callable[[], object] | None = None,
+        timeout_s: float | None = None,
+        fields: Any = None,
+        **arguments: Any,
+    ) -> Any:
+        """`call`, after showing that the work is safe to replay (docs/guides/testing.md). Time is skipped.
+
+        Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
+        time.** The last run is on this platform, and gives the answer.
+
+        Args:
+            world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is put back before each
+                run, and compared after it.
+            reset: A function that puts back anything else, before each run.
+
+        Raises:
+            AssertionError: An interruption changes effects, messages, the answer, a checkpoint or the world.
+        """
+        from .replay_check import check
+
+        call = Work(self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), True)
+        await check(call, world, reset)
+        return await call.finish()
 
     def play(self, player: Player) -> None:
         """Answer the steps of this platform's own calls from a transcript."""
@@ -717,6 +728,7 @@ async def platform(
     approver: Approver | None = None,
     policy: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
+    skip_time: bool = False,
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs.
 
@@ -730,6 +742,7 @@ async def platform(
         approver: Gets each request for approval. True approves; False or a comment denies; a dict corrects the arguments.
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
+        skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
     """
 
     @cache
@@ -748,7 +761,7 @@ async def platform(
     for kind in kinds:
         kind.data_dir = kind.data_dir or data
     running = TestPlatform(
-        kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy
+        kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
     )
     loop = asyncio.get_running_loop()
     factory = loop.get_task_factory()

@@ -42,6 +42,7 @@ def enforced(
             lambda address: "cell",
             known=lambda address: platform.placement.known(address),  # noqa: PLW0108 - it is made later
             approvals=approvals,
+            clock=platform.clock,
         )
         with closing(policy):
             policy.credentials = credentials

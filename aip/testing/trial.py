@@ -1,0 +1,285 @@
+"""One run of a replay check (`replay_check.py`): a copy of the test's platform, which notes all acts and interrupts once.
+
+    point                                   the agent has
+    before a call, a message or an effect   run its code up to that step, which is not on record
+    after a step                            that step's outcome on record, and has not seen it
+    before a wait or the end                run all its code, and the attempt has no outcome on record
+    after the answer                        finished, and its caller has not heard of it
+
+No point lies within an effect or a request to a model, also of another branch. Such an effect would be in doubt, which is safe,
+and a script would lose an answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ..errors import AgentLost, AIPError
+from ..ids import type_of
+from ..runtime import codec
+from ..runtime.durable.recorder import Asked, Recorder, kind_of
+from ..runtime.envelope import Envelope
+from ..runtime.hosting.cell import Cell
+from ..runtime.new_message import NewMessage
+from ..runtime.ports import EffectGrant
+from ..runtime.state.checkpoint import CheckpointTable
+from ..runtime.transcripts.transcript import ACTS, Outcome, State, StepBegun, StepEnded, Work, decode_entry
+from ..runtime.transcripts.typed_values import unpack
+from ..runtime.turns.turn import CURRENT
+from . import Outside, TestPlatform
+
+Steps = dict[tuple[Any, ...], bytes]  # The results of `ctx.step`, by work, name and values.
+
+_ENDS = {"waiting": "before its wait", "succeeded": "before its end"}
+_SLEEP = re.compile(r"(^|/)sleep-\d+\Z")
+_EFFECT: ContextVar[Asked | None] = ContextVar("aip_effect", default=None)
+
+
+@dataclass(slots=True)
+class Act:
+    """An effect, a message or a request for approval. `closure` is a digest of the values that a function has captured."""
+
+    name: str
+    arguments: Any = None
+    closure: bytes = b""
+    result: Any = None
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """The number of a point, from 1, and what happens there."""
+
+    point: int
+    is_crash: bool
+
+
+@dataclass(slots=True)
+class Seen:
+    """All that a run has done."""
+
+    acts: list[Act] = field(default_factory=list)
+    values: dict[str, Any] = field(
+        default_factory=dict
+    )  # The answer, checkpoints and the world, by their names.
+    error: AIPError | None = None
+    points: int = 0
+    interrupted: str = ""  # The place of its interruption, in words.
+
+
+class Trial(TestPlatform):
+    def __init__(
+        self, of: TestPlatform, data_dir: Path, steps: Steps, interruption: Interruption | None
+    ) -> None:
+        """`steps` gets the results of the first run, and gives them to all others."""
+        _watch_recorders()
+        kinds = [copy.copy(kind) for kind in of._kinds]
+        for kind in kinds:
+            kind.data_dir = lambda: data_dir
+        checks, budget, effects, policy = of._options
+        watched = {name: self._connector(name, outside) for name, outside in effects.items()}
+        super().__init__(kinds, 1, of.limits, checks, budget, watched, of.answers, of.approver, policy, True)
+        self.checkpoints.table = CheckpointTable.restore(of.checkpoints.table.snapshot())
+        self.steps.table.restore(of.steps.table.snapshot())
+        self.clock.skipped_s = of.clock.skipped_s
+        self.files |= of.files
+        self.seen = Seen()
+        self.saved: set[str] = set()  # Agents that have written a checkpoint.
+        self._results, self._interruption = steps, interruption
+        self._is_cut = False  # The attempt at the test's call was interrupted.
+        self._crashed: tuple[str, int] | None = None  # An agent and its incarnation.
+        self._agents: dict[str, str] = {}  # By the id of their work.
+        self._attempts: dict[str, int] = {}
+        self._lost: set[tuple[str, int]] = set()  # Attempts that record nothing more.
+        self._names: dict[tuple[str, int], str] = {}
+        self._effects: dict[tuple[str, str], Act] = {}  # Own ones that have begun and not ended.
+        self._requests = 0  # To connectors, that have not ended.
+        self._sent: dict[str, str] = {}  # The ids of messages, by their keys.
+        (self._cell,) = self.cells.values()
+        cell: Any = self._cell
+        cell.steps = _Port(self.steps, trial=self, open=self._open, append=self._append)
+        cell.checkpoints = _Port(
+            self.checkpoints,
+            save=self._save,
+            begin_effect=self._begin_effect,
+            end_effect=self._end_effect,
+            doubt_effect=self._doubt_effect,
+        )
+        services = cell.services
+        services.send = functools.partial(self._send, services.send)
+        services.effects.perform = functools.partial(self._request, services.effects.perform)
+
+    # Interruptions --------------------------------------------------------------------------------------------------
+
+    async def _attempt(self, cell: Cell, envelope: Envelope) -> bytes | None:
+        try:
+            answer = await cell.dispatch(envelope)
+            if not self._interrupts(envelope.recipient, f"after its answer to {envelope.capability}"):
+                return answer
+        except AIPError as error:
+            if not (self._is_cut and error.retryable):
+                raise
+        finally:
+            self._is_cut = False
+        self._sequence += 1
+        return await cell.dispatch(
+            msgspec.structs.replace(envelope, id=cell.new_id(), sequence=self._sequence)
+        )
+
+    def _interrupts(self, agent: str, where: str) -> bool:
+        """Pass a point. If it is the one of this run, stop the agent's turns, and after a crash forget its instance."""
+        seen, wanted, host = self.seen, self._interruption, self._cell.host
+        asks = (kind_of(one.envelope.recipient, one.envelope.capability) for one in self._cell.calls)
+        if self._effects or self._requests or "model" in asks or agent not in host.agents:
+            return False
+        seen.points += 1
+        if wanted is None or seen.interrupted or seen.points < wanted.point:
+            return False
+        seen.interrupted = f"{agent} {where}"
+        self._is_cut, activation = True, host.agents[agent]
+        self._lost |= {(id, self._attempts[id]) for id, one in self._agents.items() if one == agent}
+        error = AgentLost(f"the replay check has interrupted {agent}")
+        if wanted.is_crash:
+            self._crashed = agent, activation.incarnation
+            host.drop(activation, error)
+        for turn in list(host.turns.values()):
+            if turn.activation is activation:
+                turn.stop(error)
+        return True
+
+    async def _open(self, work: Work) -> tuple[int, Sequence[bytes]]:
+        attempt, entries = await self.steps.open(work)
+        self._agents[work.id], self._attempts[work.id] = work.agent, attempt
+        return attempt, entries
+
+    def _append(self, id: str, attempt: int, number: int, data: bytes, state: State) -> asyncio.Future[None]:
+        entry, agent = decode_entry(data), self._agents[id]
+        if (id, attempt) in self._lost:
+            return _lost()
+        if isinstance(entry, StepBegun):
+            name = self._names[id, entry.number] = f"step {entry.number} ({entry.name})"
+            if entry.kind in ACTS and self._interrupts(agent, f"before {name}"):
+                return _lost()
+        if isinstance(entry, Outcome) and state in _ENDS and self._interrupts(agent, _ENDS[state]):
+            return _lost()
+        written = self.steps.append(id, attempt, number, data, state)
+        if isinstance(entry, StepEnded) and entry.replays:
+            name = self._names.get((id, entry.number), f"step {entry.number}")
+            if self._interrupts(agent, f"after {name}"):
+                return _lost()
+        return written
+
+    async def _save(self, agent: str, incarnation: int, *more: Any) -> None:
+        if (agent, incarnation) == self._crashed:
+            raise asyncio.CancelledError
+        self.saved.add(agent)
+        await self.checkpoints.save(agent, incarnation, *more)
+
+    # Acts -----------------------------------------------------------------------------------------------------------
+
+    async def make(self, asked: Asked, make: Callable[..., Awaitable[bytes]], *given: Any) -> bytes:
+        """Make a step that has no record."""
+        turn = CURRENT.get()
+        token = _EFFECT.set(asked if asked.kind == "effect" else None)
+        try:
+            result = await make(*given)
+        finally:
+            _EFFECT.reset(token)
+        if asked.kind == "tell" and asked.target:
+            name = f"tell {asked.target}.{asked.capability}"
+            self.seen.acts.append(Act(name, codec.decode(asked.payload)))
+        if asked.kind != "step" or turn is None or _SLEEP.search(asked.name):
+            return result
+        work = type_of(turn.agent), turn.envelope.capability, turn.idempotency_key
+        return self._results.setdefault((*work, asked.name, asked.payload, asked.origin.fingerprint), result)
+
+    async def _begin_effect(
+        self, agent: str, incarnation: int, key: str, name: str, *more: Any, **named: Any
+    ) -> EffectGrant:
+        grant = await self.checkpoints.begin_effect(agent, incarnation, key, name, *more, **named)
+        if grant.status not in ("done", "doubt"):
+            act, asked, turn = Act(f"effect {name}"), _EFFECT.get(), CURRENT.get()
+            if turn is not None and f".{name}".endswith(f".{turn.envelope.capability}"):
+                act.arguments = codec.decode(turn.envelope.payload)
+            if asked is not None and asked.capability == name:
+                act.arguments, act.closure = codec.decode(asked.payload), asked.origin.fingerprint
+            self._effects[agent, key] = act
+            self.seen.acts.append(act)
+        return grant
+
+    async def _end_effect(self, agent: str, incarnation: int, key: str, result: bytes | None) -> None:
+        if (act := self._effects.pop((agent, key), None)) and result is not None:
+            act.result = unpack(codec.decode(result))
+        await self.checkpoints.end_effect(agent, incarnation, key, result)
+
+    async def _doubt_effect(self, doubt: Any, is_audited: bool) -> str:
+        self._effects.pop((doubt.agent, doubt.key), None)
+        return await self.checkpoints.doubt_effect(doubt, is_audited)
+
+    def _connector(self, name: str, outside: Outside) -> Outside:
+        def call(request: Any) -> Any:
+            self.seen.acts.append(act := Act(f"effect {name}", copy.deepcopy(request)))
+            answer = outside(request)
+            if not isinstance(answer, Awaitable):
+                act.result = answer
+                return answer
+
+            async def awaited() -> Any:
+                act.result = await answer
+                return act.result
+
+            return awaited()
+
+        return call
+
+    async def _request(self, perform: Callable[..., Awaitable[Any]], *given: Any, **named: Any) -> Any:
+        self._requests += 1
+        try:
+            return await perform(*given, **named)
+        finally:
+            self._requests -= 1
+
+    async def _send(self, send: Callable[[NewMessage], Awaitable[str]], message: NewMessage) -> str:
+        if message.key not in self._sent:  # The broker takes one key once.
+            self._sent[message.key] = await send(message)
+            name = f"message to {message.recipient} {message.capability}".rstrip()
+            self.seen.acts.append(Act(name, codec.decode(message.payload)))
+        return self._sent[message.key]
+
+
+class _Port:
+    """A port of a cell, with some of its methods replaced."""
+
+    def __init__(self, port: object, **replaced: Any) -> None:
+        self.__dict__.update(replaced, _port=port)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._port, name)
+
+
+def _lost() -> asyncio.Future[None]:
+    lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    lost.cancel()
+    return lost
+
+
+@functools.cache
+def _watch_recorders() -> None:
+    """Pass the new steps of a trial through `Trial.make`. No port of a cell sees a result before the agent does."""
+    step: Any = Recorder.step
+
+    def watched(recorder: Recorder, asked: Asked, make: Any, *more: Any) -> Any:
+        if trial := getattr(recorder._steps, "trial", None):
+            make = functools.partial(trial.make, asked, make)
+        return step(recorder, asked, make, *more)
+
+    Recorder.step = watched  # type: ignore[method-assign,assignment]

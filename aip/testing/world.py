@@ -1,0 +1,49 @@
+"""The outside world of a test: lists, dicts, sets and files, which each run of a replay check finds as the first did."""
+
+from __future__ import annotations
+
+import copy
+import os
+from pathlib import Path
+from typing import Any
+
+from ..errors import UsageError
+
+
+class World:
+    def __init__(self, given: Any) -> None:
+        """`given` is one part, or a tuple of parts."""
+        parts = given if isinstance(given, tuple) else (given,)
+        self._parts = [Path(one) if isinstance(one, os.PathLike) else one for one in parts]
+        for part in self._parts:
+            if not isinstance(part, list | dict | set | Path) or (isinstance(part, Path) and part.is_dir()):
+                raise UsageError(
+                    f"world: {part!r:.80} is no list, dict, set or `Path` of a file",
+                    hint="give `reset=` a function that puts it back",
+                )
+        self._first = list(self.read().values())
+
+    def read(self) -> dict[str, Any]:
+        """A copy of each part, by a name for messages. A file that does not exist is None."""
+        return {
+            f"the file {part}" if isinstance(part, Path) else f"part {place} of `world`": _copy(part)
+            for place, part in enumerate(self._parts, 1)
+        }
+
+    def restore(self) -> None:
+        for part, first in zip(self._parts, copy.deepcopy(self._first), strict=True):
+            if isinstance(part, list):
+                part[:] = first
+            elif not isinstance(part, Path):
+                part.clear()
+                part.update(first)
+            elif first is None:
+                part.unlink(missing_ok=True)
+            else:
+                part.write_bytes(first.encode(errors="surrogateescape"))
+
+
+def _copy(part: Any) -> Any:
+    if not isinstance(part, Path):
+        return copy.deepcopy(part)
+    return part.read_bytes().decode(errors="surrogateescape") if part.exists() else None
