@@ -666,15 +666,13 @@ class TestPlatform:
         """`call`, after showing that the work is safe to replay (docs/guides/testing.md). Time is skipped.
 
         Copies of this platform run the call many times, each with an interruption at another step. **Effects really run each
-        time.** The last run is on this platform, and gives the answer.
+        time.** If an interruption changes effects, messages, the answer, a checkpoint or the world, it raises `AssertionError`.
+        The last run is on this platform, and gives the answer.
 
         Args:
             world: The list, dict, set or `Path` of a file that effects change, or a tuple of these. It is put back before each
                 run, and compared after it.
             reset: A function that puts back anything else, before each run.
-
-        Raises:
-            AssertionError: An interruption changes effects, messages, the answer, a checkpoint or the world.
         """
         from .replay_check import check
 
