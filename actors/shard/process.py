@@ -76,7 +76,7 @@ class CheckpointShard(Process):
         self._outdated = asyncio.Event()
         self._outdated.set()
         self.task(self._retire())
-        self.task(with_room(self._make_final))
+        self.task(with_room(self._expire))
         self._trials = TrialWatch(self, self._table, self._members, self._switch)
         self._doubts = ShardDoubts(self, self._table, self._keep, self._journal.durable, self._members)
         self.methods |= handlers_of(self._steps, self._trials, self._doubts)
@@ -257,10 +257,10 @@ class CheckpointShard(Process):
         await self._journal.durable()
         self._outdated.set()
 
-    async def _make_final(self) -> None:
-        """Forget the way back from upgrades that have proven themselves."""
+    async def _expire(self) -> None:
+        """Forget the way back from upgrades that have proven themselves, and the effects whose time is over."""
         while True:
-            self._keep(*list(self._table.decide_final(self.clock())))
+            self._keep(*self._table.decide_final(self.clock()), self._table.decide_day(self.clock()))
             await asyncio.sleep(FINAL_EVERY_S)
 
     @handles(ShardClient.versions)

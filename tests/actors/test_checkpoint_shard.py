@@ -12,13 +12,14 @@ import msgspec
 import pytest
 
 from aip.actors.ipc.paths import NodePaths
+from aip.actors.shard import process
 from aip.actors.shard.process import CheckpointShard
 from aip.errors import Fenced
 from aip.ids import served_key
 from aip.runtime.delivery.frame_auth import SenderNotAllowed
 from aip.runtime.delivery.peer_identity import PEER, PeerIdentity
 from aip.runtime.guard.conversations import conversation_key
-from aip.runtime.state import sleepers
+from aip.runtime.state import checkpoint, effect_archive, sleepers
 
 RUN = "r-" + "1" * 18
 ADA = "user:ada@example.org"
@@ -100,3 +101,21 @@ async def test_erasing_a_person_reaches_sleeping_conversations(shard: Shard) -> 
     stored = b"".join(path.read_bytes() for path in (shard.site.home.state / "checkpoint-0").iterdir())
     assert {name for name in KEYS if f"state of {name}".encode() in stored} == {"run", "other"}
     assert shard.states() == {"run", "other"}
+
+
+async def test_the_shard_counts_the_days_of_archived_effects(
+    shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoint, "EFFECTS_KEPT_MAX", 1)
+    monkeypatch.setattr(effect_archive, "DAY_S", 0.0)
+    monkeypatch.setattr(process, "FINAL_EVERY_S", 0.0)
+    for key in ("old", "new"):
+        await shard.ask("begin", [("clerk/bob", 1, key, False, "")])
+        await shard.ask("end", [("clerk/bob", key, b"paid")])
+    await shard.close()
+    await shard.open()
+    table = shard.process._table
+    while table.effect("clerk/bob", "old") == ("done", b"paid"):
+        await asyncio.sleep(0)
+    assert table.archive.contents().day > effect_archive.KEPT_DAYS
+    assert table.effect("clerk/bob", "new") == ("done", b"paid")

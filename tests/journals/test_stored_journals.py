@@ -4,6 +4,7 @@ The folders are written by `write.py`, one for each kind and version. Older than
 
     checkpoint-1-before-upgrades    b926879, whose snapshots have no successors
     root-1-schedules-below-20       82c32d1, whose schedules had numbers that the root took for its own half an hour later
+    steps-1, steps-2, steps-3       the parent of 144b3441, b1c29a8d and 84fc0344, by the story of `write.py`
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from aip.runtime.ports import Activated
 from aip.runtime.state import checkpoint
 from aip.runtime.state.checkpoint import RETURN_S
 from aip.runtime.state.succession import Upgrade
+from aip.runtime.transcripts import step_log
 from aip.simulation.council import signers_of
 from aip.stored_runs import ShortView
 
@@ -55,6 +57,7 @@ FORMS = {
     "root": declarations.FORM,
     "registry": deployed_types.FORM,
     "checkpoint": checkpoint.FORM,
+    "steps": step_log.FORM,
     "memory": contents.FORM,
     "reputation": reputation.FORM,
     "broker": messages.FORM,
@@ -190,16 +193,32 @@ def test_what_agents_left(folder: Path) -> None:
     table.apply(granted)
     found = [table.decide_begin(ada, 2, key, False)[0].status for key in ("paid", "open", "new")]
     assert found == ["done", "doubt", "go"]
-    if folder.name >= "checkpoint-4":
+    version = int(folder.name.split("-")[1])
+    if version >= 7:
+        till = "till@000000000000/shop"
+        sales = [table.decide_begin(till, 1, f"sale-{number}", False)[0].result for number in range(4)]
+        assert sales == [b"receipt %d" % number for number in range(4)]
+        assert table.archive.map.named_pages()
+        assert (table.state(till), table.decide_day(100_001.0)) == (b"\xc1marks", None)
+    if version >= 4:
         assert shard.named_pages()
         assert table.state("bear@000000000000/winter") == b"honey " * 20
         forgotten = f"bear@000000000000/r-{'0' * 18}.bear.0"
         assert table.decide_activate(forgotten, "cell-0-1", 8, False)[0] == Activated(2)
-    if folder.name >= "checkpoint-3":
+    if version >= 3:
         assert table.upgrades() == {
             "clerk@3f2a9c01d2e4": Upgrade("clerk@000000000000", 100, 1_000.0 + RETURN_S),
             "guide@000000000002": Upgrade("guide@000000000000", 50),
         }
+
+
+@pytest.mark.parametrize("folder", of("steps"))
+def test_the_steps_of_work_at_hand(folder: Path) -> None:
+    table = step_log.StepTable()
+    assert replay(open_copy(folder, step_log.FORM), table)[0], "it has a snapshot"
+    (log,) = table.logs.values()
+    assert (log.work.id, log.work.person, log.attempt, log.started_s) == ("w-2", "user:ada", 2, 1_000.0)
+    assert (log.entries, log.parts) == ([b"first", b"second"], ["a" * 64])
 
 
 @pytest.mark.parametrize("folder", of("memory"))

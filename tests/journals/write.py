@@ -63,6 +63,7 @@ from aip.runtime.journal.state_journal import JournaledState, replay
 from aip.runtime.spending import Charge
 from aip.runtime.state import checkpoint, sleepers
 from aip.runtime.state.checkpoint import CheckpointTable
+from aip.runtime.transcripts import step_log
 from aip.simulation.council import question, signers_of
 
 HERE = Path(__file__).parent
@@ -235,6 +236,52 @@ def sleeping(journal: Journal) -> None:
     assert state.pages is not None
     state.pages.storing(state.named_pages(), lambda: journal.snapshot(state.snapshot()), is_alone=False)()
     keep(table.decide_forget([f"r-{'0' * 18}"], [])[0][0])
+
+
+def archived(journal: Journal) -> None:
+    """The story of `sleeping`, then effects in the archive: in a page, in the snapshot, and behind it."""
+    sleeping(journal)
+    state, agent = checkpoint.ShardState(), "till@000000000000/shop"
+    replay(journal, state)
+    table = state.table
+
+    def keep(record: checkpoint.Record | None) -> None:
+        assert record is not None
+        journal.append(1, checkpoint.encode_record(record))
+        table.apply(record)
+
+    def sell(number: int, result: bytes) -> None:
+        keep(table.decide_begin(agent, 1, f"sale-{number}", False)[1])
+        keep(table.decide_end(agent, f"sale-{number}", result))
+
+    keep(table.decide_activate(agent, "cell-0-0", 7, False)[1])
+    with mock.patch.object(checkpoint, "EFFECTS_KEPT_MAX", 1):
+        for number in range(4):
+            sell(number, b"receipt %d" % number)
+            if number == 2:
+                with mock.patch.object(table.archive.map, "_touched", {0}):
+                    state.page_out()
+    assert state.pages is not None
+    state.pages.storing(state.named_pages(), lambda: journal.snapshot(state.snapshot()), is_alone=False)()
+    keep(table.decide_day(100_000.0))
+    keep(table.decide_save(agent, 1, b"\xc1marks"))
+
+
+def steps(journal: Journal) -> None:
+    """Work that is filed, and work with entries before and behind a snapshot. The journal reads no entry."""
+    table = step_log.StepTable()
+
+    def keep(*records: step_log.Record) -> None:
+        for record in records:
+            journal.append(step_log.RECORD_KIND, step_log.encode_record(record))
+            table.apply(record)
+
+    for id in ("w-1", "w-2"):
+        work = step_log.Work(id=id, agent="clerk@000000000000/ada", capability="pay", person="user:ada")
+        keep(table.decide_open(work, None, 1_000.0), step_log.EntryRecord(id, b"first", "running", 1_001.0))
+    journal.snapshot(table.snapshot())
+    keep(step_log.FiledRecord("w-1"), table.decide_open(work, None, 1_002.0))
+    keep(step_log.PartRecord("w-2", "a" * 64), step_log.EntryRecord("w-2", b"second", "running", 1_003.0))
 
 
 def memory(journal: Journal) -> None:
@@ -465,7 +512,8 @@ STORIES: dict[str, tuple[Form, Callable[[Journal], None]]] = {
     "service": (ev.FORM, service),
     "root": (declarations.FORM, root),
     "registry": (deployed_types.FORM, types),
-    "checkpoint": (checkpoint.FORM, sleeping),
+    "checkpoint": (checkpoint.FORM, archived),
+    "steps": (step_log.FORM, steps),
     "memory": (contents.FORM, memory),
     "reputation": (reputation.FORM, reputations),
     "broker": (messages.FORM, letters),

@@ -640,6 +640,8 @@ class Gateway:
 
     def _recorded_result(self, effect: _Effect, kept: bytes) -> Any:
         """The recorded result, if it is of the same request."""
+        if not kept:
+            return None  # It was erased with its person.
         done = _done.decode(kept)
         if done.request and done.request != request_digest(effect.request):
             raise key_reused(effect.stamp)

@@ -5,12 +5,17 @@
 
 Memory has the snapshot's part and a few pages. No key is in two pages, so a compaction erases what was removed. The price is
 that a changed page is written whole, once for each snapshot. `sleepers.py` writes less, but has a line in memory for each key.
+
+With a buffer, a page is written only when it has a removal, or changes that fill its share of the buffer. Other changes stay in
+the snapshot, and so does, in its page, a value that they replace.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from struct import Struct
 from zlib import crc32
@@ -28,19 +33,22 @@ ENTRY_BYTES = 150  # Of a change in memory, beside key and value.
 
 # An encrypted home knows a journal's file by "AIP", and leaves its first 24 bytes readable (`sealed.py`).
 _MAGIC, _HEAD = b"AIPsort1", Struct("<8sQ8xI")
+_BEHIND = b"\xff" * 32  # After a prefix: above all its keys.
 _entries = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 
 
 class Root(msgspec.Struct, array_like=True):
     firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""])
-    numbers: list[int] = msgspec.field(default_factory=lambda: [0])  # 0: the map has no page yet.
+    numbers: list[int] = msgspec.field(default_factory=lambda: [0])  # 0: the range has no page.
     changes: dict[bytes, bytes | None] = {}  # None removes.
+    cleared: dict[int, tuple[bytes, ...]] = {}  # By page: the prefixes of its entries that no longer count.
 
 
 class PagedMap:
     """Reading raises `Corrupt` for a damaged page. Without `pages` all stays in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, buffer_bytes: int = 0) -> None:
+        self._buffer_bytes = buffer_bytes
         self.pages: Pages | None = None
         self._page = lru_cache(CACHED_PAGES)(self._read)
         self.restore(Root())
@@ -49,8 +57,18 @@ class PagedMap:
         self.root = root
         self._changed = sorted(root.changes)
         self._unsorted: list[bytes] = []  # Further changed keys. A migration brings a million at once.
-        self._touched = set(map(self._place, root.changes))
+        # The places whose pages are due to be written.
+        self._touched = {place for place, number in enumerate(root.numbers) if number in root.cleared}
+        self._buffered_bytes: Counter[int] = Counter()  # By place.
         self._size_bytes = 0
+        for key, value in root.changes.items():
+            self._touch(key, value)
+
+    def _touch(self, key: bytes, value: bytes | None) -> None:
+        place = self._place(key)
+        self._buffered_bytes[place] += len(key) + len(value or b"")
+        if value is None or self._buffered_bytes[place] * len(self.root.numbers) >= self._buffer_bytes:
+            self._touched.add(place)
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.root.changes:
@@ -61,23 +79,45 @@ class PagedMap:
         """None removes the key."""
         if key not in self.root.changes:
             self._unsorted.append(key)
-            self._touched.add(self._place(key))
             self._size_bytes += ENTRY_BYTES + len(key)
         self._size_bytes += len(value or b"") - len(self.root.changes.get(key) or b"")
         self.root.changes[key] = value
+        self._touch(key, value)
+
+    def clear(self, prefix: bytes) -> None:
+        """Remove all keys that begin so. It reads no page, and `page_out` only the first and the last of theirs."""
+        root, changed = self.root, self._sorted_changes()
+        within = slice(bisect_left(changed, prefix), bisect_left(changed, prefix + _BEHIND))
+        for key in changed[within]:
+            del root.changes[key]
+        del changed[within]
+        first, last = self._place(prefix), self._place(prefix + _BEHIND)
+        root.numbers[first + 1 : last] = [0] * (last - first - 1)
+        for number in {root.numbers[first], root.numbers[last]} - {0}:
+            root.cleared[number] = (*root.cleared.get(number, ()), prefix)
+        self._touched.update(range(first, last + 1))
+        self._page.cache_clear()
+
+    def check_cleared(self) -> None:
+        """Raise `Corrupt` if a damaged page would keep cleared entries on disk."""
+        for number in self.root.cleared.keys() & self.root.numbers:
+            self._page(number)
 
     def scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """The entries whose keys begin so, in order, from `start` on. The map must not change meanwhile."""
-        low, high = max(prefix, start), prefix + b"\xff" * 32
+        low, high = max(prefix, start), prefix + _BEHIND
         for place in range(self._place(low), self._place(high) + 1):
             yield from self._merged(place, low, high)
 
-    def _merged(self, place: int, low: bytes = b"", high: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        firsts, changes = self.root.firsts, self.root.changes
+    def _sorted_changes(self) -> list[bytes]:
         if len(self._unsorted) > INSERTED_MAX:
             self._changed, self._unsorted = sorted(self._changed + self._unsorted), []
         while self._unsorted:
             insort(self._changed, self._unsorted.pop())
+        return self._changed
+
+    def _merged(self, place: int, low: bytes = b"", high: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        firsts, changes = self.root.firsts, self.root.changes
         keys, stored = self._page(self.root.numbers[place])
         low, high = (
             max(low, firsts[place]),
@@ -85,7 +125,7 @@ class PagedMap:
         )
         found = (
             key
-            for some in (keys, self._changed)
+            for some in (keys, self._sorted_changes())
             for key in some[bisect_left(some, low) : bisect_left(some, high) if high else None]
         )
         for key in dict.fromkeys(sorted(found)):
@@ -103,6 +143,8 @@ class PagedMap:
         if page[: _HEAD.size] != _HEAD.pack(_MAGIC, number, crc32(page[_HEAD.size :])):
             raise corrupt(page_name(number), 0, "the page does not verify")
         found = _entries(page[_HEAD.size :])
+        if cleared := self.root.cleared.get(number):
+            found = {key: value for key, value in found.items() if not key.startswith(cleared)}
         return list(found), found
 
     def waiting_bytes(self) -> int:
@@ -115,17 +157,19 @@ class PagedMap:
     def page_out(self) -> None:
         """Write the changes into new pages. Those of a damaged page stay in the snapshot."""
         assert self.pages is not None
-        old, new = self.root, Root([], [])
+        old, new, written = self.root, Root([], []), set()
         for place, (first, number) in enumerate(zip(old.firsts, old.numbers, strict=True)):
             placed = [(first, number)]
             if place in self._touched:
-                try:
+                with suppress(Corrupt):
                     placed = [_add(self.pages, one) for one in _divided(list(self._merged(place)))]
-                except Corrupt:
-                    new.changes |= {key: one for key, one in old.changes.items() if self._place(key) == place}
+                    written.add(place)
             new.firsts += [one[0] for one in placed]
             new.numbers += [one[1] for one in placed]
-        self.restore(Root([b"", *new.firsts[1:]], new.numbers or [0], new.changes))
+        if not written.issuperset(self._buffered_bytes):
+            new.changes = {key: one for key, one in old.changes.items() if self._place(key) not in written}
+        cleared = {number: old.cleared[number] for number in old.cleared.keys() & new.numbers}
+        self.restore(Root([b"", *new.firsts[1:]], new.numbers or [0], new.changes, cleared))
         self._page.cache_clear()
 
 

@@ -14,6 +14,7 @@ told is what a restarted shard knows.
     effect     unknown → begun → done (result kept);   begun → failed (as if unknown)
                begun again while begun: `doubt`, or begun anew where its author calls it idempotent
                one in doubt is listed for people (`doubt.py`) until its next record
+               an agent's record has the newest done ones; older ones are kept on disk for 90 days (`effect_archive.py`)
 
 An upgrade (`succession.py`) is one record, which moves no state: it names the successor of older versions, and the rest follows
 when agents are activated.
@@ -56,13 +57,14 @@ from ..journal.records import Record as JournalRecord
 from ..ports import Activated, EffectGrant
 from .agent_store import AgentStore, StoredAgent
 from .doubt import DOUBTS_MAX, Doubt, not_in_doubt
+from .effect_archive import Contents, EffectArchive
 from .sleepers import BEFORE, HELD, STATE, Directory
 from .succession import ALL, Succession, Upgrade, Watch
 
 if TYPE_CHECKING:
     from ..journal.pages import Pages
 
-# Outcomes one agent remembers; the oldest *finished* ones go first, an open one never.
+# Effects in the record of one agent. The oldest *done* ones move to the archive, an open one never.
 EFFECTS_KEPT_MAX = 4_096
 
 WHOLE_BYTES = 256  # A state this small is journaled whole: comparing it saves nothing.
@@ -153,6 +155,12 @@ class DoubtRecord(msgspec.Struct, frozen=True, array_like=True, tag="q"):
     is_open: bool = True
 
 
+class DayRecord(msgspec.Struct, frozen=True, array_like=True, tag="t"):
+    """A day has passed for the archive of effects."""
+
+    at_s: float
+
+
 Record = (
     ActivationRecord
     | StateRecord
@@ -165,6 +173,7 @@ Record = (
     | WatchRecord
     | ForgetRecord
     | DoubtRecord
+    | DayRecord
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -203,6 +212,7 @@ class _Snapshot(msgspec.Struct, array_like=True):
     forgotten: _Forgotten = msgspec.field(default_factory=_Forgotten)
     sleepers: Directory | None = None
     doubts: list[Doubt] = []
+    archive: Contents | None = None
 
 
 class CheckpointTable:
@@ -210,6 +220,7 @@ class CheckpointTable:
 
     def __init__(self, pages: Pages | None = None) -> None:
         self._agents = AgentStore(pages)
+        self.archive = EffectArchive(pages)
         self._succession = Succession()
         self._forgotten = _Forgotten()
         self.doubts: dict[str, Doubt] = {}  # By id, the oldest first.
@@ -271,7 +282,7 @@ class CheckpointTable:
         known = self._check(agent, incarnation)
         if cell and known.cell != cell:
             raise Fenced(f"{agent} is not held by {cell}", current=known.incarnation)
-        status, result = known.effects.get(key, ("", None))
+        status, result = known.effects.get(key) or self.archive.find(agent, key) or ("", None)
         if status == "done":
             return EffectGrant("done", result), None
         if status == "begun" and not idempotent:
@@ -285,6 +296,9 @@ class CheckpointTable:
         if known is None or known.effects.get(key, ("", None))[0] != "begun":
             return None
         return EffectRecord(agent, key, "failed" if result is None else "done", result)
+
+    def decide_day(self, now: float) -> DayRecord | None:
+        return DayRecord(now) if self.archive.is_new_day(now) else None
 
     def decide_forget(
         self, runs: Sequence[str], conversations: Collection[str]
@@ -318,10 +332,11 @@ class CheckpointTable:
 
     def effect(self, agent: str, key: str) -> tuple[str, bytes | None]:
         """Status and result of an effect that this agent has begun. The status is "" if its record may have been dropped."""
-        known = self._agents.get(self._keeper(agent))
+        known = self._agents.get(agent := self._keeper(agent))
         if known is None:
             return "", None
-        return known.effects.get(key, ("failed" if len(known.effects) < EFFECTS_KEPT_MAX - 1 else "", None))
+        found = known.effects.get(key) or self.archive.find(agent, key)
+        return found or ("failed" if len(known.effects) < EFFECTS_KEPT_MAX - 1 else "", None)
 
     def _keeper(self, agent: str) -> str:
         """The version of an agent that has its effects by now."""
@@ -523,10 +538,12 @@ class CheckpointTable:
     def _inherit(self, agent: str) -> None:
         if predecessors := self._predecessors(agent):
             successor, last = self._inherited(agent, predecessors), self._last(predecessors)
+            self.archive.inherit(agent, predecessors)
             for predecessor in predecessors:
                 # An even older state stays, for a return to that code.
                 if predecessor == last or self._agents[predecessor].state is None:
                     del self._agents[predecessor]
+                    self.archive.forget(predecessor)
             self._agents[agent] = successor
 
     def _return(self, record: ReturnRecord) -> None:
@@ -601,6 +618,9 @@ class CheckpointTable:
         if isinstance(record, SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord):
             self._apply_upgrade(record)
             return
+        if isinstance(record, DayRecord):
+            self.archive.begin_day(record.at_s)
+            return
         if isinstance(record, DoubtRecord):
             (self._list if record.is_open else self._unlist)(record.doubt)
             return
@@ -614,6 +634,7 @@ class CheckpointTable:
             self._blank_doubts(set(record.agents).__contains__)
             for agent, incarnation in self._agents.forget(record.runs, record.agents):
                 self._forgotten.add(agent, incarnation)
+                self.archive.forget(agent)
             self._succession.forget(set(record.runs))
             return
         if isinstance(record, ActivationRecord):
@@ -643,7 +664,7 @@ class CheckpointTable:
                 if len(known.effects) > EFFECTS_KEPT_MAX:
                     oldest = next((k for k, (status, _) in known.effects.items() if status == "done"), None)
                     if oldest is not None:
-                        del known.effects[oldest]
+                        self.archive.add(record.agent, oldest, known.effects.pop(oldest)[1])
 
     def _apply_upgrade(self, record: SuccessionRecord | ReturnRecord | FinalRecord | WatchRecord) -> None:
         match record:
@@ -670,6 +691,7 @@ class CheckpointTable:
         """
         self._blank_doubts(is_meant)
         erased = self._agents.take_from_disk(is_meant, containing)
+        self.archive.erase(erased)
         for agent in erased:
             known = self._agents[agent]
             known.state, known.before, known.written_by, known.forgets = None, None, "", bool(known.cell)
@@ -703,6 +725,7 @@ class CheckpointTable:
                 self._forgotten,
                 sleepers,
                 list(self.doubts.values()),
+                self.archive.contents(),
             )
         )
 
@@ -711,6 +734,7 @@ class CheckpointTable:
         table = cls()
         found = msgspec.msgpack.decode(snapshot, type=_Snapshot)
         table._agents = AgentStore(pages, found.agents, found.sleepers)
+        table.archive = EffectArchive(pages, found.archive)
         table._succession, table._forgotten = Succession(found.successors, found.upgrades), found.forgotten
         for doubt in found.doubts:
             table._list(doubt)
@@ -726,7 +750,8 @@ def _with_successors(state: bytes) -> bytes:
 # Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
 # Version 4 has forgotten agents, and sleeping ones in pages.
 # Version 5 lists effects in doubt, and 6 may compress the directory of sleeping agents.
-FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift(), Lift()))
+# Version 7 has the archive of effects. A saved state may begin with the byte 0xC1: marks of durable work, opaque to the shard.
+FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift(), Lift(), Lift()))
 
 
 def _kept(old: bytes, new: bytes) -> tuple[int, int]:
@@ -767,13 +792,15 @@ class ShardState:
         return self.table.snapshot()
 
     def waiting_bytes(self) -> int:
-        return self.table.store.waiting_bytes()
+        return self.table.store.waiting_bytes() + self.table.archive.map.waiting_bytes()
 
     def page_out(self) -> None:
         self.table.store.page_out()
+        if self._pages is not None:
+            self.table.archive.map.page_out()
 
     def named_pages(self) -> frozenset[int]:
-        return self.table.store.named_pages()
+        return self.table.store.named_pages() | self.table.archive.map.named_pages()
 
 
 class MemoryCheckpoints:

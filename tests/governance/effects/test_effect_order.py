@@ -25,6 +25,7 @@ from aip.errors import (
 from aip.governance.effects.connector import ConnectorBusy, ConnectorConfig, EffectFailed
 from aip.governance.effects.gateway import BEFORE_RECORD, RESULT_BYTES_MAX, Ruling, Step
 from aip.ids import type_of
+from aip.runtime.state import checkpoint
 
 ORDER = [
     "fence",
@@ -504,3 +505,14 @@ def test_a_stamp_says_on_whose_behalf() -> None:
     envelope = world.stamp(b"").as_envelope()
     assert (envelope.recipient, envelope.sender, envelope.run) == (AGENT, "run/r-1", "r-1")
     assert msgspec.msgpack.encode(envelope)
+
+
+async def test_a_key_behind_many_others_is_not_sent_again_even_after_an_erasure(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checkpoint, "EFFECTS_KEPT_MAX", 3)
+    for number in (*range(10), 0):
+        assert await world.effect({"say": str(number)}, key=str(number)) == {"rung": str(number)}
+    world.checkpoints.table.erase(AGENT.__eq__)
+    assert [await world.effect({"say": key}, key=key) for key in "09"] == [None, None]
+    assert len(world.bell.rung) == 10
