@@ -94,7 +94,8 @@ decode_record: Callable[[bytes], Record] = msgspec.msgpack.Decoder(Record).decod
 _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
 # Version 2 has the sums of spending, version 3 entries for timers and cancellations.
-FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift()))
+# Version 4 has entries for state and for the values of functions.
+FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift()))
 
 
 def joined(filed: Log | None, known: Log) -> Log:
