@@ -31,7 +31,7 @@ from aip.runtime.hosting.cell import Cell
 from aip.runtime.hosting.drain import CellDrain, Step, Work
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.state.trial import Tally
-from aip.runtime.turns.agent_type import AgentType
+from aip.runtime.turns.agent_type import PLAIN_RESULTS, AgentType
 from aip.runtime.turns.context_propagation import contain
 from aip.system import runnable_s
 from aip.telemetry.metrics import Measure
@@ -267,10 +267,14 @@ class CellProcess(Process):
         self, types: Mapping[str, str], configs: Mapping[str, dict[str, Any]]
     ) -> dict[str, AgentType]:
         made, data_dir = {}, self._data_dir if self.pool.data else None
+        marks = {PLAIN_RESULTS: True} if self.pool.plain_results else {}
         for name, entry in types.items():
             config = dict(configs.get(name, {}))
             if is_sandboxed(entry):
                 config["code_root"] = await self._here(config["code_root"])
+                config["config"] = {**config.get("config", {}), **marks}
+            else:
+                config |= marks
             made[name] = AgentType(name, entry, self._code_root, config=config, data_dir=data_dir)
         return made
 

@@ -31,6 +31,7 @@ class Kind(IntEnum):
     TO_FORGET = 11  # Ended services, and marks of expired conversations, whose agents the shard still has.
     FORGOTTEN = 12
     CODE_REMOVED = 13  # Types, and pools.
+    PLAIN_RESULTS = 14  # Written once: the pools whose code expects maps from steps (`plain_results.py`).
     SCHEDULE = 21
     SCHEDULE_PROGRESS = 22
     SCHEDULE_REMOVED = 23
@@ -72,6 +73,7 @@ class _Snapshot(msgspec.Struct, frozen=True):
     has_filed_keys: bool = False
     removal: Removal | None = None
     to_forget: list[str] = []
+    knows_plain_results: bool = False
 
 
 _snapshots = msgspec.msgpack.Decoder(_Snapshot)
@@ -85,6 +87,7 @@ class Declarations:
         self.alarms: dict[str, float] = {}  # Resting run -> when it continues by itself.
         self.keys: dict[str, str] = {}  # Idempotency key -> run, until the run is filed.
         self.has_filed_keys = False
+        self.knows_plain_results = False
         self.removal: Removal | None = None
         self.to_forget: set[str] = set()
         self.predecessors: dict[str, tuple[str, ...]] = {}  # Type -> the older versions that it succeeds.
@@ -99,6 +102,10 @@ class Declarations:
             case Kind.POOL:
                 spec = msgspec.msgpack.decode(payload, type=PoolSpec)
                 self.pools[spec.pool] = spec
+            case Kind.PLAIN_RESULTS:
+                self.knows_plain_results = True
+                for name in msgspec.msgpack.decode(payload):
+                    self.pools[name] = msgspec.structs.replace(self.pools[name], plain_results=True)
             case Kind.RUN:
                 run = msgspec.msgpack.decode(payload, type=RunRecord)
                 self.active[run.run] = run
@@ -170,7 +177,8 @@ class Declarations:
         schedules = [(entry.schedule, entry.progress) for entry in self.schedules.values()]
         pools, active = list(self.pools.values()), list(self.active.values())
         declared = self.term, pools, active, self.alarms, self.keys, self.predecessors, self.nodes, schedules
-        return _encode(_Snapshot(*declared, self.has_filed_keys, self.removal, sorted(self.to_forget)))
+        retention = self.has_filed_keys, self.removal, sorted(self.to_forget)
+        return _encode(_Snapshot(*declared, *retention, self.knows_plain_results))
 
     def restore(self, snapshot: bytes) -> None:
         found = _snapshots.decode(snapshot)
@@ -183,6 +191,7 @@ class Declarations:
         self.nodes.update(found.nodes)
         self.has_filed_keys, self.removal = found.has_filed_keys, found.removal
         self.to_forget.update(found.to_forget)
+        self.knows_plain_results = found.knows_plain_results
         self.schedules.update({one.name: ScheduleEntry(one, progress) for one, progress in found.schedules})
 
 

@@ -83,6 +83,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
     data: str | msgspec.UnsetType = msgspec.UNSET
     # The run and the side of a rehearsal, whose cells cannot act.
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
+    # Its code is from before steps kept their types (`plain_results.py`). Edited code gets another pool.
+    plain_results: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if not self.code_root:  # A stored pool may have former names of our own classes.
@@ -116,6 +118,7 @@ class PoolSpec(msgspec.Struct, frozen=True):
             configs={**self.configs, **more.configs},
             names=names,
             outside=self.outside | more.outside,
+            plain_results=self.plain_results,
         )
 
     def without(self, types: Set[str]) -> PoolSpec:

@@ -74,6 +74,7 @@ from ..nodes.agent import NodeAgent
 from ..nodes.cluster import ClusterNodes
 from ..records.declarations import FORM, Declarations, Kind
 from ..records.health import read_all
+from ..records.plain_results import plain_pools
 from ..records.pool import Pool
 from ..registry.process import Registry
 from ..retention.wiring import Retention
@@ -165,6 +166,9 @@ class Orchestrator(Process):
         self.generation = declarations.term + 1  # Ray starts every orchestrator as generation 0.
         self.feed.set_producer(f"{self.name}#{self.generation}")
         self._write(Kind.TERM, self.generation.to_bytes(8, "big"))
+        if not declarations.knows_plain_results:
+            old = plain_pools(home, declarations.pools.values(), home.state / ShardClient.process)
+            self._write(Kind.PLAIN_RESULTS, _encode(old))
         await self._journal.synced()  # Not a majority: this process starts the members.
         self.started_at = time.time()
         self._mark_used()

@@ -13,6 +13,9 @@ from typing import Any
 from ...agent import Agent, agent_of, configuration
 from ...errors import UserError
 
+# In the configuration of code that was deployed before steps kept their types. It takes this way to reach sandboxes too.
+PLAIN_RESULTS = "aip:plain_results"
+
 
 @dataclass(slots=True)
 class AgentType:
@@ -29,7 +32,12 @@ class AgentType:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""
         kind = self.load()
         instance = kind()
-        instance.config = configuration(kind, self.config)
+        config = dict(self.config)
+        if config.pop(PLAIN_RESULTS, False) and not any(
+            "step_results" in vars(one) for one in kind.__mro__ if one is not Agent
+        ):
+            vars(instance).setdefault("step_results", "plain")
+        instance.config = configuration(kind, config)
         return instance
 
     def load(self) -> type[Agent]:

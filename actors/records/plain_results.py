@@ -1,0 +1,73 @@
+"""Finds the code that commit b1c29a8d or an earlier one deployed, whose steps and effects return maps instead of models.
+
+Pools have no date, and their records did not change with that commit. The specifications of runs and the journal of the
+checkpoint shard did, so the orchestrator asks those, once, before it starts the shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from aip.at_rest import read_file
+from aip.errors import Corrupt, FromLater
+from aip.runtime.journal.log import open_copy
+from aip.runtime.journal.records import Form
+from aip.settings import Home
+from aip.stored_runs import SPEC_FILE
+
+from .pool import PoolSpec
+from .run_spec import PoolUse
+
+SHARD_VERSION = 4  # Of its journal, at b1c29a8d.
+
+
+class _Spec(msgspec.Struct, frozen=True):
+    """The part of a `RunSpec` that tells its age."""
+
+    pools: list[PoolUse]
+    plans: dict[str, _Spec] = {}
+    bundle: str | None = None  # Later commits always write it.
+    updated_by: str = ""
+    elders: dict[str, list[str]] = {}
+
+    def pool_names(self) -> set[str]:
+        own = {use.spec.pool for use in self.pools}
+        return own.union(*(inner.pool_names() for inner in self.plans.values()))
+
+
+def plain_pools(home: Home, pools: Collection[PoolSpec], shard: Path) -> list[str]:
+    """The names of the pools with such code. Where a later AIP has run since, only those of runs and services are known."""
+    names = {pool.pool for pool in pools if pool.code_root or (pool.types and pool.is_sandboxed)}
+    if not names:
+        return []
+    runs = sorted(home.runs.glob("r-*"))  # Ids sort by time.
+    newest = next(_specs(runs[::-1]), None)
+    if (newest is None or newest.bundle is None) and _is_old(shard):
+        return sorted(names)
+    old: set[str] = set()
+    for spec in _specs(runs):
+        if spec.bundle is None:
+            old |= spec.pool_names()
+        elif not spec.updated_by and not spec.elders:
+            break  # A later AIP has submitted it, and all behind it.
+    return sorted(names & old)
+
+
+def _specs(runs: list[Path]) -> Iterator[_Spec]:
+    for run in runs:
+        with suppress(FileNotFoundError, Corrupt, msgspec.DecodeError):  # Such a run cannot go on.
+            yield msgspec.msgpack.decode(read_file(run / SPEC_FILE), type=_Spec)
+
+
+def _is_old(shard: Path) -> bool:
+    from aip.runtime.state.checkpoint import FORM
+
+    try:
+        open_copy(shard, Form(FORM.lifts[: SHARD_VERSION - 1]))
+    except FromLater:
+        return False
+    return True
