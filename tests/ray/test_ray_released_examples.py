@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from ray_kit import until
 
 from aip.actors.launch import launcher
 from aip.client import Platform, connect
@@ -43,6 +44,7 @@ def own() -> Iterator[Platform]:
 
 def test_results_have_their_keys(release: Path, own: Platform) -> None:
     then = json.loads((SURFACE / f"result-keys-{release.name}.json").read_bytes())
+    until(own.processes)  # A new node has not reported yet.
     assert sorted(set(then) - result_keys(own, release / "examples")) == []
 
 
