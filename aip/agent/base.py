@@ -10,7 +10,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from ..errors import UnknownCapability, UsageError
 from ..ids import type_name
@@ -42,6 +42,8 @@ class Agent:
     # Whether its state is a conversation: a client of the gateway that names no agent then gets one for its person alone.
     keeps_conversation: ClassVar[bool] = False
     tracks_labels: ClassVar[bool] = False  # Whether it stores `ctx.data_labels()` with each datum itself.
+    # "plain": steps and effects return maps, lists and texts, as calls do, instead of their functions' own types.
+    step_results: ClassVar[Literal["typed", "plain"]] = "typed"
     capabilities: ClassVar[Mapping[str, Capability]] = {}
     # A pydantic model (or any type pydantic can validate) of what the plan configures.
     Config: ClassVar[Any] = None
@@ -55,6 +57,10 @@ class Agent:
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+        if isinstance(cls.step_results, str) and cls.step_results not in ("typed", "plain"):
+            raise UsageError(
+                f"{cls.__name__}.step_results is {cls.step_results!r}", hint='write "typed" or "plain"'
+            )
         found = dict(cls.capabilities)
         for name, value in cls.__dict__.items():
             mark: Mark | None = getattr(value, "__aip_capability__", None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import (
     AsyncIterator,
@@ -25,6 +26,8 @@ from ..runtime.terms import Approval, Function, seconds_of, timer_of
 if TYPE_CHECKING:
     from datetime import datetime, timedelta
     from pathlib import Path
+    from random import Random
+    from uuid import UUID
 
     from ..file import File
     from ..runtime.durable.turn_keys import TurnKeys
@@ -53,6 +56,9 @@ class Turn(Protocol):
     def keys(self) -> TurnKeys: ...
     @property
     def is_durable(self) -> bool: ...
+    @property
+    def instance(self) -> object: ...
+    def now_s(self) -> float: ...
     def remaining_s(self) -> float: ...
     def data_dir(self) -> Path: ...
     async def call(
@@ -91,7 +97,13 @@ class Turn(Protocol):
     async def kill(self, target: str, reason: str) -> None: ...
     async def checkpoint(self, state: Any) -> None: ...
     async def effect(
-        self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
+        self,
+        name: str,
+        action: Callable[[], Any],
+        key: str | None,
+        idempotent: bool,
+        timeout_s: float | None,
+        arguments: bytes = b"",
     ) -> Any: ...
     async def ask_effect(
         self, connector: str, request: Any, key: str | None, timeout_s: float | None
@@ -207,7 +219,11 @@ class Context:
             Refused: A kill order, policy, budget or circuit breaker forbids the call.
             Undelivered: No answer came, as with `DeadlineExceeded` and `AgentLost`. The work may have happened.
         """
-        return await self._turn.call(target, capability, arguments or {}, timeout_s, idempotency_key)
+        try:
+            return await self._turn.call(target, capability, arguments or {}, timeout_s, idempotency_key)
+        except BaseException:
+            self._turn.keys.failures += 1
+            raise
 
     async def call_own(
         self, capability: str, arguments: Mapping[str, Any] | None = None, *, idempotency_key: str = ""
@@ -218,7 +234,8 @@ class Context:
         turn's time, or the capability's `timeout_s`.
         """
         key = idempotency_key or self._turn.keys.next_key(capability)
-        return await self._turn.call_own(capability, arguments or {}, key)
+        with self._turn.keys.counting():
+            return await self._turn.call_own(capability, arguments or {}, key)
 
     async def tell(self, target: str, capability: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Send and do not wait for an answer: at most once (docs/reference/semantics.md, D2)."""
@@ -284,16 +301,20 @@ class Context:
         """Iterate over the parts of an answer as they come, otherwise as `call`. Close the iterator to cancel it."""
         return self._turn.stream(target, capability, arguments or {}, timeout_s)
 
-    async def step(self, name: str, function: Callable[[], Any]) -> Any:
+    async def step(self, name: str, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a function once in a piece of durable work: a repeated attempt gets its recorded result (docs/guides/durable.md).
 
-            now = await ctx.step("now", time.time)
+            invoices = await ctx.step("unpaid", load_unpaid, customer)
 
-        Use it for nondeterministic values: the clock, random numbers, a file, a web page. The function takes no arguments; a
-        synchronous one runs in a thread. Its result or exception comes back with its type. A step that was cut off, or whose
-        exception has ended the attempt, runs again, so side effects belong in `effect`.
+        Use it for whatever may differ in the next attempt: a database, a file, a web page. A synchronous function runs in a
+        thread. Its result or exception comes back with its type. A step that was cut off, or whose exception has ended the
+        attempt, runs again, so side effects belong in `effect`.
+
+        Args:
+            args: With `kwargs`, the arguments of the function. They are recorded, and a replay with other ones stops.
 
         Raises:
+            InvalidPayload: An argument cannot be recorded.
             UsageError: The capability is not durable, or `name` is not 1 to 100 letters, digits and `_.:-`.
         """
         from ..runtime.durable.turn_keys import Scope
@@ -303,11 +324,36 @@ class Context:
                 f"step({name!r}): invalid name; a step needs a short one", hint="such as now or load-prices"
             )
         if not callable(function):
-            raise UsageError(f"step({name!r}) takes a function, not its result", hint="write `lambda: …`")
+            raise UsageError(
+                f"step({name!r}) takes a function, not its result",
+                hint="write `step(name, function, *arguments)`",
+            )
+        function = _bound(f"step({name!r})", function, args, kwargs)
         keys = self._turn.keys
         numbered = keys.numbered(name)
-        with keys.within(Scope(numbered)):
+        with keys.within(Scope(numbered)), keys.counting():
             return await self._turn.step(numbered, function)
+
+    async def now(self) -> datetime:
+        """The current time in UTC, as a step of durable work: a replay gets the same one."""
+        from datetime import UTC, datetime
+
+        async def read() -> float:
+            return self._turn.now_s()
+
+        return datetime.fromtimestamp(await self.step("aip.now", read), UTC)
+
+    async def uuid(self) -> UUID:
+        """A new random UUID, as a step of durable work: a replay gets the same one."""
+        from uuid import UUID
+
+        return UUID(hex=await self.step("aip.uuid", _random_hex), version=4)
+
+    async def random(self) -> Random:
+        """A generator of random numbers whose seed is a step of durable work: a replay draws the same ones. Not for secrets."""
+        from random import Random
+
+        return Random(await self.step("aip.random", _random_hex))
 
     async def sleep(self, duration: str | float | timedelta) -> None:
         """Wait in durable work, for seconds or a text such as `3d`: the time is recorded, and survives restarts.
@@ -318,7 +364,9 @@ class Context:
         Raises:
             UsageError: The capability is not durable, or the duration is not from 0 to 366 days.
         """
-        await self._turn.sleep(self._turn.keys.numbered("sleep"), seconds_of(duration, "sleep"))
+        keys = self._turn.keys
+        with keys.counting():
+            await self._turn.sleep(keys.numbered("sleep"), seconds_of(duration, "sleep"))
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report this turn's progress (0 to 1, or None for unknown) to its caller. Cheap; may be coalesced.
@@ -423,35 +471,45 @@ class Context:
     async def checkpoint(self, state: Any) -> None:
         """Persist `state` (a value as in messages) for the next activation; returns when it is in the journal.
 
+        In durable work it is a step, which a replay does not make again.
+
         Raises:
             InvalidPayload: The state cannot be serialised, or exceeds `limits.payload_bytes_max` or `checkpoint_bytes_max`.
             Fenced: A newer incarnation of this agent exists.
         """
-        await self._turn.checkpoint(state)
+        from ..runtime.durable.state_marks import marked
+
+        turn = self._turn
+        code = turn.keys.branches if turn.is_durable else None
+        as_step = code and code.checkpoint(
+            state, turn.checkpoint, lambda save: self.step("aip.checkpoint", save)
+        )
+        await (as_step or turn.checkpoint(marked(turn.instance, state)))
 
     async def effect(
         self,
         name: str,
-        action: Callable[[], Any] | Mapping[str, Any],
-        *,
+        action: Callable[..., Any] | Mapping[str, Any],
+        *args: Any,
         key: str | None = None,
         idempotent: bool = False,
         timeout_s: float | None = None,
+        **kwargs: Any,
     ) -> Any:
         """Perform a side effect at most once: its intent is recorded before, its result after (semantics, E1-E6).
 
             await ctx.effect("tickets", {"method": "POST", "url": "https://…", "json": {…}})   # the gateway does it
-            await ctx.effect("file.append", write)                                              # this agent does it
+            await ctx.effect("pay", pay, invoice)                                               # this agent does it
 
         With a request (a map) `name` is a connector of the platform's effects.yaml that the plan grants this agent (`effects:`).
         The effect gateway, which alone holds its secrets, checks policy and kill switch, and performs it
-        (docs/guides/effects.md); the connector decides whether an effect in doubt may be repeated. With a function (without
-        arguments, sync: run in a thread, or async) the agent does it itself.
-
-        `key` names this piece of work; a recorded effect is not done again. Without one, the first effect of a name has the
-        turn's idempotency key, and further ones are numbered in their order; the same function with the same values is done once.
+        (docs/guides/effects.md); the connector decides whether an effect in doubt may be repeated. With a function (async, or
+        sync and run in a thread) the agent does it itself.
 
         Args:
+            args: With `kwargs`, the arguments of the function. They are recorded, and a repeat with other ones stops.
+            key: Names this effect for its agent, which does not do it again for 90 days. Without one it is known by its
+                place in the work. An equal one is done again, except as the retry of a failure (docs/concepts/effects.md).
             idempotent: Whether the function may run again when its outcome is unknown.
             timeout_s: Seconds. By default a function has the rest of this turn, and a request `limits.call_timeout_s` (60).
 
@@ -459,14 +517,27 @@ class Context:
             EffectInDoubt: This attempt or an earlier one began the effect, and its outcome is unknown, as after a timeout.
             EffectFailed: The connector changed nothing, so the same key can be tried again.
             Refused: A kill order or the policy forbids the effect, or the plan does not grant the connector.
+            InvalidPayload: An argument cannot be recorded.
         """
+        if callable(action):
+            action = _bound(f"effect({name!r})", action, args, kwargs)
+        elif args or kwargs:
+            raise UsageError(
+                f"effect({name!r}): a request to a connector takes no further arguments",
+                hint="put them into the request; the options are key, idempotent and timeout_s",
+            )
+        given = getattr(action, "digest", b"") if args or kwargs else b""
+
+        own = action
 
         async def perform(key: str, action: Any = action) -> Any:
             if not callable(action):
                 return await self._turn.ask_effect(name, action, key, timeout_s)
 
+            is_own = action is own  # Else it asks for the outcome of an earlier effect.
+
             def record(function: Callable[[], Any]) -> Awaitable[Any]:
-                return self._turn.effect(name, function, key, idempotent, timeout_s)
+                return self._turn.effect(name, function, key, idempotent, timeout_s, given if is_own else b"")
 
             if self._turn.is_durable:
                 return await record(action)
@@ -475,7 +546,8 @@ class Context:
             keys = self._turn.keys
             return unpack(await (keys.checked(name, action, record) if key in keys.made else record(action)))
 
-        return await (perform(key) if key else self._turn.keys.effect(name, action, perform, idempotent))
+        with self._turn.keys.counting():
+            return await (perform(key) if key else self._turn.keys.effect(name, action, perform, idempotent))
 
     async def spend(self, **amounts: int) -> None:
         """Charge this turn's budget: `await ctx.spend(tokens=120)`.
@@ -602,6 +674,20 @@ class Context:
         `await ctx.tool("notes").resources.read(uri="notes://ada")` reads one of its resources.
         """
         return AgentRef(self, f"tools.{name}")
+
+
+def _bound(
+    what: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Callable[[], Any]:
+    if not args and not kwargs:
+        return function
+    from ..runtime.durable.values import with_arguments
+
+    return with_arguments(what, function, args, kwargs)
+
+
+async def _random_hex() -> str:
+    return os.urandom(16).hex()
 
 
 def turn_of(ctx: Context) -> Turn:

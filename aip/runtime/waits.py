@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,6 +16,7 @@ from ..errors import (
     AIPError,
     ApprovalNeeded,
     BudgetExceeded,
+    Cancelled,
     EffectInDoubt,
     ErrorRecord,
     InputNeeded,
@@ -30,6 +31,19 @@ WAITS = (ApprovalNeeded, InputNeeded, EffectInDoubt, BudgetExceeded, Sleeping)
 DOUBT = "e-"  # Begins the id of an effect in doubt.
 DIVERGED = "steps.diverged"  # Work that has failed so waits for other code: a person's retry continues it.
 CANCEL = "aip.cancel"  # The label of an attempt that cancels its work, so that the `finally` blocks run.
+
+
+def cancelled(agent: str) -> Cancelled:
+    """The end of work that was sent with the label `CANCEL`."""
+    return Cancelled(
+        f"the work of {agent} was cancelled",
+        hint="once its clean-up has acted, only a retry with --fresh does it again",
+    )
+
+
+def stop_of(error: AIPError | None) -> Literal["", "waiting", "cut"]:
+    """Whether the error that has stopped a turn is a wait."""
+    return "" if error is None else "waiting" if isinstance(error, WAITS) else "cut"
 
 
 def combined(errors: Sequence[AIPError]) -> AIPError:

@@ -82,13 +82,10 @@ async def test_each_is_performed_once_and_the_first_has_the_key_of_the_turn(shop
 
 
 @ways
-async def test_the_very_same_one_is_performed_once_with_a_warning(shop, way: str, caplog) -> None:
-    results = await shop.call("shop/a", "refund", orders=list("ABAC"), way=way, fields=AGAIN)
-    assert (results, paid) == ([f"paid {one}" for one in "ABAC"], list("ABC"))
-    assert "key=" in caplog.text
-    assert shop.audit.of("effect.begun")[-1][1]["key"].endswith("work#4"), (
-        "as in work that waits since b1c29a8d"
-    )
+async def test_the_very_same_one_is_performed_again_if_nothing_has_failed(shop, way: str) -> None:
+    for _ in range(2):
+        results = await shop.call("shop/a", "refund", orders=list("ABAC"), way=way, fields=AGAIN)
+        assert (results, paid) == ([f"paid {one}" for one in "ABAC"], list("ABAC"))
 
 
 @ways

@@ -32,7 +32,8 @@ from ...errors import AgentFailed, AIPError, Cancelled, ErrorRecord, UsageError,
 from ...runtime import codec
 from ...runtime.agent_error import agent_error, log_exception
 from ...runtime.delivery.calls import receipt_check
-from ...runtime.durable.branches import Branches
+from ...runtime.durable.branches import Branches, is_authors_capability
+from ...runtime.durable.state_marks import restored
 from ...runtime.durable.turn_keys import Scope, TurnKeys
 from ...runtime.guard.credential import MAY, condition
 from ...runtime.guard.question import Question
@@ -41,6 +42,7 @@ from ...runtime.transcripts.transcript import Origin
 from ...runtime.turns.agent_type import AgentType
 from ...runtime.turns.context_propagation import OutputStream, catch_programs, contain, inherit
 from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
+from ...runtime.waits import cancelled
 from . import wire
 from .confinement import CODE
 from .limits import (
@@ -99,7 +101,7 @@ class Guest:
         self._timing = asyncio.Semaphore(TIMERS_MAX)
         self._printed: list[tuple[int, Stream, str]] = []
         self._kind: AgentType | None = None
-        self._agent: Agent | None = None
+        self.agent: Agent | None = None
 
     async def serve(self) -> None:
         while True:
@@ -141,7 +143,12 @@ class Guest:
                 turn.task = self._start(self._turn(turn, frame))
             case wire.Cancel(turn=number):
                 if (running := self._turns.get(number)) is not None and running.task is not None:
+                    running.stopped = "waiting" if frame.is_waiting else "cut"
                     running.task.cancel()
+            case wire.Unwind(turn=number):
+                if (running := self._turns.get(number)) is not None and running.code is not None:
+                    running.code.gives(Origin(), frame.place)
+                    running.code.cancel(Origin())
             case wire.More(turn=number):
                 if (running := self._turns.get(number)) is not None:
                     running.room.release()
@@ -154,6 +161,8 @@ class Guest:
                     self._start(self._settle(running, frame.inspects))
             case wire.Act(call=number):
                 if (asked := self._actions.get(number)) is not None:
+                    if (asking := asked[1].get(_CURRENT)) is not None and asking.code is not None:
+                        asking.code.performs()
                     self._acting[number] = asked[1].run(self._start, self._act(number, asked[0]))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -167,7 +176,7 @@ class Guest:
             self._kind = AgentType("", frame.entry, CODE, config=frame.config or {})
             described = codec.encode(manifest(self._kind.load()))
             if frame.config is not None:
-                self._agent = self._kind.make()
+                self.agent = self._kind.make()
         except BaseException as error:  # noqa: BLE001 - any exception of the author's module is the answer
             self.send(wire.Loaded(error=_record(error)))
         else:
@@ -179,13 +188,19 @@ class Guest:
         _CURRENT.set(turn)
         value: bytes | None = None
         failed: ErrorRecord | None = None
-        code = turn.keys.code = Branches(turn.keys, self._agent, turn.timer) if turn.is_durable else None
+        raised: BaseException | None = None
+        turn.keys.task = turn.task
+        code = turn.code = Branches(turn.keys, self.agent, turn.timer) if turn.is_durable else None
         try:
-            value = _returned(codec.encode, await self._perform(turn, begin))
-        except asyncio.CancelledError:
-            failed = to_record(Cancelled("the turn was ended"))
+            value = _returned(codec.encode, await self._answer(turn, begin))
+        except asyncio.CancelledError as error:
+            raised, is_unwound = error, code is not None and code.is_cancelled and not turn.stopped
+            failed = to_record(cancelled(turn.agent) if is_unwound else Cancelled("the turn was ended"))
+            if code is not None and code.has_other_tasks:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await code.settle()  # Their `finally` blocks may change the agent's attributes too.
         except BaseException as error:  # noqa: BLE001 - any exception of an agent goes to its caller
-            failed = _record(error)
+            raised, failed = error, _record(error, code.hint_for(error) if code else "")
             if turn.run:
                 log_exception(begin.capability, error, from_record(failed))
             if code is not None:
@@ -193,20 +208,40 @@ class Guest:
                     await code.settle()
                     await self.request(turn, "drain", (), None)
         if code is not None:
-            code.close()
+            code.close(raised)
+            if raised is None:
+                code.succeeded()
         self._turns.pop(begin.turn, None)
         self._send_printed()
         self.send(wire.Done(begin.turn, value, failed))
+
+    async def _answer(self, turn: GuestTurn, begin: wire.Begin) -> Any:
+        code, records = turn.code, begin.about.state
+        if code and records and begin.capability and is_authors_capability(self.agent, begin.capability):
+            code.follow_state(
+                records, lambda note: self.send(wire.Noted(turn.number, note)), lambda: turn.stopped
+            )
+        try:
+            answer = await self._perform(turn, begin)
+        finally:
+            if code is not None and code.is_cancelled and not turn.stopped:
+                await code.unwound()
+        if code is not None:
+            code.finished()
+        if turn.keys.refusal is not None:
+            raise turn.keys.refusal
+        return answer
 
     async def _settle(self, turn: GuestTurn, inspects: bool) -> None:
         working = await turn.keys.code.settle(inspects) if turn.keys.code else ()
         self.send(wire.Settled(turn.number, sorted(working)[:HOST_CALLS_MAX]))
 
     async def _perform(self, turn: GuestTurn, begin: wire.Begin) -> Any:
-        agent = self._agent
+        agent = self.agent
         assert agent is not None
         match begin.what:
             case "start":
+                turn.restored = restored(agent, turn.restored)
                 return await agent.on_start(turn.context)
             case "stop":
                 return await agent.on_stop(turn.context)
@@ -270,13 +305,14 @@ class Guest:
         arguments: Any,
         action: Callable[[], Any] | None = None,
         key: str | None = None,
+        request: Any = None,
     ) -> Any:
         code = turn.keys.code
         if code is None or verb not in STEPS:
             return await self.request(turn, verb, arguments, None, action)
         typed = verb if verb in ("step", "effect") else ""
         send = functools.partial(self.request, turn, verb, arguments)
-        return await code.ask(code.origin(key, action if typed else None), send, action, typed)
+        return await code.ask(code.origin(key, action if typed else request), send, action, typed)
 
     async def request(
         self,
@@ -296,14 +332,16 @@ class Guest:
                 self._actions[number] = action, contextvars.copy_context()
             self.send(turn.host_call(number, verb, arguments, turn.keys.scope(), origin))
             try:
-                answer = await self._frame(number)
+                answer = await self._frame(number, turn, origin)
                 return codec.decode(answer.value or b"\xc0")
             finally:
                 self._actions.pop(number, None)
                 if (acting := self._acting.pop(number, None)) is not None and verb in NESTING:
                     acting.cancel()
 
-    async def _frame(self, number: int) -> wire.Answer:
+    async def _frame(
+        self, number: int, turn: GuestTurn | None = None, origin: Origin | None = None
+    ) -> wire.Answer:
         future = self._answers[number] = self._loop.create_future()
         try:
             answer: wire.Answer = await future
@@ -312,6 +350,8 @@ class Guest:
             raise
         finally:
             self._answers.pop(number, None)
+        if answer.place and origin and turn and turn.keys.code:
+            turn.keys.code.gives(origin, answer.place)
         if answer.error is not None:
             raise from_record(answer.error)
         return answer
@@ -350,12 +390,12 @@ class Guest:
             self.send(wire.Acted(number, error=_record(error)))
 
 
-def _record(error: BaseException) -> ErrorRecord:
+def _record(error: BaseException, hint: str = "") -> ErrorRecord:
     record = to_record(agent_error(error, CODE))
     details = record.details if len(codec.encode(record.details)) <= ERROR_BYTES_MAX else {}
     if leaves_unknown(error):
         details = {**details, UNKNOWN: True}
-    return ErrorRecord(record.code, record.message, record.retryable, record.hint, details)
+    return ErrorRecord(record.code, record.message, record.retryable, hint or record.hint, details)
 
 
 def _returned(convert: Callable[[Any], Any], result: Any) -> Any:
@@ -415,8 +455,15 @@ class GuestTurn:
         self.context = Context(self)
         self.room = asyncio.Semaphore(STREAM_WINDOW)
         self.task: asyncio.Task[None] | None = None
+        self.code: Branches | None = None
+        self.stopped: Literal["", "waiting", "cut"] = ""
+        self.instance = guest.agent
+        self._began = time.monotonic()
         self._until = float("inf") if about.remaining_s is None else time.monotonic() + about.remaining_s
         self._held: list[tuple[dict[str, int], int]] = []
+
+    def now_s(self) -> float:
+        return self._begin.about.now_s + time.monotonic() - self._began
 
     def remaining_s(self) -> float:
         return max(0.0, self._until - time.monotonic())
@@ -491,12 +538,22 @@ class GuestTurn:
         await self._host_call("checkpoint", state)
 
     async def effect(
-        self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
+        self,
+        name: str,
+        action: Callable[[], Any],
+        key: str | None,
+        idempotent: bool,
+        timeout_s: float | None,
+        arguments: bytes = b"",
     ) -> Any:
-        return await self._guest.host_call(self, "effect", (name, key, idempotent, timeout_s), action, key)
+        return await self._guest.host_call(
+            self, "effect", (name, key, idempotent, timeout_s, arguments), action, key
+        )
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
-        return await self._guest.host_call(self, "ask_effect", (connector, request, key, timeout_s), key=key)
+        return await self._guest.host_call(
+            self, "ask_effect", (connector, request, key, timeout_s), key=key, request={"": request}
+        )
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
         await self._host_call("spend", dict(amounts))
@@ -547,7 +604,9 @@ class GuestTurn:
         timer: Mapping[str, Any] | None = None,
     ) -> str:
         content = message if isinstance(message, str) else dict(message)
-        id: str = await self._host_call("send", target, content, capability, dict(timer or {}))
+        id: str = await self._guest.host_call(
+            self, "send", (target, content, capability, dict(timer or {})), request={"": content}
+        )
         return id
 
     async def add_tasks(self, tasks: Mapping[str, Any]) -> None:

@@ -13,7 +13,7 @@
     spawn        kind, key                                       ctx.spawn
     kill         target, reason                                  ctx.kill
     checkpoint   state                                           ctx.checkpoint
-    effect       name, key, idempotent, timeout_s                ctx.effect, whose action is done by the child
+    effect       name, key, idempotent, timeout_s, arguments     ctx.effect, whose action is done by the child
     ask_effect   connector, request, key, timeout_s              ctx.effect, done by the effect gateway
     spend        amounts                                         ctx.spend
     hold         amounts                                         ctx.reserve; gives a number
@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -47,6 +47,7 @@ from ...errors import (
     AgentFailed,
     AIPError,
     ApprovalNeeded,
+    Cancelled,
     EffectInDoubt,
     ErrorRecord,
     InputNeeded,
@@ -62,6 +63,7 @@ from ...runtime import codec
 from ...runtime.durable.turn_keys import Scope
 from ...runtime.guard.question import Question
 from ...runtime.terms import WAIT_S_MAX, Approval, Function
+from ...runtime.transcripts.transcript import StepsDiverged
 from ...runtime.turns.actions import URI_CHARS_MAX
 from ...runtime.unknown_outcome import UNKNOWN
 from . import wire
@@ -142,6 +144,7 @@ class _Effect(_Arguments, frozen=True):
     key: Text | None
     idempotent: bool
     timeout_s: Seconds | None
+    arguments: Annotated[bytes, Meta(max_length=16)] = b""
 
 
 class _AskEffect(_Arguments, frozen=True):
@@ -211,7 +214,9 @@ class HostCalls:
     """The host calls of one turn. `send` sends a frame to the child; `saved` is called with each checkpoint that is durable."""
 
     def __init__(self, ctx: Context, send: Send, saved: Callable[[Any], None], turn: int = 0) -> None:
-        self.code = RemoteCode(lambda inspects: send(wire.Settle(turn, inspects)))
+        self.code = RemoteCode(self._settle, self._unwind)
+        self._turn = turn
+        self._unwinding: float | None = None
         self._timers: set[int] = set()
         self._contexts = {0: ctx}
         self._send = send
@@ -225,6 +230,21 @@ class HostCalls:
         self._number = 0
         self._given: set[str] = set()  # Codes of errors that the child got in this turn.
         self._asking: dict[str, ErrorRecord] = {}  # By code, the last error that waits for a person.
+
+    def _unwind(self, place: float) -> None:
+        self._unwinding = place
+        self._given.add(Cancelled.code)
+
+    async def _settle(self, inspects: bool) -> None:
+        place, self._unwinding = self._unwinding, None
+        if place is not None:
+            await self._send(wire.Unwind(self._turn, place))
+        await self._send(wire.Settle(self._turn, inspects))
+
+    def noted(self, note: bytes) -> None:
+        if (write := getattr(turn_of(self._contexts[0]), "note_state", None)) is not None:
+            with suppress(AIPError):  # The next step meets it.
+                write(note)
 
     # Frames of the child --------------------------------------------------------------------------------------------
 
@@ -307,7 +327,8 @@ class HostCalls:
             self._given.add(failed.code)
             if failed.code in (ApprovalNeeded.code, InputNeeded.code, Sleeping.code):
                 self._asking[failed.code] = failed
-        await self._send(wire.Answer(call.number, value, failed))
+        place = self.code.places.pop(call.origin.serial, 0) if call.origin else 0
+        await self._send(wire.Answer(call.number, value, failed, place=place))
 
     async def _do(self, call: wire.HostCall) -> Any:
         if self._argument_bytes > HOST_CALL_BYTES_MAX:
@@ -418,7 +439,9 @@ class HostCalls:
     async def _effect(self, ctx: Context, call: wire.HostCall) -> Any:
         given = _read(call, _Effect)
         action = self._action(call)
-        return await turn_of(ctx).effect(given.name, action, given.key, given.idempotent, given.timeout_s)
+        return await turn_of(ctx).effect(
+            given.name, action, given.key, given.idempotent, given.timeout_s, given.arguments
+        )
 
     async def _ask_effect(self, ctx: Context, call: wire.HostCall) -> Any:
         given = _read(call, _AskEffect)
@@ -485,8 +508,8 @@ class HostCalls:
 def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     """The error with which the child ended a turn, as far as it can be trusted.
 
-    The child's own errors can only be `AgentFailed` or a `UserError`. Errors of the platform, such as a kill, a budget or a
-    fence, it can pass on (`given`) but not invent: callers act on them.
+    The child's own errors can only be `AgentFailed`, a `UserError` or `StepsDiverged`. Errors of the platform, such as a
+    kill, a budget or a fence, it can pass on (`given`) but not invent: callers act on them.
     """
     try:
         small = len(codec.encode(record.details)) <= ERROR_BYTES_MAX
@@ -500,7 +523,7 @@ def trusted_error(record: ErrorRecord, given: Collection[str] = ()) -> AIPError:
     kind = error.details.get("type")
     if isinstance(error, AgentFailed) and isinstance(kind, str) and "." not in kind:
         error.details["type"] = f"sandboxed.{kind}"  # Types without a module are the platform's own.
-    if isinstance(error, AgentFailed | UserError) or code in given:
+    if isinstance(error, AgentFailed | UserError | StepsDiverged) or code in given:
         return error
     return AgentFailed(record.message, hint=hint, type="sandboxed.claim", claimed=code, **unknown)
 

@@ -23,8 +23,9 @@ class RemoteCode:
 
     is_remote = True
 
-    def __init__(self, ask_child: Callable[[bool], Awaitable[None]]) -> None:
-        self._ask_child = ask_child
+    def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
+        self.places: dict[int, float] = {}  # Of outcomes that are to be sent, by serial.
+        self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
         self._is_closed = False
 
@@ -34,6 +35,16 @@ class RemoteCode:
     async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
         """Results stay packed: their classes are the child's."""
         return await send(origin, action)
+
+    def gives(self, origin: Origin, place: float) -> None:
+        self.places[origin.serial] = place
+
+    def performs(self) -> None:
+        """The child learns that from `Act`."""
+
+    def cancel(self, origin: Origin) -> bool:
+        self._unwind(self.places.pop(origin.serial, 0))
+        return True
 
     async def settle(self, inspects: bool = False) -> set[int]:
         working: Sequence[int] = ()

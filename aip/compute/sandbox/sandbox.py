@@ -40,6 +40,7 @@ from ...ids import check_capability
 from ...runtime import codec
 from ...runtime.terms import Approval
 from ...runtime.token_bucket import TokenBucket
+from ...runtime.waits import stop_of
 from . import wire
 from .host_calls import HostCalls, trusted_error
 from .host_features import Demand, HostFeatures
@@ -190,7 +191,7 @@ class Sandbox:
             begin.turn, ctx, HostCalls(ctx, self._send, self._saved, begin.turn)
         )
         if begin.about.is_durable:
-            turn_of(ctx).keys.code = turn.host_calls.code
+            turn_of(ctx).keys.code, turn_of(ctx).keys.branches = turn.host_calls.code, None
         self._contexts[begin.turn] = contextvars.copy_context()
         if len(self._contexts) > CONTEXTS_MAX:
             # The first, that of `on_start`, stays.
@@ -219,7 +220,8 @@ class Sandbox:
     async def _cut(self, turn: _Turn) -> None:
         """Cancel a turn that is over for its caller. A process that does not end it is ended."""
         try:
-            await self._send(wire.Cancel(turn.number))
+            is_waiting = stop_of(getattr(turn_of(turn.ctx), "stopped", None)) == "waiting"
+            await self._send(wire.Cancel(turn.number, is_waiting))
             async with asyncio.timeout(CANCEL_S):
                 while isinstance(await turn.outcomes.get(), wire.Part):
                     await self._send(wire.More(turn.number))
@@ -282,6 +284,8 @@ class Sandbox:
                 running.host_calls.start(frame)
             case wire.Settled():
                 running.host_calls.code.settled(frame.working)
+            case wire.Noted():
+                running.host_calls.noted(frame.note)
             case wire.Progress(fraction=fraction, text=text):
                 running.ctx.progress(fraction, wire.line(text))
             case wire.Part():
@@ -350,6 +354,8 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         ctx.principal.roles,
         dict(ctx.principal.attributes),
         turn_of(ctx).is_durable,
+        getattr(turn_of(ctx), "state_records", None),
+        turn_of(ctx).now_s(),
     )
 
 

@@ -1,7 +1,7 @@
 """The protocol between a sandboxed process and its parent: frames of MessagePack over one socket pair. Pure.
 
-    parent → child    Load · Begin · Cancel · More · Act · Answer
-    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done
+    parent → child    Load · Begin · Cancel · Unwind · More · Act · Answer · Settle
+    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted
 
 A frame is four bytes of length (big-endian) and one of these, as a tagged array. It holds agents' values as bytes, which its
 reader does not decode. The parent accepts only whole frames of the second row, within their bounds; anything else is a
@@ -19,7 +19,7 @@ from msgspec import Meta
 
 from ...errors import AIPError, ErrorRecord
 from ...runtime.guard.credential import CONDITIONS_MAX, PATTERNS_MAX
-from ...runtime.transcripts.transcript import Origin
+from ...runtime.transcripts.transcript import Origin, StateRecords
 from .limits import BYTES_PER_S, FRAME_BYTES_MAX, FRAMES_PER_S, HOST_CALLS_MAX, LOG_CHARS_MAX
 
 _LENGTH = struct.Struct(">I")
@@ -65,6 +65,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     roles: tuple[str, ...] = ()
     attributes: dict[str, Any] = {}
     is_durable: bool = False
+    state: StateRecords | None = None
+    now_s: float = 0.0  # The platform's time.
 
 
 class Begin(Frame, frozen=True):
@@ -80,6 +82,21 @@ class Begin(Frame, frozen=True):
 
 class Cancel(Frame, frozen=True):
     turn: int
+    is_waiting: bool = False  # The work goes on in a later attempt.
+
+
+class Unwind(Frame, frozen=True):
+    """Cancel the code of this durable turn, whose steps go on (`Branches.cancel`)."""
+
+    turn: int
+    place: float
+
+
+class Noted(Frame, frozen=True):
+    """A note of the agent's attributes, for the records of this turn."""
+
+    turn: Number
+    note: bytes
 
 
 class More(Frame, frozen=True):
@@ -113,6 +130,7 @@ class Answer(Frame, frozen=True):
     value: bytes | None = None
     error: ErrorRecord | None = None
     last: bool = True
+    place: float = 0  # Of a step's outcome in the records.
 
 
 class Loaded(Frame, frozen=True):
@@ -183,8 +201,8 @@ class Done(Frame, frozen=True):
     error: ErrorRecord | None = None
 
 
-ToChild = Load | Begin | Cancel | More | Act | Answer | Settle
-ToParent = Loaded | HostCall | Drop | Next | Acted | Progress | Log | Print | Part | Done | Settled
+ToChild = Load | Begin | Cancel | Unwind | More | Act | Answer | Settle
+ToParent = Loaded | HostCall | Drop | Next | Acted | Progress | Log | Print | Part | Done | Settled | Noted
 
 _encode = msgspec.msgpack.Encoder().encode
 _to_child: msgspec.msgpack.Decoder[ToChild] = msgspec.msgpack.Decoder(ToChild)

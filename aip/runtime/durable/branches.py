@@ -17,18 +17,23 @@ import functools
 import inspect
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...errors import AIPError, EffectInDoubt, InvalidPayload
+from .. import codec
 from ..transcripts import typed_values
-from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin
+from ..transcripts.transcript import BRANCH_DEPTH_MAX, Origin, StateRecords, Values
 from . import introspection
 from .introspection import frames_of, is_authors, module_of
-from .turn_keys import Action, Send, TurnKeys
+from .turn_keys import Action, Callers, Send, TurnKeys
+
+if TYPE_CHECKING:  # The loops of models need neither.
+    from .state_view import StateView, Stop
+    from .values import Line
 
 # The end of a task reaches its parent in three iterations of the loop, and in one more for each nested `gather`.
 QUIET_TICKS = 5
@@ -66,6 +71,7 @@ class _Branch:
     is_of_thread: bool = False  # A thread waits for it, and another branch for that thread.
     is_in_step: bool = False
     is_asleep: bool = False
+    lines: Sequence[Line] = ()  # The author's that have started it and its ancestors, the innermost first.
 
     def count(self, what: str) -> int:
         key = self.tree.owner.keys.scope().name, self.path, what
@@ -87,14 +93,32 @@ class Branches:
         self._serial = 0
         self._top = _Tree(self, 0)
         self._trees = {0: self._top}
+        self._agent = agent
+        self._task = asyncio.current_task()
+        self._state: StateView | None = None
+        self._places: dict[int, float] = {}  # Of outcomes on their way to the code, by serial.
+        self._refusals: dict[str | None, AIPError] = {}
+        self._classes: set[str] = set()  # Of the results of steps.
+        self.is_cancelled = False
+        keys.code = keys.branches = self
         if wait is not None:
             _install(asyncio.get_running_loop())
             _TREE.set(self._top)
             _enter(_Branch(self._top), asyncio.current_task())
 
-    def close(self) -> None:
-        """Leave the remaining tasks and timers to the event loop."""
+    def follow_state(
+        self, records: StateRecords, write: Callable[[bytes], None], stopped: Callable[[], Stop]
+    ) -> None:
+        """Have a change to the agent's attributes take effect once."""
+        from .state_view import StateView
+
+        self._state = StateView(self._agent, records, write, _own_state, stopped)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Leave the remaining tasks and timers to the event loop. `error` has ended the capability."""
         self.wait = None
+        if self._state is not None:
+            self._state.close(error)
         for tree in list(self._trees.values()):
             self._end(tree)
         for timer in list(self.timers):
@@ -117,12 +141,16 @@ class Branches:
         tree = _TREE.get()
         return _Branch(tree if tree is not None and tree.owner is self else self._top)
 
-    def origin(self, key: str | None = None, action: Any = None) -> Origin:
-        """The origin of the step that the calling code asks for, under this idempotency key and with this function."""
+    def origin(self, key: str | None = None, action: Any = None, is_timer: bool = False) -> Origin:
+        """The origin of the step that the calling code asks for, under this idempotency key and with this function or request."""
         branch = self._current()
         tree, frames = branch.tree, self._own_frames(sys._getframe(1))
         self._serial += 1
         self.activity += 1
+        lines = _lines(frames)
+        if (state := _own_state()) is not None:
+            state.asks(lines)
+        refusal = self._refusals.pop(key, None) or (self._state and self._state.refusal)
         return Origin(
             self._serial,
             tree.serial,
@@ -134,7 +162,91 @@ class Branches:
             not tree.others,
             hash(tuple((id(one.f_code), one.f_lineno) for one in frames)),
             tuple(path for task, path in tree.failed if getattr(task, "_log_traceback", False)),
+            None if is_timer else _values(branch, lines, action),
+            getattr(action, "shown", b"\xc0") if isinstance(action, functools.partial) else b"\xc0",
+            (refusal.message, refusal.hint) if refusal else (),
         )
+
+    def callers(self, lines: Sequence[Line]) -> Callers:
+        branch = self._current()
+        return Callers([*lines, *branch.lines], branch.path, branch.born)
+
+    def refuse(self, key: str, error: AIPError) -> None:
+        """Stop the work at the effect with this key, unless it is on record."""
+        self._refusals[key] = error
+
+    def checkpoint(
+        self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
+    ) -> Awaitable[None] | None:
+        """Make the checkpoint of the capability's own code a step; None for any other."""
+        view = _own_state()
+        return view.checkpoint(state, save, step) if view is not None and view is self._state else None
+
+    def gives(self, origin: Origin, place: float) -> None:
+        if self._state is not None and not origin.parent:
+            self._places[origin.serial] = place
+
+    def resumes(self, origin: Origin) -> None:
+        """The code is about to get the outcome of this step."""
+        if self._state is not None and not origin.parent and self.wait is not None:
+            self._state.resumes(self._places.pop(origin.serial, 0))
+
+    def performs(self) -> None:
+        if self._state is not None and self.wait is not None:
+            self._state.performs()
+
+    def cancel(self, origin: Origin) -> bool:
+        if self._task is None or getattr(self._agent, "_is_sandboxed", False):
+            return False
+        self.is_cancelled = True
+        self.resumes(origin)
+        self._task.cancel()
+        self._cancel_rest([*self._top.tasks], QUIET_TICKS)
+        return True
+
+    def _cancel_rest(self, tasks: list[asyncio.Task[Any]], ticks: int) -> None:
+        """Cancel the tasks that the capability's own cancellation has not reached."""
+        self.activity += 1
+        if ticks:
+            asyncio.get_running_loop().call_soon(self._cancel_rest, tasks, ticks - 1)
+            return
+        for task in tasks:
+            if task is not self._task and task in self._top.tasks and not task.cancelling():
+                task.cancel()
+
+    async def unwound(self) -> None:
+        """Wait for the `finally` blocks of the other branches, after the cancelled capability has ended."""
+        assert self._task is not None
+        self._task.uncancel()
+        if left := [task for task in self._top.tasks if task is not self._task and task.cancelling()]:
+            await asyncio.wait(left)
+
+    @property
+    def has_other_tasks(self) -> bool:
+        return self._state is not None and len(self._top.tasks) > 1
+
+    def finished(self) -> None:
+        """Raise what keeps the capability's answer from counting."""
+        if self._state is not None:
+            self._state.flush()
+            if self._state.refusal is not None:
+                raise self._state.refusal
+
+    def succeeded(self) -> None:
+        """The work's success is on record."""
+        if self._state is not None:
+            self._state.forget()
+
+    def hint_for(self, error: BaseException) -> str:
+        """The cure for an exception that comes from taking a step's result for a map."""
+        if isinstance(error, TypeError | AttributeError) and any(
+            name in str(error) for name in self._classes
+        ):
+            return (
+                "a step or an effect returns what its function returns, with its class; for maps, as at commit b1c29a8d, "
+                'set step_results = "plain" in the agent\'s class'
+            )
+        return ""
 
     def _own_frames(self, caller: FrameType | None) -> list[FrameType]:
         return [one for one in frames_of(asyncio.current_task(), caller) if is_authors(one, self.package)]
@@ -154,7 +266,27 @@ class Branches:
             self.activity += 1
             if tree is not None:
                 self._end(tree)
-        return typed_values.unpack(result) if kind else result
+            self.resumes(origin)
+        if not kind or typed_values.tree_of(result) is None:
+            return typed_values.unpack(result) if kind else result
+        value = typed_values.unpack(result)
+        return (
+            codec.decode(codec.encode(value))
+            if origin.values and origin.values.held and self._wants_map(value)
+            else value
+        )
+
+    def _wants_map(self, value: Any) -> bool:
+        """Whether the code expects results as they are in messages, which it got until commit b1c29a8d."""
+        from .source import reads_map
+
+        if getattr(self._agent, "step_results", "") == "plain":
+            return True
+        self._classes.update(type(one).__name__ for one in (value[:1] if type(value) is list else [value]))
+        if any(hasattr(value, name) for name in ("__getitem__", "get", "items", "keys", "values")):
+            return False
+        lines = _lines(self._own_frames(sys._getframe(1)))[:1]
+        return any(reads_map(frame.f_code, frame.f_code.co_filename, offset) for frame, offset in lines)
 
     def _wrapped(self, tree: _Tree, action: Action, kind: str) -> Action:
         async def awaited(begin: Action = action) -> Any:
@@ -188,10 +320,12 @@ class Branches:
         tree = parent.tree
         if tree.serial not in self._trees:
             return None
-        branch = _Branch(tree, parent.path, parent.born, _handles(parent, self._own_frames(caller)))
+        frames = self._own_frames(caller)
+        branch = _Branch(tree, parent.path, parent.born, _handles(parent, frames))
         branch.is_of_thread = asyncio.current_task() is None
         if parent.is_authors if caller is None else is_authors(caller, self.package):
             branch.is_authors = True
+            branch.lines = [*_lines(frames), *parent.lines][:BRANCH_DEPTH_MAX]
             if len(parent.path) < BRANCH_DEPTH_MAX:
                 branch.path, branch.born = (*parent.path, parent.count("task")), (*parent.born, self._serial)
         return branch
@@ -222,8 +356,33 @@ class Branches:
         return {serial for serial, tree in self._trees.items() if _is_working(tree)} if inspects else set()
 
 
+def is_authors_capability(agent: Any, capability: str) -> bool:
+    spec = type(agent).capabilities.get(capability)
+    return not getattr(type(agent), spec.method if spec else "handle").__module__.startswith("aip.")
+
+
 def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
     return tuple({*branch.handles, *branch.tree.handles}.union(*map(introspection.handled, frames)))
+
+
+def _lines(frames: list[FrameType]) -> list[Line]:
+    return [(one, one.f_lasti) for one in frames if not module_of(one).startswith("aip.")]
+
+
+def _values(branch: _Branch, lines: Sequence[Line], action: Any) -> Values | None:
+    if not lines and not branch.lines:
+        return None
+    from .values import is_in_loop, values_of
+
+    is_authors = action is not None and not str(getattr(action, "__module__", "")).startswith("aip.")
+    return values_of(action if is_authors else None, lines or branch.lines, is_in_loop(branch.lines))
+
+
+def _own_state() -> StateView | None:
+    """The view of the attempt whose own code runs now: not a step's function, nor a thread."""
+    loop = asyncio._get_running_loop()
+    branch = loop and _TASKS.get(asyncio.current_task(loop))
+    return branch.tree.owner._state if branch and not branch.is_in_step and not branch.tree.serial else None
 
 
 def _packed(result: Any, kind: str) -> Any:
@@ -258,7 +417,7 @@ class _Timer:
         self._is_sleep = branch.is_asleep = name.startswith("sleep")
         owner.timers[self] = None
         branch.tree.others += 1
-        waiting = self._wait(owner.wait, owner.origin(), f"{name}-{branch.count(name)}", delay_s)
+        waiting = self._wait(owner.wait, owner.origin(is_timer=True), f"{name}-{branch.count(name)}", delay_s)
         self._handle: asyncio.Task[None] | asyncio.TimerHandle = asyncio.Task(waiting)
 
     async def _wait(self, wait: Wait | None, origin: Origin, name: str, delay_s: float) -> None:
@@ -269,6 +428,7 @@ class _Timer:
             self.hand_to_loop()
         else:
             self._leave()
+            self._branch.tree.owner.resumes(origin)
             self._callback()
 
     def hand_to_loop(self) -> None:

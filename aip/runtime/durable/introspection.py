@@ -12,11 +12,11 @@ import functools
 import gc
 import hashlib
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from itertools import islice
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 from ...errors import AIPError
 from ..transcripts.transcript import ENDS_THE_ATTEMPT
@@ -27,10 +27,17 @@ TEXT_CHARS_MAX = 4_096  # Of each end of a text.
 DEPTH_MAX = 6
 CODES_MAX = 4_096  # Functions whose analysis is cached.
 
-_TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
+T = TypeVar("T")
+
+TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
 _JOINS = (*_ASYNCIO, "langgraph._internal._queue")
 _ANYIO = "anyio._backends._asyncio"
+
+
+def by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    """Cache what a function says of a class."""
+    return functools.lru_cache(CODES_MAX)(function)
 
 
 def module_of(frame: FrameType) -> str:
@@ -111,7 +118,7 @@ def _words(value: Any, depth: int) -> Iterator[str]:
         yield f"{len(value)} {value[:TEXT_CHARS_MAX]!r} {value[TEXT_CHARS_MAX:][-TEXT_CHARS_MAX:]!r}"
     elif isinstance(value, int):
         yield hex(value)
-    elif isinstance(value, float | Enum) or kind.__module__.partition(".")[0] in _TEXT_MODULES:
+    elif isinstance(value, float | Enum) or kind.__module__.partition(".")[0] in TEXT_MODULES:
         yield str(value)
     elif kind is CodeType:
         yield _code_name(value)
@@ -182,20 +189,24 @@ def _handlers(function: CodeType, file: str) -> list[tuple[range, str]]:
 # Tasks ------------------------------------------------------------------------------------------------------------------
 
 
-def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
-    """Whether only another task can wake this one: not a socket, a thread or a timer."""
-    waiter = getattr(task, "_fut_waiter", None)
-    if waiter is None or waiter.done():
-        return False
-    places: list[tuple[str, str]] = []
+def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """The frames of a task that does not run now, from the outermost inward."""
     awaited: Any = task.get_coro()
     while awaited is not None:
         if type(awaited).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
             awaited = gc.get_referents(awaited)[0]  # It has no attribute for its generator.
         prefix = "cr" if hasattr(awaited, "cr_frame") else "ag"
         if (frame := getattr(awaited, f"{prefix}_frame", None)) is not None:
-            places.append((module_of(frame), frame.f_code.co_name))
+            yield frame
         awaited = getattr(awaited, f"{prefix}_await", None)
+
+
+def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
+    """Whether only another task can wake this one: not a socket, a thread or a timer."""
+    waiter = getattr(task, "_fut_waiter", None)
+    if waiter is None or waiter.done():
+        return False
+    places = [(module_of(frame), frame.f_code.co_name) for frame in waiting_frames(task)]
     caller = next((one for one in reversed(places) if one[0] not in _JOINS), ("", ""))
     if is_platforms(caller[0]) or caller in ((_ANYIO, "receive"), (_ANYIO, "send")):
         return False

@@ -30,6 +30,7 @@ import msgspec
 from ...errors import (
     AgentLost,
     AIPError,
+    ApprovalNeeded,
     BudgetExceeded,
     Cancelled,
     DeadlineExceeded,
@@ -49,6 +50,7 @@ from ..terms import Terms
 from ..transcripts import typed_values
 from ..transcripts.transcript import (
     ACTS,
+    CANCELLED,
     EMBED,
     Attempt,
     Entry,
@@ -56,6 +58,8 @@ from ..transcripts.transcript import (
     Outcome,
     Request,
     State,
+    StateNoted,
+    StateRecords,
     Step,
     StepBegun,
     StepCancelled,
@@ -77,9 +81,9 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
-from .replay import Event, Identity, forgettable, lanes_of
+from .replay import Event, Identity, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
-from .turn_keys import Scope, StepKeys, Unsettled
+from .turn_keys import Code, Scope, StepKeys, Unsettled
 
 STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
 RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
@@ -88,6 +92,11 @@ WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repea
 SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
 DIGEST_BYTES = 16
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
+READ_IN_STEPS = (
+    "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
+    "`ctx.step` (or use `ctx.now`, `ctx.uuid`, `ctx.random`), and give effects a key=. See what is done with `aip transcript "
+    "show`; `aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its effects"
+)
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
 _encode = msgspec.msgpack.Encoder().encode
@@ -125,6 +134,9 @@ class Asked:
     number: int = 0  # Set by the recorder.
     diverged: str = ""  # Set by the recorder: the call may be made, but no effect may follow from it.
     terms: Terms | None = None  # Of a framework's tool.
+    cancels: bool = (
+        False  # Set by the recorder: this call is made again only to cancel the work of its receiver.
+    )
     is_own: bool = False  # The function of this `ctx.step` is AIP's.
 
 
@@ -173,6 +185,12 @@ class Recorder:
         self._refs: References | None = None
         self._parted = ""
         self._is_closed = False
+        self._has_settled = False  # Before the first function of this attempt.
+        self._cancel_place = 0.0  # Once the code is cancelled.
+        self._has_cleaned_up = False  # An act has followed that.
+        self.has_records = False
+        self.answer: bytes | None = None  # Of an earlier attempt, whose caller may have missed it.
+        self.state = StateRecords(id, [], [], 0)
         self._failure: BaseException | None = None  # Of the first entry that was not written.
 
     @classmethod
@@ -185,6 +203,7 @@ class Recorder:
         is_effect: bool = False,
         refs: References | None = None,
         sent: bytes = b"",
+        cancels: bool = False,
     ) -> Recorder:
         """Begin an attempt at the work of this turn, whose capability may be one effect.
 
@@ -224,7 +243,7 @@ class Recorder:
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._refs = refs
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True
+            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True, True
         )
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
@@ -234,7 +253,51 @@ class Recorder:
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
         recorder._write(begun)
+        recorder.has_records = bool(before.steps or before.notes)
+        recorder.answer = last.result if last and not is_retry else None
+        recorder.state = state_records(id, before, recorder._records[""], is_retry)
+        if cancels or CANCELLED in recorder._records[""].timers:
+            recorder._sequencer.cancel_after_replay(recorder._records[""], recorder._cancel)
         return recorder
+
+    def note_state(self, note: bytes) -> None:
+        """Append a note of the agent's attributes. The next step waits for it with its own entries."""
+        if not self._is_closed:
+            self._write(StateNoted(note))
+
+    def _cancel(self) -> bool:
+        """Cancel the code of work that has replayed its records (semantics W20)."""
+        code, records, origin = self._code, self._records[""], Origin()
+        place = records.timers.get(CANCELLED, 0)
+        code.gives(origin, place or self._count)
+        if not code.cancel(origin):
+            return False
+        if not place:
+            place = self._count
+            with contextlib.suppress(AIPError):  # The next step meets it.
+                self._write(TimerFired("", CANCELLED, ()))
+        for skipped in [one for one in records.due if one <= place]:
+            del records.due[skipped]
+        self._cancel_place = place
+        return True
+
+    @property
+    def is_cancelled(self) -> bool:
+        return bool(self._cancel_place)
+
+    def check_complete(self) -> None:
+        """Raise `StepsDiverged` if the capability has returned without an act that an earlier attempt has made."""
+        for records in (self._records[""], *(one.records for one in self._lanes.values())):
+            if (step := records.unreached()) is not None:
+                self._parted = self._parted or (
+                    f"this attempt parts from the records of {self.id}: it would end without step {step.begun.number} "
+                    f"({step.begun.name}){_lines(step)}, or with other values than that was made with"
+                )
+                raise StepsDiverged(self._parted, hint=READ_IN_STEPS, step=step.begun.number, work=self.id)
+
+    def halt(self) -> None:
+        """End the waits of the branches that a stopped capability has left."""
+        self._sequencer.close(goes_on=False)
 
     async def drain(self) -> None:
         """Let the other branches end after the capability has raised: an effect that is cut off would be in doubt."""
@@ -253,6 +316,10 @@ class Recorder:
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
         again = self._again(error) if isinstance(error, AIPError) else ()
+        if (
+            self._cancel_place and not self._has_cleaned_up and state != "waiting"
+        ):  # A retry may go on with the work.
+            again = (*again, self._cancel_place, *range(int(self._cancel_place), self._count))
         self._has_succeeded = error is None
         with contextlib.suppress(AIPError):
             try:
@@ -311,9 +378,16 @@ class Recorder:
                     asked.unsettled = unsettled
                 if ended is not None:
                     return await self._outcome(slot, asked, ended)
+                if asked.has_code and self.state.notes and not self._has_settled:
+                    await self._code.settle()  # The other branches may still replay changes of state.
+                    self._has_settled = True
+                if asked.has_code:
+                    self._code.performs()
                 try:
                     result = await make(begun.target, begun.key)
                 except Exception as error:
+                    if asked.cancels and _has_unwound(error, slot.record):
+                        await self._sequencer.doom(slot)
                     await self._end(slot, asked, error=error)
                     raise
                 await self._end(slot, asked, result)
@@ -380,6 +454,7 @@ class Recorder:
                 await sequencer.replay(slot)
             else:
                 await sequencer.hold(slot)
+                await sequencer.doom(slot, is_harmless=sleeping is None)
                 if sleeping is None:
                     sequencer.move(slot, "running")
                     await asyncio.sleep(slot.due_s - self._clock())
@@ -388,6 +463,7 @@ class Recorder:
                 else:
                     await sequencer.park(slot, sleeping, due_s - self._clock())
             if slot.place:
+                slot.given = slot.place
                 lane.events.append(Event(slot.asked, place=slot.place, is_setback=slot.timer == "timeout"))
                 return
             if slot.timer != "sleep" or self._timers < SLEEPS_MAX:
@@ -402,6 +478,7 @@ class Recorder:
             self._write_parents(lane)
             for slot, entry in fired:
                 place, _ = self._write_in(lane, entry)
+                slot.given = place
                 lane.events.append(Event(slot.asked, place=place, is_setback=slot.timer == "timeout"))
 
     async def prepare(self, asked: Asked, work: Callable[[], Awaitable[str]]) -> str:
@@ -436,9 +513,17 @@ class Recorder:
                 slot.lane.events.append(
                     Event(identity, place=self._count - 0.5, is_setback=True, is_cancellation=True)
                 )
+            slot.given = 0
             raise
         finally:
             self._sequencer.leave(slot)
+            if slot.given and not self._is_closed:
+                self._code.gives(asked.origin, slot.given)
+
+    @property
+    def _code(self) -> Code:
+        assert self._turn.keys.code is not None
+        return self._turn.keys.code
 
     @property
     def _is_remote(self) -> bool:
@@ -468,6 +553,7 @@ class Recorder:
         lane.has_steps = True
         self._write_timers(lane)
         lane.events.append(slot.start)
+        self._has_cleaned_up |= bool(self._cancel_place) and asked.kind in ACTS
         found = slot.record = lane.records.exact(slot.asked)
         if found is None:
             await sequencer.hold(slot)
@@ -489,6 +575,7 @@ class Recorder:
                 await self._replay(slot, asked, found, found.ended)
                 return found.begun, found.ended
             self._admit(slot, asked)
+            await self._unless_cancelled(slot, asked)
             self._renew(slot, asked)
             sequencer.move(slot, "running")
             begun = self._numbered(slot, asked)
@@ -498,6 +585,16 @@ class Recorder:
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
+
+    async def _unless_cancelled(self, slot: Slot, asked: Asked) -> None:
+        """Let a step start in work that is to be cancelled only if it leads to where the work waits."""
+        found = slot.record
+        if not self._sequencer.is_cancelling or (found and found.inner and asked.kind != "effect"):
+            return
+        if found and asked.kind == "call" and not asked.has_code and not asked.name.endswith(" stream"):
+            asked.cancels = True
+        else:
+            await self._sequencer.doom(slot, is_harmless=asked.kind not in ACTS)
 
     def _renew(self, slot: Slot, asked: Asked) -> None:
         """Suspend between two steps of a loop, before the attempt's time limit cuts off a tool and counts as a failure."""
@@ -553,6 +650,8 @@ class Recorder:
         """Raise `StepsDiverged` if a step that is about to be made might repeat a recorded act."""
         records = slot.lane.records
         if slot.record is None:
+            if refusal := asked.origin.refusal:
+                raise StepsDiverged(refusal[0], hint=refusal[-1], work=self.id)
             if (other := records.lent(slot.asked) or records.conflict(slot.asked)) is not None:
                 raise self._diverged(other, asked)
             if (
@@ -575,15 +674,17 @@ class Recorder:
         if not step.begun.name.endswith(asked.name):
             how = f"{asked.name} in its place"
         elif step.begun.kind == "effect":
-            how = "another function or other values" if asked.origin.is_numbered else "another key"
+            is_same_key = asked.origin.is_numbered or asked.key == step.begun.key
+            how = "another function or other values" if is_same_key else "another key"
         else:
             how = "other arguments"
-        here = f"step {step.begun.number} ({step.begun.name}) with {how}"
+        here = f"step {step.begun.number} ({step.begun.name}) with {how}{_lines(step, asked)}"
         text = f"{self._parted}, and would make {here}"
         if not self._parted:
             text = self._parted = f"this attempt parts from the records of {self.id} at {here}"
             _log.warning("%s", text, extra={"agent": self._turn.agent, "run": self._turn.run})
-        return StepsDiverged(text, step=step.begun.number, work=self.id)
+        hint = READ_IN_STEPS if step.version == self._records[""].version else ""
+        return StepsDiverged(text, hint=hint, step=step.begun.number, work=self.id)
 
     def _numbered(self, slot: Slot, asked: Asked) -> StepBegun:
         """Give a step its number, its recipient and its idempotency key."""
@@ -602,12 +703,14 @@ class Recorder:
         else:
             key, target = asked.key or f"{self._turn.idempotency_key}:{self.id[-8:]}-{number}", asked.target
         request = asked.payload if slot.record is None and asked.kind != "model" else b"\xc0"
+        if asked.origin.values and asked.origin.values.given:
+            request = asked.payload
         has_branch = slot.record is not None and slot.record.begun.lane is not None
         branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
         identity, slot.is_written = slot.asked, False
         slot.begun = StepBegun(
             number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
-            slot.lane.name, identity.family, branch,
+            slot.lane.name, identity.family, branch, 0, asked.origin.values,
         )  # fmt: skip
         return slot.begun
 
@@ -678,7 +781,7 @@ class Recorder:
             await self._park(slot, failure)
 
     def _note_end(self, slot: Slot, place: float, ended: StepEnded) -> None:
-        error = ended.error
+        error, slot.given = ended.error, place
         slot.lane.events.append(Event(slot.asked, place=place, is_setback=error is not None, error=error))
         if (
             error
@@ -789,6 +892,26 @@ def _identity(asked: Asked) -> Identity:
     return Identity(
         kind, family, known_by, origin, is_loose, scope.single and kind not in ACTS, (name, digest)
     )
+
+
+def _lines(step: Step, asked: Asked | None = None) -> str:
+    then, now = (one.where if one else "" for one in (step.begun.values, asked and asked.origin.values))
+    return (
+        f" ({now}; on record: {then})"
+        if then and now and then != now
+        else f" ({then or now})"
+        if then or now
+        else ""
+    )
+
+
+def _has_unwound(error: Exception, record: Step | None) -> bool:
+    """Whether the receiver of a call has ended its work as cancelled, or has never been let in."""
+    before = record and record.ended and record.ended.error
+    if isinstance(error, ApprovalNeeded) and before and before.code == error.code:
+        then, now = (one.get("approval", {}).get("digest") for one in (before.details, error.details))
+        return bool(then == now)
+    return isinstance(error, Cancelled)
 
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:

@@ -5,7 +5,11 @@ Within its lane a step looks among the unused records of its *family* (agent and
 
     1. for one of its branch with its digest (arguments, key, or the fingerprint of its function)    at once
     2. for one of another branch with its digest                                                     once all branches wait
-    3. for the next one of its branch, if its digest may hold the time or other changing values      once all branches wait
+    3. for the next one of its branch, if that cannot be the record of another item                  once all branches wait
+
+Rule 3 is for functions and requests with other values than on record (`values.py`). Explicit arguments never qualify. In a loop
+only the clock and fresh ids may differ. Elsewhere anything may, but the record stays owed while a variable differs that the code
+will read. For the same reason an act that the code has skipped is passed only where these variables are as on record.
 
 A step without a record must not act while an act is *owed*: recorded, but not asked for by this attempt. The two may be one act
 under two names, or the two arms of an `if`. Edited code may have added a step before one of the same name, so a record that
@@ -22,7 +26,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ...errors import ErrorRecord
-from ..transcripts.transcript import ACTS, Origin, Step, StepKind, Transcript
+from ..transcripts.transcript import (
+    ACTS,
+    VALUE_BYTES,
+    Origin,
+    StateRecords,
+    Step,
+    StepKind,
+    Transcript,
+    Values,
+)
 from .introspection import CODE_BYTES
 
 Path = tuple[int, ...]
@@ -53,8 +66,10 @@ class Records:
     is_strict: bool = False  # Values that differ from the recorded ones may mean another act.
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
-    _lent: dict[tuple[str, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
-    _unsure: list[Step] = field(default_factory=list)  # Of these, those that edited code has used.
+    _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
+    _unsure: list[Step] = field(
+        default_factory=list
+    )  # Of these, those that edited code has used, or that may mislead.
     _latest: float = 0  # The place of the latest used outcome.
     _reached: dict[Path, float] = field(
         default_factory=dict
@@ -75,16 +90,13 @@ class Records:
         for step in self._families[asked.family].values():
             if asked.family == "step sleep" and self._is_removed(step):
                 continue  # Equal durations do not make two sleeps one.
-            if asked.is_single or (step.begun.digest, step.begun.branch) == (
-                asked.digest,
-                asked.origin.branch,
-            ):
-                return self.use(step)
+            if asked.is_single or (step.begun.branch == asked.origin.branch and _is_equal(step, asked)):
+                return self.use(step, asked)
         return None
 
     def elsewhere(self, asked: Identity) -> Step | None:
         """The record that rule 2 finds."""
-        same = (one for one in self._families[asked.family].values() if one.begun.digest == asked.digest)
+        same = (one for one in self._families[asked.family].values() if _is_equal(one, asked))
         return next(
             (
                 one
@@ -108,24 +120,28 @@ class Records:
             return None
         if is_edited and not step.is_replayed and not step.may_have_acted and step.place:
             return None  # It was cancelled.
-        self.use(step, is_sure=False)
-        if step.is_replayed or step.may_have_acted:
-            self._lent[asked.family, step.begun.digest] = step
-            self._unsure += [step] if is_edited else []
+        is_used = step.is_replayed or step.may_have_acted
+        if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
+            return None
+        self.use(step, asked, is_sure=False)
+        if is_used:
+            self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
+            self._unsure += [step] if is_edited or _may_mislead(step, asked) else []
         return step
 
-    def use(self, step: Step, is_sure: bool = True) -> Step:
+    def use(self, step: Step, asked: Identity | None = None, is_sure: bool = True) -> Step:
         self._families[step.begun.family].pop(step.begun.number, None)
         self._acts.pop(step.begun.number, None)
         self.due.pop(step.begun_place, None)
         self._latest = max(self._latest, step.place)
-        if is_sure or step.version == self.version:
+        if is_sure if step.version != self.version else asked is None or _goes_on_alike(step, asked):
             self._reached[step.begun.branch] = max(step.begun_place, self._reached.get(step.begun.branch, 0))
         return step
 
     def lent(self, asked: Identity) -> Step | None:
         """This step's own record, if rule 3 has given it to another."""
-        return self._lent.get((asked.family, asked.digest))
+        found = self._lent.get((asked.family, asked.digest, _held(asked.origin.values)))
+        return found or self._lent.get((asked.family, asked.digest, b""))
 
     def unused(self, asked: Identity) -> Iterator[Step]:
         """The unused records of a step's family."""
@@ -166,6 +182,14 @@ class Records:
                 return step
         return None
 
+    def unreached(self) -> Step | None:
+        """An act that this very code has made in an earlier attempt, and that an answer of this one would not account for."""
+        for step in (*self._acts.values(), *self._unsure):
+            is_authors = step.begun.values is not None or (step.begun.kind == "effect" and not step.has_notes)
+            if is_authors and step.version == self.version and not self._is_passed(step):
+                return step
+        return None
+
     def _is_passed(self, step: Step) -> bool:
         return 0 < step.place < max(self._reached.get(path, 0) for path in prefixes(step.begun.branch))
 
@@ -175,6 +199,9 @@ class Records:
     def conflict(self, asked: Identity, found: Step | None = None) -> Step | None:
         """The unused record of which a new step may be a changed or renamed form."""
         edited = [one for one in self._acts.values() if one.version != self.version]
+        if asked.kind == "step" and asked.origin.values and asked.origin.values.given:
+            near = (one for one in self.unused(asked) if one.begun.branch == asked.origin.branch)
+            return next((one for one in near if one.is_replayed and one.version == self.version), None)
         if asked.kind not in ACTS:
             # A model would read that its recorded call of a renamed tool was refused, and call the new one.
             earlier = (one for one in edited if found is None or one.begun_place < found.begun_place)
@@ -182,6 +209,53 @@ class Records:
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
             return same
         return next((one for one in edited if one.begun.digest == asked.digest), None)
+
+
+def _held(values: Values | None) -> bytes:
+    return b"" if values is None else values.held
+
+
+def _has_arguments_of(step: Step, asked: Identity) -> bool:
+    then, now = step.begun.values, asked.origin.values
+    return not (then and now and then.given and now.given) or then.given == now.given
+
+
+def _is_equal(step: Step, asked: Identity) -> bool:
+    if step.begun.digest != asked.digest or not _has_arguments_of(step, asked):
+        return False
+    return (
+        not asked.is_loose
+        or step.begun.values is None
+        or _held(step.begun.values) == _held(asked.origin.values)
+    )
+
+
+def _is_same_item(step: Step, asked: Identity, is_other_code: bool) -> bool:
+    then, now = step.begun.values, asked.origin.values
+    if now is None or not now.held or not (now.is_in_loop or (then and then.is_in_loop)):
+        return True
+    if then is None:  # A record of an earlier release says nothing of its values.
+        return bool(now.stable) or is_other_code
+    if then.held == now.held or (then.stable and then.stable == now.stable):
+        return True
+    old, new = (
+        {one[at : at + VALUE_BYTES] for at in range(0, len(one), VALUE_BYTES)}
+        for one in (then.held, now.held)
+    )
+    return is_other_code and (old <= new or new <= old)
+
+
+def _goes_on_alike(step: Step, asked: Identity) -> bool:
+    then, now = step.begun.values, asked.origin.values
+    return then is None or now is None or (bool(now.live) and then.live == now.live)
+
+
+def _may_mislead(step: Step, asked: Identity) -> bool:
+    """Whether the code may go on to use a value that differs from the one with which this step was made."""
+    then, now = step.begun.values, asked.origin.values
+    if then is None or now is None or then.held == now.held or _goes_on_alike(step, asked):
+        return False
+    return not (then.stable and then.stable == now.stable) or (now.has_fresh_id and step.may_have_acted)
 
 
 def _order(step: Step) -> float:
@@ -216,6 +290,29 @@ def lanes_of(transcript: Transcript, version: str) -> defaultdict[str, Records]:
     for place, lane, event in sorted(events, key=lambda one: one[0]):
         lanes[lane].due[place] = event
     return lanes
+
+
+def state_records(work: str, transcript: Transcript, top: Records, is_retry: bool) -> StateRecords:
+    """For the transcript's latest attempt, which has just begun."""
+    steps = (one for one in transcript.steps.values() if not one.begun.lane and one.is_replayed)
+    places = sorted({one.place for one in steps if one.place in top.due} | {*top.timers.values()})
+    attempts, starts = transcript.attempts, transcript.starts
+    first = next(at for at, one in enumerate(attempts) if one.has_notes)
+    older_place: float = max((one for one in places if one < starts[first]), default=0)
+    if (ended := transcript.outcomes.get(first - 1)) and ended.state in ("waiting", "succeeded"):
+        older_place = starts[first]
+    return StateRecords(
+        work,
+        transcript.notes,
+        [one for one in places if one == int(one)],
+        starts[-1],
+        older_place,
+        is_retry,
+        any(one.agent.partition("/")[0] != top.version for one in attempts),
+        not is_retry
+        and (last := transcript.outcomes.get(len(attempts) - 2)) is not None
+        and last.state == "succeeded",
+    )
 
 
 @dataclass(slots=True)

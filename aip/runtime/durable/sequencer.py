@@ -11,6 +11,9 @@ A replay *stalls* if all branches wait, and none has asked for the next record: 
 of these helps: held steps look for similar records; those that cannot act start; the earliest record that was asked for is
 given out of turn; the others start, if the recorder admits them.
 
+Work that is being cancelled replays its records, and starts no further step: those are `doomed`. Once all branches wait, its code
+is cancelled, and the steps of its `finally` blocks are made as usual.
+
 The attempt ends when a slot is parked and no branch can go on. Its task is cancelled, so no `except Exception` sees a wait.
 
 Source: Temporal's Python SDK applies the results in a workflow's history in their order, and runs its event loop after them.
@@ -29,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 from ...errors import AIPError, Cancelled, Sleeping
 from .. import waits
 from ..ports import Clock, RunningTurn
-from ..transcripts.transcript import ACTS, Step, StepBegun, TimerFired
+from ..transcripts.transcript import ACTS, CANCELLED, Step, StepBegun, TimerFired
 from .replay import Event, Identity, Path, Records, is_related
 
 if TYPE_CHECKING:
@@ -44,7 +47,7 @@ MARGIN_S = 1.0
 INSERTIONS = 1_000  # An inserted entry takes less than this part of the gap, so that many more fit.
 
 # `paused`: a stream whose reader has a part, or an error that waits for its neighbours.
-SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "given"]
+SlotState = Literal["entering", "held", "replayed", "running", "paused", "ready", "parked", "doomed", "given"]
 
 
 class _Loop(Protocol):
@@ -112,6 +115,7 @@ class Slot:
     begun: StepBegun | None = None
     is_written: bool = False  # Whether `begun` is in the journal.
     place: float = 0
+    given: float = 0  # The place of the outcome that the code gets, recorded or new.
     # For a step whose record is a cancellation: the seconds after which that came.
     cancelled_s: float | None = None
     has_code: bool = False
@@ -128,6 +132,8 @@ class Sequencer:
         self.lanes: dict[Lane, None] = {}  # Those with slots.
         self.is_over = False
         self._turn = turn
+        self._cancel: Callable[[], bool] | None = None  # Until it has cancelled the code.
+        self._top: Records | None = None
         self._loop = asyncio.get_running_loop()
         self._entering = 0
         self._parked: dict[Slot, float] = {}  # With the time since which it is.
@@ -218,6 +224,44 @@ class Sequencer:
         if self.is_over:
             raise error
 
+    def cancel_after_replay(self, top: Records, cancel: Callable[[], bool]) -> None:
+        self._top, self._cancel = top, cancel
+        self._start()
+
+    @property
+    def is_cancelling(self) -> bool:
+        return self._cancel is not None
+
+    async def doom(self, slot: Slot, is_harmless: bool = False) -> None:
+        """Start no step or timer in work that is to be cancelled, but a harmless one that edited code needs to get there."""
+        if self._cancel is not None and (self._is_cancel_due() or not is_harmless):
+            self.move(slot, "doomed")
+            await self._wait(slot)
+
+    def _is_cancel_due(self) -> bool:
+        top = self._top
+        return (
+            self._cancel is not None
+            and top is not None
+            and next(iter(top.due), None) in (None, top.timers.get(CANCELLED))
+        )
+
+    def _cancels(self, working: set[int], is_stalled: bool = False) -> bool:
+        """Cancel the code if it has come as far as its records lead."""
+        if self._cancel is None or self._is_ending:
+            return False
+        slots, is_patient = self._slots(), self._loop.time() - self._active_s < self._limit_s(PATIENCE_S)
+        if not (self._is_cancel_due() or (is_stalled and any(one.state == "doomed" for one in slots))):
+            return False
+        is_busy = any(
+            one.state in ("held", "ready") or (one.state == "running" and not one.has_code) for one in slots
+        )
+        working = working & {0, *(one.asked.origin.serial for one in slots if one.state == "running")}
+        if is_busy or (is_patient and (working or not slots)) or not self._cancel():
+            return False
+        self._cancel, self._active_s = None, self._loop.time()
+        return True
+
     async def outlast_acts(self, slot: Slot) -> None:
         """Wait for the acts beside a step, whose error may make the code cancel them."""
         self.move(slot, "paused")
@@ -239,7 +283,8 @@ class Sequencer:
     def _is_free(self, slot: Slot) -> bool:
         """Whether no record can be of concern to a step any more."""
         records = slot.lane.records
-        if records.due or (slot.asked.kind in ACTS and records.owed(slot.record)):
+        is_due = records.due and not (records is self._top and self._is_cancel_due())
+        if is_due or (slot.asked.kind in ACTS and records.owed(slot.record)):
             return False
         return slot.record is not None or next(records.unused(slot.asked), None) is None
 
@@ -314,10 +359,16 @@ class Sequencer:
                 await self._pause(None)
             elif self._each_lane(self._advance):
                 await asyncio.sleep(0)
-            elif self._is_ending or any(lane.held or lane.records.due for lane in self.lanes):
+            elif self._is_ending or self._cancel or any(lane.held or lane.records.due for lane in self.lanes):
                 changes = self._changes
                 working = await code.settle(inspects=True)
-                if changes != self._changes or self._each_lane(self._unstall, working):
+                if (
+                    changes != self._changes
+                    or self._cancels(working)
+                    or self._each_lane(self._unstall, working)
+                ):
+                    continue
+                if self._cancels(working, is_stalled=True):
                     continue
                 if self._is_ending and self._is_idle(working):
                     self._end()
@@ -335,7 +386,7 @@ class Sequencer:
 
     def _is_needed(self) -> bool:
         is_awaited = self._is_ending or any(lane.held or lane.replayed or lane.ready for lane in self.lanes)
-        return is_awaited and self._turn.stopped is None
+        return (is_awaited or self.is_cancelling) and self._turn.stopped is None
 
     async def _pause(self, most_s: float | None) -> None:
         self._changed = self._loop.create_future()
@@ -345,7 +396,7 @@ class Sequencer:
         """Give the next outcome of a lane, or start its held steps."""
         if lane.has_departed and lane.ready:
             return self._give_ready(lane)
-        if due := lane.records.due:
+        if (due := lane.records.due) and not (lane.records is self._top and self._is_cancel_due()):
             slot = lane.replayed.get(next(iter(due)))
             return slot is not None and slot.cancelled_s is None and self._give(slot)
         return self._give_ready(lane) or self._give(*filter(self._is_free, lane.held))
@@ -463,7 +514,7 @@ def _match(lane: Lane, new: list[Slot]) -> dict[Slot, None]:
         if step and (
             step.begun.branch in lane.moved or not any(is_related(one, step.begun.branch) for one in owners)
         ):
-            slot.record = records.use(step)
+            slot.record = records.use(step, slot.asked)
             lane.moved.add(slot.asked.origin.branch)
     if not any(one.record for one in movable):
         for slot in new:

@@ -2,7 +2,7 @@
 
     the first effect of a name      has the key of the turn
     each further one                has that key and its number: KEY#2, KEY#3, …
-    the very same one again         has the key of the earlier one: a retry after a failure, else that one's result or doubt
+    the very same one again         has the key of one that has failed or is in doubt; after a success `repeats.py` decides
     another after one in doubt      is in doubt too, until the outcome of that one is known (E3)
 
 The numbers follow the order in which the effects start. That holds only while a repeated attempt runs the same code again, and an
@@ -15,15 +15,17 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...errors import EffectInDoubt, UsageError
+from ...errors import AIPError, EffectInDoubt, UsageError
 
 if TYPE_CHECKING:
     from ..transcripts.transcript import Origin, StepBegun
@@ -55,6 +57,24 @@ class _Effect:
     key: str
     parts: Any  # Its code and its values.
     state: str = "begun"  # Or done, failed, doubt.
+    callers: Callers | None = None  # When it was last asked for.
+    failures: int = 0  # Of the turn, until then.
+    repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
+
+
+@dataclass(frozen=True, slots=True)
+class Callers:
+    """The lines that ask for an effect, the innermost first. Equal `rounds` mean tasks that were started together."""
+
+    lines: Sequence[tuple[FrameType, int]]
+    tasks: tuple[object, ...] = ()
+    rounds: tuple[object, ...] = ()
+
+    def is_beside(self, other: Callers) -> bool:
+        apart = (
+            at for at, pair in enumerate(zip(self.tasks, other.tasks, strict=False)) if pair[0] != pair[1]
+        )
+        return (at := next(apart, None)) is not None and self.rounds[at] == other.rounds[at]
 
 
 class Unsettled:
@@ -94,16 +114,51 @@ class Code(Protocol):
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
     async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any: ...
     async def settle(self, inspects: bool = False) -> set[int]: ...
+    def gives(self, origin: Origin, place: float) -> None:
+        """The outcome of this step has that place in the records."""
+
+    def performs(self) -> None:
+        """The function of a step is about to run."""
+
+    def cancel(self, origin: Origin) -> bool:
+        """Raise `CancelledError` in the capability, whose steps go on. False if it has not begun."""
+
     def close(self) -> None: ...
+
+
+class Local(Protocol):
+    """`Branches`, as an agent's context uses them."""
+
+    def callers(self, lines: Sequence[tuple[FrameType, int]]) -> Callers: ...
+    def refuse(self, key: str, error: AIPError) -> None: ...
+    def checkpoint(
+        self, state: Any, save: Callable[[Any], Awaitable[None]], step: Callable[[Action], Awaitable[Any]]
+    ) -> Awaitable[None] | None: ...
 
 
 class TurnKeys:
     """The scopes and effects of one turn, in the process that runs the agent's code."""
 
-    __slots__ = ("_counts", "_effects", "_key", "_lent", "code", "functions", "made")
+    __slots__ = (
+        "_counts",
+        "_effects",
+        "_key",
+        "_lent",
+        "branches",
+        "code",
+        "failures",
+        "functions",
+        "made",
+        "refusal",
+        "task",
+    )
 
-    def __init__(self, idempotency_key: str) -> None:
+    def __init__(self, idempotency_key: str, task: asyncio.Task[Any] | None = None) -> None:
         self._key = idempotency_key
+        self.task = task  # The turn's own.
+        self.failures = 0  # Counts the calls, steps and effects that have raised.
+        self.refusal: AIPError | None = None  # It ends the turn, also if the code catches it.
+        self.branches: Local | None = None  # `code`, in the process that runs it.
         self._effects: dict[tuple[str, str], _Effects] = {}  # By scope and name.
         self._counts: Counter[str] = Counter()
         self.functions: list[str] = []  # Tools of another framework that run now, in this turn's context.
@@ -150,6 +205,15 @@ class TurnKeys:
         finally:
             _SCOPE.reset(token)
 
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        """Count a failure of the step within."""
+        try:
+            yield
+        except BaseException:
+            self.failures += 1
+            raise
+
     def follow(self, name: Callable[[], str]) -> None:
         """Take the name of the scope from a framework, for the rest of this task and in those that it starts."""
         _SCOPE.set((self, lambda: Scope(name())))
@@ -158,28 +222,47 @@ class TurnKeys:
         """Have an effect performed under the key of its place; "" stands for the key of the turn."""
         from .introspection import fingerprint, parts_of  # Most turns have no effect.
 
-        scope = self.scope().name
+        if self.refusal is not None:
+            raise self.refusal
+        scope, callers = self.scope().name, self._callers()
         before, parts = self._effects.setdefault((scope, name), _Effects()), parts_of(action)
         alike = before.by_fingerprint.setdefault(fingerprint(action, with_attributes=True), [])
-        effect = next((one for one in alike if one.state != "begun" and _is_alike(one.parts, parts)), None)
+        ended = (one for one in reversed(alike) if one.state != "begun")
+        effect, refusal, repeated_in = (
+            next((one for one in ended if _is_alike(one.parts, parts)), None),
+            None,
+            None,
+        )
+        if effect is not None and effect.state == "done":
+            verdict, repeated_in = self._verdict(effect, callers)
+            refusal = _unsure(name, callers) if verdict == "unknown" else None
+            effect = effect if verdict == "retry" else None
+        if refusal is not None and self.branches is None:
+            self.refusal = refusal
+            raise refusal
         if effect is None and before.unsettled.keys and not callable(action):
             # The gateway refuses another request under that key.
             effect = _Effect(next(iter(before.unsettled.keys)), parts)
         if effect is None or effect.state == "done":
-            before.count += 1  # Also for a repeat, which earlier versions performed under this number.
+            before.count += 1  # Also for a retry, which earlier versions performed under this number.
         if effect is None:
             key = f"{self._key}:{scope}" if scope else self._key if before.count > 1 else ""
-            effect = _Effect(f"{key}#{before.count}" if before.count > 1 else key, parts)
+            effect = _Effect(
+                f"{key}#{before.count}" if before.count > 1 else key, parts, repeated_in=repeated_in
+            )
             self.made.add(effect.key)
+            if refusal is not None and self.branches is not None:
+                self.branches.refuse(effect.key, refusal)
             if self.code is None and not idempotent:  # Durable work checks when the effect is not replayed.
                 await before.unsettled.check(perform)
             alike.append(effect)
         elif effect.state == "done":
             _log.warning(
-                "effect %r was done already with the same function and values, and gets that result; "
+                "effect %r was done before a failure, and its retry gets that result; "
                 "to do it again, give each one its own key=",
                 name,
             )
+        effect.callers, effect.failures = callers, self.failures
         before.unsettled.keys.pop(effect.key, None)
         was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
         try:
@@ -196,13 +279,41 @@ class TurnKeys:
         effect.state = "done"
         return result
 
-    async def checked(self, name: str, action: Callable[[], Any], perform: Perform) -> Any:
-        """Perform a keyless effect of work that records no steps, unless another one has got its result by its number."""
-        from ..transcripts.transcript import StepsDiverged
-        from ..transcripts.typed_values import BY, VALUE
-        from .introspection import fingerprint
+    def _callers(self) -> Callers:
+        from .introspection import frames_of, module_of, waiting_frames
 
-        own = fingerprint(action)
+        task, own = asyncio.current_task(), self.task
+        frames = list(frames_of(task, sys._getframe(1)))
+        is_apart = self.branches is None and own is not None and own is not task
+        frames += reversed(list(waiting_frames(own))) if is_apart and own else ()
+        lines = [(one, one.f_lasti) for one in frames if not module_of(one).startswith(("aip.", "asyncio."))]
+        if self.branches is not None:
+            return self.branches.callers(lines)
+        return Callers(lines, (task,), (getattr(own, "_fut_waiter", None),)) if is_apart else Callers(lines)
+
+    def _verdict(self, done: _Effect, callers: Callers) -> tuple[str, FrameType | None]:
+        """Whether an effect that equals a finished one is a `retry`, is meant `again`, or that is `unknown`."""
+        from .repeats import judge
+
+        assert done.callers is not None
+        has_failed = self.failures > done.failures
+        if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
+            return "unknown" if has_failed and self.branches is None else "again", None
+        verdict, frame = judge(done.callers.lines, callers.lines, has_failed)
+        is_one_of_several = done.repeated_in is not None and all(
+            one is not done.repeated_in for one, _ in callers.lines
+        )
+        return "unknown" if verdict == "retry" and is_one_of_several else verdict, frame
+
+    async def checked(self, name: str, action: Callable[[], Any], perform: Perform) -> Any:
+        """Perform a keyless effect of work that records no steps. Its number must not give it the result of another item."""
+        from ..transcripts.transcript import StepsDiverged
+        from ..transcripts.typed_values import BY, ITEM, VALUE
+        from .introspection import fingerprint
+        from .values import values_of
+
+        own, values = fingerprint(action), values_of(action, self._callers().lines)
+        mark = {BY: own, ITEM: [values.items, values.held]} if values.is_in_loop else {BY: own}
 
         def begin() -> Any:
             if self._lent[name, own] > 0:
@@ -211,19 +322,37 @@ class TurnKeys:
                     hint="give each effect its own key=, or mark the capability durable=True",
                 )
             result = action()
-            return marked(result) if inspect.isawaitable(result) else {BY: own, VALUE: result}
+            return marked(result) if inspect.isawaitable(result) else {**mark, VALUE: result}
 
         async def marked(result: Awaitable[Any]) -> Any:
-            return {BY: own, VALUE: await result}
+            return {**mark, VALUE: await result}
 
         async def on_loop() -> Any:
             return await begin()
 
         result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
+        items, held = result.get(ITEM, (values.items, b"")) if type(result) is dict else (values.items, b"")
+        if items != values.items and values.held not in (held, values.items):
+            self.refusal = StepsDiverged(
+                f"{values.where}: an earlier attempt has done effect {name!r} for another item at this place of the loop",
+                hint="give each effect its own key=, or mark the capability durable=True and read the items in `ctx.step`",
+            )
+            raise self.refusal
         if type(result) is dict and result.get(BY, own) != own:
             self._lent[name, result[BY]] += 1
             self._lent[name, own] -= 1
         return result
+
+
+def _unsure(name: str, callers: Callers) -> AIPError:
+    from ..transcripts.transcript import StepsDiverged
+    from .values import where
+
+    return StepsDiverged(
+        f"{where(callers.lines)}: effect {name[:200]!r} was done already with the same function and values, and AIP "
+        "cannot tell whether this is its retry or a further one; give it a key=",
+        hint="one key= for all tries of an effect, and another for each that is to happen: key=f'{customer}-{month}'",
+    )
 
 
 async def _not_done() -> None:

@@ -471,6 +471,10 @@ class Host:
         turn = CellTurn(cell, activation, _lifecycle_message(activation, cell.name, cause))
         if granted.state is not None:
             turn.restored = codec.decode(granted.state)
+            if not getattr(instance, "_is_sandboxed", False):  # Its marks are the sandbox's.
+                from ..durable.state_marks import restored
+
+                turn.restored = restored(instance, turn.restored)
         if granted.incarnation == 1 and cause is not None and cause.capability == "aip.start":
             cell.guard.fence.record_spawn(cause.sender, address)
         refusal = cell.guard.fence.enters(turn.envelope, cell.clock())

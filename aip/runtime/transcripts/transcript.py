@@ -5,7 +5,8 @@
     StepEnded        its answer or its error, written before the work goes on
     StepCancelled    the agent's code has cancelled it, also after its end
     StepSeen         the code gets an earlier outcome at this place of the order
-    TimerFired       a sleep or a time-out of the code is over
+    TimerFired       a sleep or a time-out of the code is over, or the work is cancelled
+    StateNoted       the code has read or changed attributes of its agent (`durable/state_notes.py`)
     Outcome          the attempt has ended; missing after a crash
 
 Entries are only appended. The code gets outcomes in the order of their *places*: the index of an entry, or a fraction for one
@@ -48,9 +49,14 @@ StepKind = Literal["model", "memory", "step", "call", "tell", "effect"]
 State = Literal["running", "waiting", "interrupted", "succeeded", "failed"]
 ACTS = ("call", "tell", "effect")  # Steps that may change something, and must not be made under two keys.
 EMBED = "embed"  # The step of a model that is no part of a conversation with it.
+CANCELLED = "cancelled"  # The name of the `TimerFired` at which the work was cancelled.
 REHEARSAL = "aip.rehearsal"  # The label of a rehearsed turn, and the capability of its outcome.
 ID_CHARS = 32  # 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
+VALUE_BYTES = 6  # Of the digest of a variable.
+HELD_MAX = 16  # Further variables of a function share one digest.
+WHERE_CHARS_MAX = 120
+SHOWN_BYTES_MAX = 2**16  # Larger arguments of a function are compared, and left out of the transcript.
 
 _encode = msgspec.msgpack.Encoder().encode
 _fields = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
@@ -97,6 +103,35 @@ CUT_OFF = (AgentLost, Fenced, PlatformUnavailable, Superseded, StepsLost, StepsD
 ENDS_THE_ATTEMPT = (*WAITS, *CUT_OFF, Killed, Cancelled)
 
 _Path = Annotated[tuple[int, ...], msgspec.Meta(max_length=BRANCH_DEPTH_MAX)]
+_Digest = Annotated[bytes, msgspec.Meta(max_length=16)]
+
+
+class Values(msgspec.Struct, frozen=True, array_like=True):
+    """The line of the author's that asks for a step, and digests of what it depends on (`durable/values.py`)."""
+
+    where: Annotated[str, msgspec.Meta(max_length=WHERE_CHARS_MAX)] = ""
+    given: _Digest = b""  # The arguments that `ctx.step` or `ctx.effect` has got for its function.
+    held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = (
+        b""  # One for each of its variables.
+    )
+    stable: _Digest = b""  # These without the clock and fresh ids, if it has some.
+    live: _Digest = b""  # The variables that the code reads after the step.
+    items: _Digest = b""  # The variables of the loops around it.
+    is_in_loop: bool = False
+    has_fresh_id: bool = False
+
+
+class StateRecords(msgspec.Struct, frozen=True, array_like=True):
+    """The records of a piece of work, as far as the view of its agent's attributes needs them (`durable/state_view.py`)."""
+
+    work: str
+    notes: list[bytes]
+    places: list[float]  # Of the outcomes that the capability's own code gets again.
+    first_new_place: int
+    older_place: float = 0  # Code before this place has run under a release that kept no notes.
+    is_retry: bool = False
+    is_edited: bool = False
+    has_succeeded: bool = False
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
@@ -117,6 +152,14 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     unread: Annotated[
         tuple[_Path, ...], msgspec.Meta(max_length=16)
     ] = ()  # Failed tasks that were not awaited yet.
+    values: Values | None = None  # None for AIP's own steps.
+    arguments: Annotated[bytes, msgspec.Meta(max_length=SHOWN_BYTES_MAX)] = (
+        b"\xc0"  # Of its function, encoded.
+    )
+    # The message and the hint of the `StepsDiverged` that stops the work here, unless this step is on record.
+    refusal: Annotated[
+        tuple[Annotated[str, msgspec.Meta(max_length=1_024)], ...], msgspec.Meta(max_length=2)
+    ] = ()
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -153,6 +196,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     arguments: bytes | None = None  # In the first one.
     is_retry: bool = False  # The attempt before it failed, or its answer was rejected.
     is_ordered: bool = False  # False in attempts from before lanes and `Outcome.again`.
+    has_notes: bool = False  # False in attempts from before `StateNoted`.
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
@@ -171,6 +215,7 @@ class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):
     family: str = ""
     branch: tuple[int, ...] = ()
     place: float = 0
+    values: Values | None = None
 
 
 class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="e"):
@@ -205,6 +250,10 @@ class TimerFired(msgspec.Struct, frozen=True, array_like=True, tag="t"):
     place: float = 0
 
 
+class StateNoted(msgspec.Struct, frozen=True, array_like=True, tag="n"):
+    note: bytes
+
+
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     """`parted` says where this attempt left the records of those before it."""
 
@@ -216,7 +265,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     again: tuple[float, ...] = ()  # The places of the outcomes that the next attempt does not get.
 
 
-Entry = Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | Outcome
+Entry = Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | StateNoted | Outcome
 _entry: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
 
 
@@ -300,6 +349,7 @@ class Step:
     place: float = 0  # At which the code got its outcome, or cancelled it; 0 if it has not.
     cancelled_s: float | None = None
     version: str = ""  # The type of the agent that began it, with the digest of its code.
+    has_notes: bool = False  # As the attempt that began it.
     inner: list[Step] = field(default_factory=list)  # The steps of its function.
 
     @property
@@ -322,6 +372,8 @@ class Transcript:
         self.outcomes: dict[int, Outcome] = {}  # By the index of their attempt.
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # By place.
+        self.notes: list[bytes] = []
+        self.starts: list[int] = []  # The index of each attempt's first entry.
         self._count = 0
         self._errors: list[Step] = []  # Steps of an older attempt that have failed since one last began.
         for entry in entries:
@@ -341,6 +393,9 @@ class Transcript:
                 if entry.is_retry:
                     self._drop_last_answers()
                 self.attempts.append(entry)
+                self.starts.append(int(place))
+            case StateNoted():
+                self.notes.append(entry.note)
             case StepBegun():
                 self._begin(entry, place)
             case StepEnded():
@@ -371,11 +426,13 @@ class Transcript:
         elif entry.kind == "model":  # Its request may differ from that of a try that failed.
             step.begun = entry
         else:  # So may its function.
-            step.begun = msgspec.structs.replace(entry, request=step.begun.request)
+            is_given = entry.values is not None and bool(entry.values.given)
+            step.begun = entry if is_given else msgspec.structs.replace(entry, request=step.begun.request)
         if step.ended is not None:
             step.earlier.append(step.ended)
         step.ended, step.is_replayed, step.place, step.cancelled_s = None, False, 0, None
         step.version = self.attempts[-1].agent.partition("/")[0] if self.attempts else ""
+        step.has_notes = bool(self.attempts) and self.attempts[-1].has_notes
 
     def _forget(self, places: set[float]) -> None:
         for place in places:

@@ -16,7 +16,7 @@ import importlib
 import json
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from enum import Enum
 from types import FrameType
@@ -30,7 +30,10 @@ from .transcript import StepsDiverged
 
 TYPED, TYPE = b"typed", "$type"
 BY, VALUE = b"by", b"value"  # A plain result, with the fingerprint of its function (`turn_keys.py`).
+ITEM = b"item"  # Beside them, digests of the loop's item and of the function's variables.
 ATTRIBUTE_BYTES_MAX = 64 * 2**10  # Of one attribute of an exception.
+
+IsPlain = Callable[[type], bool]  # Names further classes, whose objects are recorded by their attributes.
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _SEQUENCES = (tuple, set, frozenset, deque)
@@ -41,10 +44,10 @@ _RESPONSE = ("status_code", "status", "reason", "reason_phrase", "text")
 _HINT = "return JSON-like values, bytes, dates, Decimals, enums, dataclasses or pydantic models"
 
 
-def pack(value: Any) -> Any:
+def pack(value: Any, is_plain: IsPlain | None = None) -> Any:
     """Convert a result for its record. Raises `InvalidPayload` if it could not come back as it is."""
     try:
-        return value if _is_plain(value) else {TYPED: _tree(value)}
+        return value if _is_plain(value) else {TYPED: _tree(value, is_plain)}
     except RecursionError:
         raise InvalidPayload("cannot be recorded: nested too deep, or in itself", hint=_HINT) from None
 
@@ -54,13 +57,13 @@ def tree_of(packed: Any) -> Any:
     return packed.get(TYPED) if type(packed) is dict else None
 
 
-def unpack(packed: Any) -> Any:
+def unpack(packed: Any, is_plain: IsPlain | None = None) -> Any:
     """The result that `pack` was given. Raises `StepsDiverged` if today's code lacks one of its classes."""
     if type(packed) is dict and BY in packed:
         return packed[VALUE]
     tree = tree_of(packed)
     try:
-        return packed if tree is None else _value(tree)
+        return packed if tree is None else _value(tree, is_plain)
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise StepsDiverged(f"a recorded value does not fit this code: {error}") from None
 
@@ -82,16 +85,18 @@ def _is_plain(value: Any) -> bool:
     return all(map(_is_plain, value)) if type(value) is list else type(value) in _PLAIN
 
 
-def _tree(value: Any) -> Any:
+def _tree(value: Any, is_plain: IsPlain | None) -> Any:
     kind = type(value)
     if kind in _PLAIN:
         return value
     if kind is list:
-        return [_tree(one) for one in value]
+        return [_tree(one, is_plain) for one in value]
     if kind is dict and all(type(key) is str and key != TYPE for key in value):
-        return {key: _tree(item) for key, item in value.items()}
-    content, more = _content(value)
-    return {TYPE: _name(kind), "value": _tree(content), **({"more": _tree(more)} if more else {})}
+        return {key: _tree(item, is_plain) for key, item in value.items()}
+    is_object = is_plain is not None and is_plain(kind) and field_names(kind) is None
+    content, more = (vars(value), None) if is_object else _content(value)
+    told = {"more": _tree(more, is_plain)} if more else {}
+    return {TYPE: _name(kind), "value": _tree(content, is_plain), **told}
 
 
 def _content(value: Any) -> tuple[Any, Any]:
@@ -145,14 +150,19 @@ def _zone(value: datetime | time) -> dict[str, str]:
     return {"name": value.tzname() or ""}
 
 
-def _value(tree: Any) -> Any:
+def _value(tree: Any, is_plain: IsPlain | None) -> Any:
     if type(tree) is list:
-        return [_value(one) for one in tree]
+        return [_value(one, is_plain) for one in tree]
     if type(tree) is not dict:
         return tree
     if TYPE not in tree:
-        return {key: _value(item) for key, item in tree.items()}
-    return _made(_class(tree[TYPE]), _value(tree["value"]), _value(tree.get("more")))
+        return {key: _value(item, is_plain) for key, item in tree.items()}
+    kind, content = _class(tree[TYPE]), _value(tree["value"], is_plain)
+    if is_plain is None or not is_plain(kind):
+        return _made(kind, content, _value(tree.get("more"), is_plain))
+    made: Any = kind.__new__(kind)  # type: ignore[call-overload]
+    vars(made).update(content)
+    return made
 
 
 def _made(kind: Any, content: Any, more: Any) -> Any:

@@ -282,9 +282,15 @@ class Actions:
             raise
 
     async def effect(
-        self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
+        self,
+        name: str,
+        action: Callable[[], Any],
+        key: str | None,
+        idempotent: bool,
+        timeout_s: float | None,
+        arguments: bytes = b"",
     ) -> Any:
-        return await own_effect.perform(self.turn, name, action, key, idempotent, timeout_s)
+        return await own_effect.perform(self.turn, name, action, key, idempotent, timeout_s, arguments)
 
     async def spend(self, amounts: Mapping[str, int]) -> None:
         await self.turn.cell.services.spend(self.turn.envelope, amounts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -14,7 +15,7 @@ import msgspec
 from ...errors import ApprovalNeeded, Sleeping
 from .. import codec
 from ..agent_error import agent_error
-from ..durable.branches import Branches
+from ..durable.branches import Branches, is_authors_capability
 from ..durable.introspection import fingerprint
 from ..durable.recorder import Asked, Recorder, kind_of
 from ..durable.turn_keys import Action, Code, Scope
@@ -22,7 +23,8 @@ from ..envelope import Kind
 from ..guard import approval, question
 from ..guard.question import Question, decode_answers
 from ..terms import Approval, Function, Terms
-from ..transcripts.transcript import Origin, StepKind, StepsDiverged, party
+from ..transcripts.transcript import Origin, StateRecords, StepKind, StepsDiverged, party
+from ..waits import CANCEL, cancelled, stop_of
 from .actions import SENT, Actions
 from .turn import DIVERGED, CellTurn, PartTurn
 
@@ -41,27 +43,36 @@ async def attempt(
     turn: CellTurn, is_effect: bool, handle: Callable[[], Awaitable[bytes]], sent: bytes = b""
 ) -> bytes:
     """Run one attempt at the durable capability of this turn."""
-    cell, envelope = turn.cell, turn.envelope
+    cell, cancels = turn.cell, CANCEL in turn.labels
     assert cell.steps is not None
+    if cancels:  # The calls of its `finally` blocks must not have the label.
+        labels = tuple(one for one in turn.envelope.labels if one[0] != CANCEL)
+        turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
+    envelope, agent = turn.envelope, turn.activation.instance
     player = None if cell.player_of is None else cell.player_of(envelope)
     refs = cell.extension.references(envelope) if cell.extension else None
     recorder = turn.recorder = player or await Recorder.open(
-        turn, cell.steps, cell.clock, cell.services.claims(envelope), is_effect, refs, sent
+        turn, cell.steps, cell.clock, cell.services.claims(envelope), is_effect, refs, sent, cancels
     )
-    code = Branches(
-        turn.keys, turn.activation.instance, None if player else DurableTurn(turn, recorder).timer
-    )
-    turn.keys.code = code
+    code = Branches(turn.keys, agent, None if player else DurableTurn(turn, recorder).timer)
     try:
         try:
-            answer = await handle()
-        except Exception:
-            if turn.stopped is None and not turn.keys.code.is_remote:
-                await code.settle()
-                await recorder.drain()
+            if not isinstance(recorder, Recorder):
+                answer = await handle()
+            elif cancels and not recorder.has_records:
+                raise cancelled(turn.agent)
+            else:
+                if is_authors_capability(agent, envelope.capability):
+                    code.follow_state(recorder.state, recorder.note_state, lambda: stop_of(turn.stopped))
+                answer = await _run(turn, recorder, code, handle)
+        except BaseException as raised:
+            code.close(raised)
+            if hint := code.hint_for(raised):
+                failed = agent_error(raised, turn.activation.kind.code_root)
+                failed.hint = hint
+                raise failed from raised
             raise
-        finally:
-            code.close()
+        code.close()
         if turn.stopped is not None:  # The code has swallowed its cancellation.
             raise turn.stopped
     except BaseException as raised:
@@ -72,6 +83,46 @@ async def attempt(
         raise
     turn.recorder = None
     await recorder.close(None if envelope.kind == Kind.STREAM else answer, None)
+    code.succeeded()
+    return answer
+
+
+async def _run(
+    turn: CellTurn, recorder: Recorder, code: Branches, handle: Callable[[], Awaitable[bytes]]
+) -> bytes:
+    """Run the capability until all its branches have ended."""
+
+    def is_running() -> bool:
+        return turn.stopped is None and not turn.cell.tasks.ended
+
+    try:
+        try:
+            answer = await handle()
+        except (Exception, asyncio.CancelledError) as raised:
+            if code.is_cancelled and is_running():
+                await code.unwound()
+            if isinstance(raised, Exception):
+                if turn.stopped is None and turn.keys.code is code:
+                    await code.settle()
+                    await recorder.drain()
+            elif code.is_cancelled and is_running():
+                raise cancelled(turn.agent) from None
+            raise
+        if code.is_cancelled and is_running():
+            await code.unwound()
+    except asyncio.CancelledError:
+        if turn.stopped is not None and code.has_other_tasks and not turn.cell.tasks.ended:
+            recorder.halt()
+            await code.settle()  # Their `finally` blocks may change the agent's attributes too.
+        raise
+    try:
+        code.finished()
+        if turn.stopped is None:
+            recorder.check_complete()
+    except StepsDiverged:
+        if recorder.answer is None:
+            raise
+        return recorder.answer
     return answer
 
 
@@ -95,6 +146,15 @@ class DurableTurn:
         code = self.turn.keys.code
         assert code is not None
         return code
+
+    @property
+    def state_records(self) -> StateRecords | None:
+        """For a sandbox, with `note_state`."""
+        return self._recorder.state if isinstance(self._recorder, Recorder) else None
+
+    def note_state(self, note: bytes) -> None:
+        if isinstance(self._recorder, Recorder):
+            self._recorder.note_state(note)
 
     def only(self, capabilities: Sequence[str]) -> DurableTurn:
         return DurableTurn(self._actions.only(capabilities).turn, self._recorder)
@@ -163,9 +223,8 @@ class DurableTurn:
             return await self._actions.send(target, message, capability, timer)
         payload, (name, number) = codec.encode(message, turn.cell.limits), turn.keys.count(SENT)
         whom = party(target) if "/" in target else target
-        asked = self._asked(
-            "tell", f"send {whom}.{capability}", payload, capability or "send", f"{name}-{number}"
-        )
+        name, key = f"send {whom}.{capability}", f"{name}-{number}"
+        asked = self._asked("tell", name, payload, capability or "send", key, {"": message})
         _known_by(asked, hashlib.sha256(payload).digest(), timer and timer["key"], is_numbered=True)
 
         def make(_: str, key: str, __: None) -> Awaitable[str]:
@@ -216,22 +275,30 @@ class DurableTurn:
                 yield codec.decode(part)
 
     async def effect(
-        self, name: str, action: Callable[[], Any], key: str | None, idempotent: bool, timeout_s: float | None
+        self,
+        name: str,
+        action: Callable[[], Any],
+        key: str | None,
+        idempotent: bool,
+        timeout_s: float | None,
+        arguments: bytes = b"",
     ) -> Any:
         asked = self._effect(name, None, key, action)
 
-        def perform(given: str, function: Action) -> Awaitable[Any]:
-            return self._actions.effect(name, function, self._effect_key(given, key), idempotent, timeout_s)
+        def perform(given: str, function: Action, arguments: bytes = b"") -> Awaitable[Any]:
+            return self._actions.effect(
+                name, function, self._effect_key(given, key), idempotent, timeout_s, arguments
+            )
 
         async def make(_: str, given: str, function: Action) -> Any:
             if asked.unsettled is not None and not idempotent:
                 await asked.unsettled.check(perform)
-            return await perform(given, function)
+            return await perform(given, function, arguments)
 
         return await self._step(asked, make, action)
 
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
-        asked = self._effect(connector, request, key, None)
+        asked = self._effect(connector, request, key, {"": request})
         _known_by(asked, hashlib.sha256(asked.payload).digest())
         request = codec.decode(asked.payload)  # The agent may change its own while the step waits.
         return await self._step(
@@ -253,7 +320,7 @@ class DurableTurn:
             return await result if inspect.isawaitable(result) else result
 
         around, origin = Scope(name.rpartition("/")[0]), self._code.origin(action=action)
-        asked = Asked("step", around, name, is_exact=False, origin=origin)
+        asked = Asked("step", around, name, origin.arguments, is_exact=False, origin=origin)
         asked.is_own = str(getattr(action, "__module__", "")).startswith("aip.")
         return await self._step(asked, make, action)
 
@@ -305,22 +372,36 @@ class DurableTurn:
         return Asked(kind, scope, name, payload, address, capability, key, origin=origin)
 
     def _asked(
-        self, kind: StepKind, name: str, payload: bytes = b"\xc0", capability: str = "", key: str = ""
+        self,
+        kind: StepKind,
+        name: str,
+        payload: bytes = b"\xc0",
+        capability: str = "",
+        key: str = "",
+        request: Any = None,
     ) -> Asked:
         return Asked(
-            kind, self.turn.keys.scope(), name, payload, "", capability, key, origin=self._code.origin()
+            kind,
+            self.turn.keys.scope(),
+            name,
+            payload,
+            "",
+            capability,
+            key,
+            origin=self._code.origin(action=request),
         )
 
-    def _effect(self, name: str, request: Any, key: str | None, action: Action | None) -> Asked:
+    def _effect(self, name: str, request: Any, key: str | None, action: Any) -> Asked:
         turn, origin = self.turn, self._code.origin(key, action)
-        payload, key = codec.encode(request, turn.cell.limits), key or turn.idempotency_key
+        payload = origin.arguments if callable(action) else codec.encode(request, turn.cell.limits)
+        key = key or turn.idempotency_key
         return Asked("effect", turn.keys.scope(), f"effect {name}", payload, "", name, key, False, origin)
 
     def _caller(self, asked: Asked) -> Actions:
         turn = self.turn
-        if not asked.diverged:
+        if not asked.diverged and not asked.cancels:
             return self._actions
-        labels = ((DIVERGED, asked.diverged), *turn.envelope.labels)
+        labels = ((CANCEL, "1") if asked.cancels else (DIVERGED, asked.diverged), *turn.envelope.labels)
         return Actions(PartTurn(turn, msgspec.structs.replace(turn.envelope, labels=labels)))
 
     async def _step(self, asked: Asked, make: Make, action: Action | None = None) -> Any:

@@ -11,13 +11,14 @@ from typing import Any
 
 from ...agent import Agent, Capability, Context, unknown_capability
 from ...agent.files import answer_with_files, load_files
-from ...errors import DeadlineExceeded
+from ...errors import ApprovalNeeded, DeadlineExceeded
 from .. import codec
 from ..codec import all_parts
 from ..delivery.calls import receipt_check
 from ..envelope import Kind, Part
 from ..guard import approval
 from ..terms import Terms
+from ..waits import CANCEL, cancelled
 from .actions import Actions
 from .own_effect import of_capability
 from .review import Review
@@ -46,6 +47,8 @@ async def perform(turn: CellTurn, instead: Callable[[], Awaitable[bytes]] | None
         raise refusal
     if envelope.deadline and now >= envelope.deadline:
         raise DeadlineExceeded(f"waited in the mailbox of {envelope.recipient} until its deadline")
+    if instead and _cancels(turn):
+        raise cancelled(turn.agent)
     if (labels := StateLabels.of(turn)) is None:
         return await (instead() if instead else _answer(turn))
     labels.exchange(turn, begins=True)
@@ -70,11 +73,32 @@ async def _answer(turn: CellTurn) -> bytes:
     if spec is None and (before := getattr(type(instance), "_before_terms", None)):
         await before(instance, context_of(turn))  # A tool server's terms may depend on the person.
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
+    if envelope.labels and _cancels(turn):
+        return await _cancel(turn, instance, spec, terms)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
     if terms.approval is None and not turn.has_rules() and not approval.claimed(envelope):
         return await _begin(turn, instance, spec, terms, envelope.payload)
     return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, envelope.payload))
+
+
+def _cancels(turn: CellTurn) -> bool:
+    return any(name == CANCEL for name, _ in turn.envelope.labels)
+
+
+async def _cancel(turn: CellTurn, instance: Agent, spec: Capability | None, terms: Terms) -> bytes:
+    """Run the `finally` blocks of durable work that has begun (semantics W20)."""
+    if not terms.durable or terms.effect or turn.cell.steps is None:
+        raise cancelled(turn.agent)
+    if instance.keeps_conversation:
+        turn.cell.services.restore_labels(turn.as_call(turn.agent, ""))
+    sent = turn.envelope.payload
+    try:
+        return await Review(turn, spec, terms).run(lambda: _begin(turn, instance, spec, terms, sent))
+    except ApprovalNeeded:
+        if turn.recorder is None:  # It was never let in.
+            raise cancelled(turn.agent) from None
+        raise
 
 
 def _begin(

@@ -29,12 +29,16 @@ from ..guard.checks import RULED
 from ..guard.credential import person_of
 from ..state.doubt import SAYS_CHARS_MAX, SCHEMA_BYTES_MAX, WHY_CHARS_MAX, Doubt, doubt_id, report
 from ..terms import PLAIN, Terms
+from ..transcripts.transcript import StepsDiverged
 from ..unknown_outcome import leaves_unknown
 from .rules import judge_effect
 from .turn import CURRENT, CellTurn, person_detail
 
 if TYPE_CHECKING:
     from ...agent import Capability
+
+_GIVEN, _RESULT = b"given", b"result"  # The record of an effect with arguments: their digest, and its result.
+_encode = msgspec.msgpack.Encoder().encode
 
 
 async def perform(
@@ -44,7 +48,9 @@ async def perform(
     key: str | None,
     idempotent: bool,
     timeout_s: float | None,
+    arguments: bytes = b"",
 ) -> Any:
+    """`arguments` is the digest of those that `ctx.effect` has got for the function."""
     turn.check_on_record()
     cell, incarnation = turn.cell, turn.activation.incarnation
     await cell.services.know_budget(turn.envelope.budget)
@@ -66,7 +72,7 @@ async def perform(
         cell.fence_out(turn.activation, error)
         raise
     if grant.status == "done":
-        return codec.decode(grant.result or b"\xc0")
+        return _recorded(name, codec.decode(grant.result or b"\xc0"), arguments)
 
     def in_doubt(why: str) -> Coroutine[Any, Any, EffectInDoubt]:
         return report(cell.checkpoints, _doubt(turn, name, key, why))
@@ -118,10 +124,23 @@ async def perform(
     try:
         data = codec.encode(result, cell.limits)
         result = codec.decode(data)
-        await end(data, "effect.done")
+        await end(
+            _encode({_GIVEN: arguments, _RESULT: msgspec.Raw(data)}) if arguments else data, "effect.done"
+        )
     except Exception as error:
         raise await in_doubt(f"it has run, and its result could not be recorded: {_reason(error)}") from error
     return result
+
+
+def _recorded(name: str, result: Any, arguments: bytes) -> Any:
+    if type(result) is not dict or _GIVEN not in result:
+        return result
+    if arguments and arguments != result[_GIVEN]:
+        raise StepsDiverged(
+            f"effect {name!r} was done under this key with other arguments, so its result is not this one's",
+            hint="give another effect another key=, and read arguments that change, such as the time, in `ctx.step`",
+        )
+    return result[_RESULT]
 
 
 class _Unknown(Exception):

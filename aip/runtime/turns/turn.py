@@ -146,13 +146,20 @@ class CellTurn:
     @property
     def keys(self) -> TurnKeys:
         if self._keys is None:
-            self._keys = TurnKeys(self.idempotency_key)
+            self._keys = TurnKeys(self.idempotency_key, self.task)
         return self._keys
 
     @property
     def reported(self) -> Envelope:
         """The message whose caller gets this turn's progress and log lines."""
         return self.envelope
+
+    @property
+    def instance(self) -> object:
+        return self.activation.instance
+
+    def now_s(self) -> float:
+        return self.cell.clock()
 
     @property
     def sender(self) -> str:
@@ -225,6 +232,8 @@ class CellTurn:
 
     def reply(self, answer: Any) -> bytes:
         """The payload of the reply. The reader of a stream gets the answer as its only part."""
+        if self._keys is not None and self._keys.refusal is not None:
+            raise self._keys.refusal
         data = codec.encode(answer, self.cell.limits)
         if self.envelope.kind != Kind.STREAM:
             return data

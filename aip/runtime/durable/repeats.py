@@ -1,0 +1,171 @@
+"""Decides whether a keyless effect that equals a finished one is its retry, or is meant to happen again (semantics E2′).
+
+    for month in range(3):                for attempt in range(3):
+        await ctx.effect("pay", pay)          try:
+        await ctx.sleep("30d")                    await ctx.effect("pay", pay)
+                                                  return await ctx.call("depot", "ship")
+                                              except AgentFailed: ...
+
+The innermost frame that both share has led from the one to the other. Its source says whether a failure can have done that: a
+`try` is a *retry* if its success leaves the loop, or sets a variable that the loop tests.
+
+    between the two                                              the second effect
+    no retry                                                     is performed
+    a retry, and a step has failed or nothing else leads back    gets the first one's result
+    a retry, in which only steps can fail, and none has          is performed
+    a retry, in which other code can fail                        stops the work
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+import functools
+import re
+from collections.abc import Iterable, Sequence
+from types import CodeType, FrameType
+from typing import Literal
+
+from .introspection import CODES_MAX
+from .source import LOOPS, called, end, in_function, path_to, start, walk
+from .values import Line
+
+Verdict = Literal["again", "retry", "unknown"]
+
+_STEPS = ("effect", "step", "call", "call_own", "tell", "send", "sleep", "question", "checkpoint")
+_HARMLESS = (*_STEPS, "append", "print", "info", "debug", "progress")
+_RETRYING = re.compile(r"(?i)retry|attempt")  # Such as tenacity's `with attempt:`.
+
+
+def judge(
+    first: Sequence[Line], second: Sequence[Line], has_failed: bool
+) -> tuple[Verdict, FrameType | None]:
+    """The verdict, and the frame that has led to it. `has_failed`: a step between the two effects has.
+
+    The lines are the callers of each effect, the innermost first.
+    """
+    offsets = dict(first)
+    shared = [(frame, offsets[frame], offset) for frame, offset in second if frame in offsets]
+    if not shared:
+        return "retry" if has_failed else "unknown", None
+    frame, before, now = shared[0]
+    return _judge(frame.f_code, frame.f_code.co_filename, before, now, has_failed), frame
+
+
+@functools.lru_cache(CODES_MAX)
+def _judge(code: CodeType, file: str, before: int, now: int, has_failed: bool) -> Verdict:
+    first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
+    if not first or not second:
+        catches = any(one.opname == "PUSH_EXC_INFO" for one in dis.get_instructions(code))
+        return "again" if not catches else "retry" if has_failed else "unknown"
+    here, there = first[-1], second[-1]
+    loops = [one for one in first if isinstance(one, LOOPS) and start(one) <= start(there) < end(one)]
+    around = loops[0] if loops else first[0]
+    tested = _tested(loops)
+    verdicts: set[Verdict] = set()
+    is_handled = False
+    for block in walk(ast.iter_child_nodes(around)):
+        handlers = _handlers(block)
+        if handlers is None or (not loops and start(there) < end(block.body[-1])):  # type: ignore[attr-defined]
+            continue
+        rest = [one for one in walk(block.body) if start(one) >= end(here)]  # type: ignore[attr-defined]
+        is_inside = block in first
+        if not rest and not is_inside:
+            continue
+        is_handled = True
+        is_within = is_inside and start(block) < start(there) < end(block.body[-1])  # type: ignore[attr-defined]
+        if is_within and start(there) > start(here):
+            continue  # No handler lies on the way.
+        if any(start(one) <= start(there) < end(one) for one in handlers) and start(there) > start(here):
+            return "retry"
+        outer = [one for one in loops if start(one) < start(block) < end(one)]
+        success = _on_success(block, handlers, outer or [around])
+        leaves = [one for one in walk(success) if start(one) >= end(here) or one in first]
+        if any(_ends(one, tested, outer) for one in leaves) or _is_of_library(code, block):
+            is_certain = len(loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return)
+            if is_within and (there is not here or start(loops[-1]) > start(block)):
+                # Each try makes several, and AIP cannot know which of them this one repeats.
+                if has_failed:
+                    return "unknown"
+            elif has_failed or is_certain:
+                return "retry"
+            if any(map(_may_fail, [*rest, *(walk([here]) if is_inside else ())])):
+                verdicts.add("unknown")
+        elif has_failed and any(_sets(one, tested) for one in walk(handlers)):
+            verdicts.add("unknown")
+    if has_failed and not is_handled and loops and _goes_on_by_result(first, loops[-1]):
+        return "retry"
+    return "unknown" if verdicts else "again"
+
+
+def _handlers(block: ast.AST) -> list[ast.AST] | None:
+    """The handlers after which a block's function may go on; None if it catches nothing."""
+    if isinstance(block, ast.Try | ast.TryStar):
+        return [one for one in block.handlers if not isinstance(one.body[-1], ast.Raise)] or None
+    if isinstance(block, ast.With | ast.AsyncWith):
+        named = " ".join(ast.unparse(one.context_expr) for one in block.items)
+        return [] if "suppress" in named or _RETRYING.search(named) else None
+    return None
+
+
+def _on_success(block: ast.AST, handlers: Sequence[ast.AST], loops: Sequence[ast.AST]) -> list[ast.stmt]:
+    """The statements that a failure within the block may skip."""
+    skipped: list[ast.stmt] = [*getattr(block, "body", ()), *getattr(block, "orelse", ())]
+    if any(isinstance(one, ast.Continue) for one in walk(handlers)):
+        skipped += [one for one in getattr(loops[-1], "body", ()) if start(one) > start(block)]
+    return skipped
+
+
+def _is_of_library(code: CodeType, block: ast.AST) -> bool:
+    if isinstance(block, ast.With | ast.AsyncWith):
+        return any(_RETRYING.search(ast.unparse(one.context_expr)) for one in block.items)
+    return "-packages/" in code.co_filename and bool(_RETRYING.search(code.co_qualname))
+
+
+def _tested(loops: Iterable[ast.AST]) -> set[str]:
+    """The variables and attributes on which the end of these loops depends."""
+    tests = [
+        one.test
+        for one in walk(loops)
+        if isinstance(one, ast.While)
+        or (isinstance(one, ast.If) and any(isinstance(it, ast.Break | ast.Return) for it in walk([one])))
+    ]
+    return {ast.unparse(one) for one in walk(tests) if isinstance(one, ast.Name | ast.Attribute)}
+
+
+def _sets(node: ast.AST, tested: set[str]) -> bool:
+    return isinstance(getattr(node, "ctx", None), ast.Store) and ast.unparse(node) in tested
+
+
+def _ends(node: ast.AST, tested: set[str], loops: Sequence[ast.AST]) -> bool:
+    """Whether a statement ends the innermost of `loops`, and not only a loop within that."""
+    if isinstance(node, ast.Break):
+        owners = [one for one in walk(loops[:1]) if isinstance(one, LOOPS)]
+        return [one for one in owners if start(one) < start(node) < end(one)][-1:] == [*loops[-1:]]
+    return isinstance(node, ast.Return) or _sets(node, tested)
+
+
+def _may_fail(node: ast.AST) -> bool:
+    return isinstance(node, ast.Raise | ast.Assert | ast.Subscript) or (
+        isinstance(node, ast.Call) and called(node) not in _HARMLESS
+    )
+
+
+def _goes_on_by_result(path: Sequence[ast.AST], loop: ast.AST) -> bool:
+    """Whether a loop may end by the result of a function, which may have handled the failure."""
+    here = path[-1]
+    is_step = isinstance(call := getattr(here, "value", None), ast.Call) and called(call) in _STEPS
+    if is_step and not any(isinstance(one, ast.Await) and one is not here for one in walk([loop])):
+        return False
+    statements = [one for one in walk([loop]) if isinstance(one, ast.If | ast.While | ast.Assign)]
+    tested = _tested([loop])
+    for one in statements:
+        parts = list(walk([one] if isinstance(one, ast.Assign) else [one.test]))
+        awaited = [it.value for it in parts if isinstance(it, ast.Await)]
+        if any(not (isinstance(it, ast.Call) and called(it) in _STEPS) for it in awaited) and (
+            any(_sets(it, tested) for it in parts)
+            or isinstance(one, ast.While)
+            or (isinstance(one, ast.If) and any(isinstance(it, ast.Break | ast.Return) for it in walk([one])))
+        ):
+            return True
+    return False

@@ -1,0 +1,328 @@
+"""Reads the source around a line of the agent's code, for what neither its frames nor its values show.
+
+    `site_of`     whether the line is in a loop, and which variables its step and the rest of its function depend on
+    `reads_map`   whether it takes the result of its step for a map
+    `tested`      the attributes whose test has led to an exception
+    `stored_names`, `restored_attributes`    what a function puts into the agent, and what `on_start` takes from a checkpoint
+
+Code without a source file gets answers with which a replay stops rather than matches.
+"""
+
+from __future__ import annotations
+
+import ast
+import dis
+import functools
+import inspect
+import linecache
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from types import CodeType
+
+from .introspection import CODES_MAX
+
+FILES_MAX = 64  # Whose syntax trees are cached.
+
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+LOOPS = (ast.For, ast.AsyncFor, ast.While)
+_COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+
+_CLOCK = re.compile(r"(time|monotonic|perf_counter)(_ns)?|(utc)?now|today|(strf|c|asc|gm|local)time")
+_FRESH_ID = re.compile(r"uuid[1467]|token_(hex|urlsafe|bytes)|urandom|getrandbits|rand(om|int|range|bytes)")
+# Calls whose results follow from their arguments. Classes are among them.
+_PURE = re.compile(
+    r"[A-Z]\w*|str|int|float|round|repr|dict|list|tuple|len|timedelta|isoformat|format|date|timestamp|astimezone|replace"
+    r"|join|upper|lower|hex|dumps|partial|effect|step|send|wait_for|shield"
+)
+_ADDS = frozenset(
+    "append appendleft extend add insert setdefault pop popleft remove discard put_nowait write".split()  # noqa: SIM905
+)
+_OF_MAPS = frozenset({"get", "items", "keys", "values"})
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """An `await` in the agent's code. Its tuples name variables."""
+
+    is_in_loop: bool
+    items: tuple[str, ...] = ()  # Which the loops around it set in each round.
+    live: tuple[str, ...] = ()  # Which the function reads afterwards, without readings of the clock.
+    # The sources of its step's values, if these are apart from the clock, fresh ids, and `sinks` that the step itself fills.
+    inputs: tuple[str, ...] | None = None
+    sinks: tuple[str, ...] = ()
+    has_fresh_id: bool = False
+
+
+@functools.lru_cache(FILES_MAX)
+def _parsed(text: str) -> ast.Module | None:
+    try:
+        return ast.parse(text) if text else None
+    except (SyntaxError, ValueError):  # The file was edited since its import.
+        return None
+
+
+def module_with(code: CodeType) -> ast.Module | None:
+    return _parsed("".join(linecache.getlines(code.co_filename)))
+
+
+def path_to(code: CodeType, offset: int) -> list[ast.AST]:
+    """The nodes around an instruction, from the outermost function inward; none without a source."""
+    line, last_line, column, last_column = next(
+        islice(code.co_positions(), max(offset, 0) // 2, None), (None,) * 4
+    )
+    node: ast.AST | None = module_with(code)
+    path: list[ast.AST] = []
+    while node is not None and line and last_line and column is not None and last_column is not None:
+        path += [node] if path or isinstance(node, FUNCTIONS) else []
+        around = (one for one in _placed(node) if start(one) <= (line, column))
+        node = next((one for one in around if (last_line, last_column) <= end(one)), None)
+    names = {getattr(one, "name", "") for one in path}
+    return path if code.co_name.startswith("<") or code.co_name in names else []
+
+
+def _placed(node: ast.AST) -> Iterator[ast.AST]:
+    for child in ast.iter_child_nodes(node):
+        yield from (child,) if hasattr(child, "lineno") else _placed(child)
+
+
+def start(node: ast.AST) -> tuple[int, int]:
+    return getattr(node, "lineno", 0), getattr(node, "col_offset", 0)
+
+
+def end(node: ast.AST) -> tuple[int, int]:
+    return getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)
+
+
+def in_function(path: Sequence[ast.AST]) -> Sequence[ast.AST]:
+    """The part of a path from its innermost function on."""
+    return path[max((at for at, one in enumerate(path) if isinstance(one, FUNCTIONS)), default=0) :]
+
+
+def walk(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """These nodes and all within them that run with them, so without the bodies of inner functions."""
+    for node in nodes:
+        yield node
+        yield from walk(node.args.defaults if isinstance(node, FUNCTIONS) else ast.iter_child_nodes(node))
+
+
+def called(node: ast.Call) -> str:
+    return str(getattr(node.func, "attr", getattr(node.func, "id", "")))
+
+
+def _names(nodes: Iterable[ast.AST], kind: type = ast.Load) -> list[str]:
+    return [one.id for one in nodes if isinstance(one, ast.Name) and isinstance(one.ctx, kind)]
+
+
+@functools.lru_cache(CODES_MAX)
+def site_of(code: CodeType, file: str, offset: int) -> Site:
+    """`file` is part of the cache's key: equal functions of two files are equal."""
+    path = in_function(path_to(code, offset))
+    if not path:
+        jumps_back = any(one.opname == "JUMP_BACKWARD" for one in dis.get_instructions(code))
+        return Site(jumps_back, live=code.co_varnames)
+    function, here = path[0], path[-1]
+    loops = [one for one in path if isinstance(one, (*LOOPS, *_COMPREHENSIONS))]
+    is_spread = any(isinstance(one, (ast.Starred, *_COMPREHENSIONS)) for one in walk([here]))
+    is_spread &= any(isinstance(one, ast.Call) and called(one) in ("gather", "wait") for one in walk([here]))
+    sources = _Sources(function)
+    own = {*code.co_varnames, *code.co_cellvars}
+    live = [one for name in _read_later(path, loops) for one in sources.of(name, _CLOCK) if one in own]
+    items = tuple(name for loop in loops for name in _items(loop, here, sources))
+    site = functools.partial(Site, bool(loops) or is_spread, items, tuple(sorted(set(live))))
+    calls = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
+    if is_spread or not all(_PURE.fullmatch(one) or _is_fresh(one) for one in calls):
+        return site()
+    bodies = [one for one in walk([here]) if isinstance(one, ast.Lambda)]
+    defined = {one.name: one for one in walk(sources.body) if isinstance(one, FUNCTIONS[:2])}
+    used = _names(walk([here]))
+    inner = [part for one in (*bodies, *filter(None, map(defined.get, used))) for part in ast.walk(one)]
+    held = [name for name in _names(inner) if name in own or name in code.co_freevars]
+    names, sinks = {*used, *held} - defined.keys(), _sinks(inner) & {*own, *code.co_freevars}
+    inputs = {one for name in names - sinks for one in sources.of(name, _CLOCK, _FRESH_ID)}
+    without_clock = {one for name in names - sinks for one in sources.of(name, _CLOCK)}
+    if inputs == names and not sinks and not any(map(_is_fresh, calls)):
+        return site()
+    return site(tuple(sorted(inputs)), tuple(sorted(sinks)), inputs != without_clock)
+
+
+def _is_fresh(call: str) -> bool:
+    return bool(_CLOCK.fullmatch(call) or _FRESH_ID.fullmatch(call))
+
+
+class _Sources:
+    """The assignments of a function."""
+
+    def __init__(self, function: ast.AST) -> None:
+        self.body = list(ast.iter_child_nodes(function))
+        self._stores = _names(walk(self.body), ast.Store)
+        self._values: dict[str, list[ast.expr]] = {}
+        for one in walk(self.body):
+            if isinstance(one, ast.Assign | ast.AnnAssign | ast.NamedExpr) and one.value is not None:
+                for target in one.targets if isinstance(one, ast.Assign) else [one.target]:
+                    self._assign(target, one.value)
+
+    def _assign(self, target: ast.expr, value: ast.expr) -> None:
+        if isinstance(target, ast.Name):
+            self._values.setdefault(target.id, []).append(value)
+        elif isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+            for one, its in zip(target.elts, value.elts, strict=False):
+                self._assign(one, its)
+
+    def of(self, name: str, *fresh: re.Pattern[str], seen: tuple[str, ...] = ()) -> set[str]:
+        """The variable itself; for one that only `fresh` calls can change, the others that it is computed from."""
+        values = self._values.get(name, [])
+        if name in seen or not values or len(values) != self._stores.count(name):
+            return {name}
+        nodes = list(walk(values))
+        calls = {called(one) for one in nodes if isinstance(one, ast.Call)}
+        others = {one for one in calls if not any(kind.fullmatch(one) for kind in fresh)}
+        if not all(map(_PURE.fullmatch, others)) or any(isinstance(one, ast.Await) for one in nodes):
+            return {name}
+        used = set(_names(nodes))
+        found = {one for other in used for one in self.of(other, *fresh, seen=(*seen, name))}
+        return found if calls != others or found != used else {name}
+
+
+def _sinks(nodes: Iterable[ast.AST]) -> set[str]:
+    """The variables that these nodes add to, or count in."""
+    found: list[ast.AST] = []
+    for one in nodes:
+        if isinstance(one, ast.Call) and isinstance(one.func, ast.Attribute) and one.func.attr in _ADDS:
+            found.append(one.func.value)
+        elif isinstance(one, ast.AugAssign):
+            found.append(getattr(one.target, "value", one.target))
+        elif isinstance(one, ast.Subscript) and isinstance(one.ctx, ast.Store):
+            found += [] if isinstance(one.slice, ast.Constant) else [one.value]
+    return {one.id for one in found if isinstance(one, ast.Name)}
+
+
+def _items(loop: ast.AST, here: ast.AST, sources: _Sources) -> list[str]:
+    if not isinstance(loop, ast.While):
+        return _names(walk(one.target for one in getattr(loop, "generators", [loop])), ast.Store)
+    plain = [one for one in loop.body if isinstance(one, ast.Assign) and not _awaits(one)]
+    used = _names(ast.walk(here))
+    names = (one for one in _names(walk([loop.test, *plain]), ast.Store) if one in used)
+    return [one for one in names if sources.of(one, _CLOCK, _FRESH_ID) == {one}]
+
+
+def _awaits(node: ast.AST) -> bool:
+    return any(isinstance(one, ast.Await) for one in walk([node]))
+
+
+def _read_later(path: Sequence[ast.AST], loops: Sequence[ast.AST]) -> set[str]:
+    function, here = path[0], path[-1]
+    statement = next((one for one in reversed(path) if isinstance(one, ast.stmt)), here)
+    nodes = list(ast.walk(function))
+    calls = (one.value for one in nodes if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call))
+    lambdas = (one.body for one in nodes if isinstance(one, ast.Lambda) and isinstance(one.body, ast.Call))
+    filled = {getattr(one.func, "value", None) for one in (*calls, *lambdas) if called(one) in _ADDS}
+    counted = {one.target for one in nodes if isinstance(one, ast.AugAssign)}
+    certain = {
+        target
+        for around in path
+        if isinstance(around, ast.stmt)
+        for one in getattr(around, "body", ())
+        for target in walk(getattr(one, "targets", [one.target] if isinstance(one, ast.For) else []))
+    }
+    in_loops = [one for loop in loops for one in ast.walk(loop)]
+    live = set(_names(one for one in in_loops if one not in filled)) - set(_names(in_loops, ast.Store))
+    dead: dict[str, int] = {}  # Set anew from this line on.
+    for one in sorted((one for one in nodes if isinstance(one, ast.Name)), key=start):
+        if start(one) < start(statement) or start(here) <= start(one) < end(here) or one in filled:
+            continue
+        if isinstance(one.ctx, ast.Load) or one in counted:
+            live |= {one.id} if one.lineno <= dead.get(one.id, one.lineno) else set()
+        elif one in certain:
+            dead.setdefault(one.id, one.lineno)
+    return live
+
+
+@functools.lru_cache(CODES_MAX)
+def reads_map(code: CodeType, file: str, offset: int) -> bool:
+    """Whether the result of this `await` is used as a map, and has no attribute read."""
+    path = in_function(path_to(code, offset))
+    if len(path) < 2:
+        return False
+    names = _names(getattr(path[-2], "targets", [getattr(path[-2], "target", None)]), ast.Store)
+    uses = [
+        getattr(one, "attr", "get")
+        for one in ast.walk(path[0])
+        if isinstance(one, ast.Attribute)
+        or (isinstance(one, ast.Subscript) and isinstance(getattr(one.slice, "value", None), str))
+        if one.value is path[-1] or getattr(one.value, "id", None) in names
+    ]
+    return bool(uses) and _OF_MAPS.issuperset(uses)
+
+
+def tested(code: CodeType, offset: int) -> set[str]:
+    """The attributes in the conditions of this `raise` or `assert`."""
+    path = in_function(path_to(code, offset))
+    if not any(isinstance(one, ast.Raise | ast.Assert) for one in path):
+        return set()
+    tests = [one.test for one in path if isinstance(one, ast.If | ast.Assert)]
+    return {one.attr for one in walk(tests) if isinstance(one, ast.Attribute)}
+
+
+def _function(code: CodeType) -> ast.AST | None:
+    module = module_with(code)
+    found = (one for one in (ast.walk(module) if module else ()) if isinstance(one, FUNCTIONS[:2]))
+    firsts = ((min(it.lineno for it in (one, *one.decorator_list)), one) for one in found)
+    return next((one for line, one in firsts if line == code.co_firstlineno), None)
+
+
+@functools.lru_cache(CODES_MAX)
+def stored_names(code: CodeType) -> tuple[str, ...]:
+    """The variables whose objects a function puts into attributes, as `self.last = order` does."""
+    function = _function(code)
+    stored: list[ast.AST] = []
+    for one in walk(ast.iter_child_nodes(function)) if function else ():
+        if isinstance(one, ast.Assign) and any(isinstance(it, ast.Attribute) for it in walk(one.targets)):
+            stored += [*one.targets, one.value, *getattr(one.value, "values", ())]
+        elif isinstance(one, ast.Call) and called(one) in ("append", "appendleft", "insert"):
+            stored += one.args
+    return tuple({one.id for one in stored if isinstance(one, ast.Name)})
+
+
+@functools.lru_cache(CODES_MAX)
+def restored_attributes(kind: type) -> frozenset[str] | None:
+    """The attributes that `on_start` may set from `ctx.restored`; None for all. The others begin anew with each start."""
+    found: set[str] = set()
+    starts = [
+        vars(base).get("on_start")
+        for base in reversed(kind.__mro__)
+        if not base.__module__.startswith("aip.")
+    ]
+    for method in filter(None, starts):
+        code = getattr(inspect.unwrap(method), "__code__", None)
+        function = code and _function(code)
+        if not isinstance(function, ast.AsyncFunctionDef) or len(function.args.args) != 2:
+            return None
+        agent, context = (one.arg for one in function.args.args)
+        tainted = {"restored", context}
+        for statement in function.body:
+            nodes = list(ast.walk(statement))
+            reads = [one for one in nodes if isinstance(one, ast.Attribute)]
+            owners = {one.value for one in reads}
+            bare = set(_names(one for one in nodes if one not in owners))
+            used = {one.attr for one in reads} | bare | set(_names(nodes)) - {context}
+            if used & (tainted | found):
+                named = _named_by(kind, {one.attr for one in reads})
+                if agent in bare or named & {"__dict__", "vars", "setattr"}:
+                    return None
+                found |= named - {"config"}
+                tainted.update(_names(nodes, ast.Store))
+    return frozenset(found)
+
+
+def _named_by(kind: type, names: set[str]) -> set[str]:
+    """These names, and all that the methods among them name."""
+    waiting = list(names)
+    while waiting:
+        member = inspect.getattr_static(kind, name := waiting.pop(), None)
+        code = getattr(getattr(member, "fset", member), "__code__", None)
+        if code is not None and name != "on_start":
+            waiting += set(code.co_names) - names
+            names = names | set(code.co_names)
+    return names

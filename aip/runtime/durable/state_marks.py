@@ -1,0 +1,81 @@
+"""Says which changes of unfinished durable work a checkpoint includes, so that a replay after a restart makes only the rest.
+
+A *mark* is the number of a work's latest note (`state_notes.py`) that has changed the agent. It is saved in one write with the
+state, and only until the work's own records say as much.
+
+The mark in a work's own checkpoint is needed only if a crash comes before that checkpoint's record. It would stay for ever if the
+agent left its process before its next one, so it is dropped after `STARTS_MAX` starts.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from dataclasses import dataclass, field
+from typing import Any
+
+MARKS_MAX = 10_000  # Of one agent. Beyond it, the oldest work counts as far as its own last checkpoint.
+STARTS_MAX = 64
+ID_CHARS = 16
+
+_MARKS, _STATE = b"aip.marks", b"state"
+
+
+@dataclass(slots=True, eq=False)
+class Memory:
+    """One life of an agent's attributes, from its start until it leaves its process."""
+
+    id: bytes = field(default_factory=lambda: os.urandom(8))
+    marks: dict[str, tuple[int, int]] = field(
+        default_factory=dict
+    )  # By work, with the starts that it has left, or 0.
+    saves: int = 0  # Counts the states that were encoded for a checkpoint.
+    saved: int = 0  # The latest of them that was sent.
+
+    def mark(self, work: str, number: int) -> None:
+        self.forget(work)
+        self.marks[work[-ID_CHARS:]] = number, 0
+        if len(self.marks) > MARKS_MAX:
+            del self.marks[next(iter(self.marks))]
+
+    def mark_of(self, work: str) -> int:
+        return self.marks.get(work[-ID_CHARS:], (0, 0))[0]
+
+    def forget(self, work: str) -> None:
+        self.marks.pop(work[-ID_CHARS:], None)
+
+
+# Not an attribute: agents save `vars(self)`. Not a WeakKeyDictionary: they may be unhashable.
+_MEMORIES: dict[int, Memory] = {}
+
+
+def memory_of(agent: object) -> Memory:
+    if id(agent) not in _MEMORIES:
+        _MEMORIES[id(agent)] = Memory()
+        weakref.finalize(agent, _MEMORIES.pop, id(agent), None)
+    return _MEMORIES[id(agent)]
+
+
+def marked(agent: object, state: Any, work: str = "") -> Any:
+    """The value to save for this state: at once, or as a step of this work."""
+    if (memory := _MEMORIES.get(id(agent))) is None:
+        return state
+    memory.saves += 1
+    memory.saved = memory.saved if work else memory.saves
+    own = {work[-ID_CHARS:]: (number, STARTS_MAX)} if (number := memory.mark_of(work)) else {}
+    return {_STATE: state, _MARKS: memory.marks | own} if memory.marks else state
+
+
+def split(saved: Any) -> tuple[Any, dict[str, Any]]:
+    """The state and the marks in a decoded checkpoint."""
+    return (saved[_STATE], saved[_MARKS]) if type(saved) is dict and _MARKS in saved else (saved, {})
+
+
+def restored(agent: object, saved: Any) -> Any:
+    """The state in a decoded checkpoint, with which this agent starts."""
+    state, marks = split(saved)
+    if marks:
+        memory_of(agent).marks = {
+            work: (number, max(left - 1, 0)) for work, (number, left) in marks.items() if left != 1
+        }
+    return state

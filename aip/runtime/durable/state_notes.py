@@ -1,0 +1,149 @@
+"""The notes that durable work keeps of its agent's attributes, and what they say to its next attempt. Pure.
+
+A *stretch* is the code between two steps. It is known by its *position*: the place of the latest outcome in the work's records,
+and the number of steps asked for since.
+
+    Seen      a stretch has read these attributes, and changed some
+    Saved     a checkpoint of this work includes the changes up to that note
+    Failed    an attempt has failed or was cut off; its last changes are to be taken back if a retry makes them again
+    Reset     an attempt has found changes lost with a restart, or has taken those of a `Failed` back
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
+
+import msgspec
+
+Position = tuple[float, int]
+
+
+class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
+    """A value is b"" if it is as the work has left it, or is not recorded. A later note of the attempt may bring it."""
+
+    number: int
+    memory: bytes
+    attempt: int
+    at: Position
+    values: dict[str, bytes]
+    changed: tuple[str, ...] = ()
+    unrecorded: tuple[
+        str, ...
+    ] = ()  # These have got objects that are no data, which a replay must put there again.
+
+
+class Saved(msgspec.Struct, frozen=True, array_like=True, tag="s"):
+    number: int
+    upto: int
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    number: int
+    memory: bytes
+    at: Position
+    name: str
+    before: bytes
+    after: bytes
+
+
+class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
+    """`tested` are the attributes for whose values the code has raised its exception."""
+
+    number: int
+    at: Position
+    changes: list[Change]
+    tested: tuple[str, ...] = ()
+
+
+class Reset(msgspec.Struct, frozen=True, array_like=True, tag="r"):
+    number: int
+    memory: bytes
+    void: list[tuple[int, str]]  # Changes that the agent's state does not have.
+    undone: list[int]
+
+
+Note = Seen | Saved | Failed | Reset
+encode: Callable[[Note], bytes] = msgspec.msgpack.Encoder().encode
+_decode: Callable[[bytes], Note] = msgspec.msgpack.Decoder(Note).decode
+
+
+@dataclass(slots=True)
+class Read:
+    """An attribute in one stretch. `number` and `memory` are of the note that has changed it, if one has."""
+
+    attempt: int
+    value: bytes = b""
+    number: int = 0
+    memory: bytes = b""
+    is_void: bool = False
+
+
+class History:
+    """The notes of the earlier attempts."""
+
+    def __init__(self, notes: Iterable[bytes]) -> None:
+        self.reads: dict[str, dict[Position, Read]] = {}
+        self.unrecorded: set[str] = set()
+        self.number = self.saved = 0
+        self.failures: list[Failed] = []
+        self.tested: tuple[str, ...] = ()
+        self._resets: list[Reset] = []
+        for note in map(_decode, notes):
+            self._apply(note)
+
+    def _apply(self, note: Note) -> None:
+        self.number = max(self.number, note.number)
+        match note:
+            case Seen():
+                self.unrecorded.update(note.unrecorded)
+                for name, value in note.values.items():
+                    reads = self.reads.setdefault(name, {})
+                    if (read := reads.get(note.at)) is None or read.attempt != note.attempt:
+                        read = reads[note.at] = Read(note.attempt)
+                    read.value = read.value or value
+                    if name in note.changed:
+                        read.number, read.memory = note.number, note.memory
+            case Saved():
+                self.saved = max(self.saved, note.upto)
+            case Failed():
+                self.failures.append(note)
+                self.tested = note.tested
+            case Reset():
+                self._resets.append(note)
+                self.tested = ()
+
+    def reset(
+        self, memory: bytes, places: Container[float], has: Callable[[int, bytes, str], bool]
+    ) -> tuple[Reset, list[Change]]:
+        """Void the changes that this attempt is to make again, and list those among them that the agent's state still has.
+
+        `places` are those of the outcomes that it replays. `has` says whether the state has the change of a note to an attribute.
+        """
+        void = {one for reset in self._resets for one in reset.void}
+        new: set[tuple[int, str]] = set()
+        undone, undo = [], list[Change]()
+        for failure in reversed(self.failures):
+            earlier = [one for one in self._resets if failure.number in one.undone]
+            changes = [
+                one for one in reversed(failure.changes) if one.at == failure.at or one.at[0] not in places
+            ]
+            if not earlier:
+                changes = [one for one in changes if (one.number, one.name) not in void]
+            # A restart may have lost the undoing, and kept the change.
+            left = [
+                one
+                for one in changes
+                if one.name not in failure.tested
+                and has(one.number, one.memory, one.name)
+                and not any(has(reset.number, reset.memory, one.name) for reset in earlier)
+            ]
+            undone += [failure.number] if left or not earlier else []
+            undo += left
+            new.update((one.number, one.name) for one in changes)
+        for name, reads in self.reads.items():
+            for read in reads.values():
+                if read.number and (name in self.tested or not has(read.number, read.memory, name)):
+                    new.add((read.number, name))
+                read.is_void = (read.number, name) in void or (read.number, name) in new
+        return Reset(self.number + 1, memory, sorted(new - void), undone), undo

@@ -1,0 +1,524 @@
+"""An agent's attributes as one attempt at durable work sees them: a change takes effect once (semantics W21).
+
+    self.balance -= 10                    the first attempt reads 100, notes it, and changes the agent
+    await ctx.checkpoint(self.balance)    a step
+    await ctx.sleep("3d")                 meanwhile another message adds 5
+    return self.balance                   the replay has changed a copy of 100; here it reads the agent's 95
+
+Each stretch of code between two steps notes the attributes that it reads, unless they are as the work has left them
+(`state_notes.py`). A replay of the stretch gets copies of these values. It gets the agent's own attributes from the first stretch
+whose changes the agent lacks: one that is new, that a restart has lost, or that has failed and was taken back.
+
+Only the capability's own tasks see copies. The functions of its steps, other turns, threads and AIP see the agent.
+
+Source: Restate journals each read and write of an object's state, and replays the reads. Its objects take no other message while
+they wait, and their state has no Python aliases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import msgspec
+
+from ...errors import AIPError
+from .. import codec
+from ..transcripts.transcript import StateRecords, StepsDiverged
+from . import source, state_marks, state_notes
+from .state_notes import Change, Failed, History, Note, Position, Read, Saved, Seen
+from .state_values import (
+    ABSENT,
+    IMMUTABLE,
+    Graft,
+    Snapshot,
+    Twin,
+    content,
+    from_record,
+    is_plain_class,
+    reverted,
+)
+from .values import SECRET, Line, has_methods
+
+SMALL_BYTES = (
+    16 * 2**10
+)  # A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
+NOTES_BYTES_MAX = (
+    6 * 2**20
+)  # Of the values of one piece of work, compressed. They reach a sandbox in one frame.
+CHANGES_MAX = 32  # The latest ones, which a retry can take back.
+LARGE_CHANGES_MAX = 2
+
+Stop = Literal["", "waiting", "cut"]  # Why the platform has cancelled the attempt's code, if it has.
+
+
+@dataclass(slots=True, eq=False)
+class _Views:
+    """The attempts that run on one agent. At most one has an open stretch, so each change is known as its own or not."""
+
+    current: Callable[[], StateView | None]
+    all: dict[StateView, None] = field(default_factory=dict)
+    open: StateView | None = None
+    twins: list[Twin] = field(default_factory=list)
+
+
+_VIEWS: dict[int, _Views] = {}
+
+
+class StateView:
+    """`current` gives the view whose own code runs now; `write` appends a note to the work's records."""
+
+    def __init__(
+        self,
+        agent: object,
+        records: StateRecords,
+        write: Callable[[bytes], None],
+        current: Callable[[], StateView | None],
+        stopped: Callable[[], Stop],
+    ) -> None:
+        self.refusal: StepsDiverged | None = None
+        self._agent, self._records, self._write_note, self._stopped = agent, records, write, stopped
+        self._kind: type = type(agent)
+        self._attributes: dict[str, Any] = vars(agent)
+        self._memory = state_marks.memory_of(agent)
+        self._history = history = History(records.notes)
+        self._number = self._attempt = history.number + 1
+        self._size_bytes = sum(map(len, records.notes))
+        self._last_place = max(records.places, default=0.0)
+        self._last_noted = max((at for reads in history.reads.values() for at in reads), default=(0.0, -1))
+        self._at: Position = (0.0, 0)
+        self._is_over = False  # The replay is.
+        self._live = {*history.tested, *history.unrecorded}  # Attributes that have left it.
+        self._copies: dict[str, Any] = {}
+        self._open: dict[str, Snapshot] = {}  # As the open stretch has found them.
+        self._left: dict[str, Snapshot] = {}  # As the work has left them.
+        self._on_record: set[str] = set()  # A replay can reproduce their `_left`.
+        self._unwritten: list[tuple[Position, str, Snapshot]] = []
+        self._changed: set[str] = set()
+        self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
+        self._own: set[int] = set()
+        self._unsure: list[tuple[str, Any, Snapshot]] = []
+        self._has_saved = bool(history.saved)
+        self._views = _VIEWS.setdefault(id(agent), _Views(current))
+        _hook(self._kind)
+        self._reset()
+        self._views.all[self] = None
+
+    def _reset(self) -> None:
+        history, memory = self._history, self._memory
+        saved = max(history.saved, memory.mark_of(self._records.work))
+
+        def has(number: int, made_in: bytes, name: str) -> bool:
+            return (
+                self._records.has_succeeded
+                or made_in == memory.id
+                or (number <= saved and self._is_kept(name))
+            )
+
+        self._focus()
+        note, changes = history.reset(memory.id, {0.0, *self._records.places}, has)
+        for one in changes:
+            with contextlib.suppress(StepsDiverged):
+                if one.before and one.after:
+                    self._revert(one.name, from_record(one.after), from_record(one.before))
+        if note.void or note.undone:
+            self._write(note)
+        if changes:
+            memory.mark(self._records.work, note.number)
+        elif saved > history.saved:
+            memory.mark(self._records.work, saved)  # It no longer runs out.
+
+    def _is_kept(self, name: str) -> bool:
+        kept = source.restored_attributes(self._kind)
+        return kept is None or name in kept
+
+    # Attributes -----------------------------------------------------------------------------------------------------
+
+    def covers(self, name: str) -> bool:
+        return _may_be_state(self._kind, name) and (
+            name in self._attributes or name in self._copies or _has_default(self._kind, name)
+        )
+
+    def values_for(self, name: str) -> dict[str, Any]:
+        """The map in which the work's own code finds this attribute."""
+        if name not in self._open:
+            self._enter(name)
+        return self._copies if name in self._copies else self._attributes
+
+    def whole(self) -> dict[str, Any]:
+        """`vars(self)`."""
+        for name in [*self._attributes, *self._copies]:
+            if _may_be_state(self._kind, name):
+                self.values_for(name)
+        if not self._copies:
+            return self._attributes
+        return {name: one for name, one in (self._attributes | self._copies).items() if one is not ABSENT}
+
+    def _enter(self, name: str) -> None:
+        self._focus()
+        reads = self._history.reads.get(name, {})
+        read = reads.get(self._at)
+        if self._replays(name, reads, read):
+            self._copy(name, reads, read)
+        else:
+            self._leave_replay(name)
+        self._open[name] = self._snapshot(name)
+
+    def _replays(self, name: str, reads: dict[Position, Read], read: Read | None) -> bool:
+        if self._is_over or name in self._live or not reads:
+            return False
+        is_last = self._at[0] >= self._last_place
+        if is_last and self._at > self._last_noted if read is None else read.is_void:
+            if self._is_kept(name):  # A checkpoint must not mix it with copies of the others.
+                self.end_replay()
+            return False
+        is_changed = any(one.number for one in reads.values())
+        if is_last and self._records.is_retry and not is_changed:
+            return False  # A person may have mended it.
+        return is_changed or any(one.value for one in reads.values())
+
+    def _copy(self, name: str, reads: dict[Position, Read], read: Read | None) -> None:
+        data = read.value if read else b""
+        if not data and name not in self._copies:
+            data = next((one.value for at, one in sorted(reads.items()) if at >= self._at and one.value), b"")
+        values = {}
+        with contextlib.suppress(StepsDiverged):
+            if data and not (self._records.is_edited and _migrates(self._kind)):
+                values[name] = from_record(data)
+        if name not in self._copies:
+            values = values or {name: Snapshot.of(self._attributes.get(name, ABSENT)).value()}
+        elif values:
+            self._graft(name, values)
+        self._copies |= values
+
+    def _graft(self, name: str, values: dict[str, Any]) -> list[Twin]:
+        graft = Graft(self._own)
+        graft.run(self._copies, values, name)
+        self._unsure += [(name, one, Snapshot.of(one)) for one in graft.unsure]
+        return graft.twins
+
+    def _leave_replay(self, name: str) -> None:
+        self._live.add(name)
+        if name in self._copies:
+            self._on_record.discard(name)
+            self._views.twins += self._graft(name, self._attributes)
+
+    def performs(self) -> None:
+        """The function of a step is about to run, with the work's variables."""
+        self.flush()
+        if self._at[0] >= self._last_place:
+            self.end_replay()
+
+    def end_replay(self) -> None:
+        """Give the work the agent's own attributes from here on."""
+        self._is_over = True
+        for name in list(self._copies):
+            is_open = self._open.pop(name, None) is not None
+            self._leave_replay(name)
+            if is_open:
+                self._open[name] = self._snapshot(name)
+
+    def _snapshot(self, name: str) -> Snapshot:
+        return Snapshot.of(self._copies[name] if name in self._copies else self._attributes.get(name, ABSENT))
+
+    def _revert(self, name: str, after: Any, before: Any) -> None:
+        value = reverted(self._attributes.get(name, ABSENT), after, before)
+        if value is ABSENT:
+            self._attributes.pop(name, None)
+        else:
+            self._attributes[name] = value
+
+    # Stretches ------------------------------------------------------------------------------------------------------
+
+    def _focus(self) -> None:
+        views = self._views
+        if views.open is not self:
+            if views.open is not None:
+                views.open.flush()
+            views.open = self
+
+    def asks(self, lines: Sequence[Line]) -> None:
+        """The work's own code asks for a step."""
+        for frame, _ in lines if self._copies else ():
+            self._own.update(id(frame.f_locals.get(name)) for name in source.stored_names(frame.f_code))
+        if not self._stopped():  # Else its `finally` blocks run, all as one stretch.
+            self.flush()
+            self._at = self._at[0], self._at[1] + 1
+
+    def resumes(self, place: float) -> None:
+        """The work's own code goes on, after the outcome of this place. It may change the state through its variables."""
+        if place and place == int(place) and not self._stopped():  # Others were inserted by edited code.
+            self.flush()
+            self._at = place, 0
+            if place >= self._records.first_new_place:
+                self.end_replay()
+        self._sync()
+        for name, left in list(self._left.items()):
+            value = self._copies.get(name, self._attributes.get(name))
+            if name not in self._open and content(value) is not None and 0 < len(left.data) <= SMALL_BYTES:
+                self._enter(name)
+
+    def _sync(self) -> None:
+        for twin in self._views.twins:
+            twin.sync()
+
+    def flush(self) -> None:
+        """End the open stretch, and note it."""
+        if self._views.open is self:
+            self._views.open = None
+        self._sync()
+        self._check_unsure()
+        found, self._open = self._open, {}
+        values, changed, unrecorded = dict[str, bytes](), list[str](), list[str]()
+        for name, before in found.items():
+            after = self._snapshot(name)
+            is_changed, was_left = not after.equals(before), before.equals(self._left.get(name))
+            self._left[name] = after
+            if name in self._copies:
+                read = self._history.reads[name].get(self._at)
+                if is_changed and read and read.number:
+                    self._changes.append((read.number, read.memory, self._at, name, before, after))
+                continue
+            if self._stopped() == "waiting":  # Its `finally` blocks have not happened yet.
+                if is_changed and after.is_data and before.is_data:  # A lock has to be given back.
+                    self._revert(name, after.value(), before.value())
+                continue
+            values[name] = b""
+            if not was_left or name not in self._on_record:
+                values[name] = self._value(name, before, is_changed)
+            if is_changed:
+                changed.append(name)
+                self._changes.append((self._number + 1, self._memory.id, self._at, name, before, after))
+                unrecorded += [] if after.is_data or self._is_kept(name) else [name]
+        if values:
+            self._number += 1
+            self._changed.update(changed)
+            self._write(
+                Seen(
+                    self._number,
+                    self._memory.id,
+                    self._attempt,
+                    self._at,
+                    values,
+                    (*changed,),
+                    (*unrecorded,),
+                )
+            )
+            if any(map(self._is_kept, changed)):
+                self._memory.mark(self._records.work, self._number)
+
+    def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
+        kind = type(self._attributes.get(name))
+        if not is_changed and name not in self._changed and is_plain_class(kind) and has_methods(kind):
+            return b""  # A service, as long as only steps change it.
+        self._on_record.add(name)
+        if len(snapshot.data) <= SMALL_BYTES:
+            return self._recorded(snapshot)
+        self._unwritten = [*self._unwritten[1 - CHANGES_MAX :], (self._at, name, snapshot)]
+        return b""
+
+    def _recorded(self, snapshot: Snapshot) -> bytes:
+        data = snapshot.recorded() if self._size_bytes < NOTES_BYTES_MAX else b""
+        if self._size_bytes + len(data) > NOTES_BYTES_MAX:
+            return b""
+        self._size_bytes += len(data)
+        return data
+
+    def _write_large(self, only_changed: bool) -> None:
+        waiting, self._unwritten = self._unwritten, []
+        for at, name, snapshot in waiting:
+            if only_changed and name not in self._changed:
+                self._unwritten.append((at, name, snapshot))
+            elif data := self._recorded(snapshot):
+                self._write(Seen(self._number, self._memory.id, self._attempt, at, {name: data}))
+
+    def _check_unsure(self) -> None:
+        for name, one, snapshot in self._unsure:
+            if self.refusal is None and not snapshot.equals(Snapshot.of(one)):
+                self.refusal = StepsDiverged(
+                    f"this work changes an object that it has put into self.{name}, where other messages have edited or "
+                    "replaced it since",
+                    hint=f"read it from self.{name} again after the wait, or give it an `id`",
+                )
+
+    def _write(self, note: Note) -> None:
+        self._write_note(state_notes.encode(note))
+
+    # Checkpoints ----------------------------------------------------------------------------------------------------
+
+    async def checkpoint(
+        self,
+        state: Any,
+        save: Callable[[Any], Awaitable[None]],
+        step: Callable[[Callable[[], Awaitable[None]]], Awaitable[Any]],
+    ) -> None:
+        """`ctx.checkpoint` of the work's own code, as a step."""
+        if self._stopped() == "waiting":
+            raise asyncio.CancelledError
+        if self._at[0] < self._records.older_place:
+            self._undo_older()
+            return
+        encoded = msgspec.Raw(codec.encode(state))
+        self.flush()
+        self._write_large(only_changed=True)
+        # Made of copies, after a crash between a checkpoint and its record.
+        is_outdated = any(
+            not Snapshot.of(one).equals(Snapshot.of(self._attributes.get(name, ABSENT)))
+            for name, one in self._copies.items()
+            if self._is_kept(name) and self._at[0] >= self._last_place
+        )
+        memory, work = self._memory, self._records.work
+        mark, value = memory.mark_of(work), state_marks.marked(self._agent, encoded, work)
+        count, is_saved = memory.saves, False
+        is_outdated |= any(map(self._is_kept, self._copies)) and self._at[0] < self._last_place
+
+        async def once() -> None:
+            nonlocal is_saved
+            if not is_outdated and count > memory.saved:
+                memory.saved = count
+                await save(value)
+                self._has_saved = is_saved = True
+                if mark:
+                    self._write(Saved(self._number, mark))
+
+        await (once() if self._stopped() else step(once))
+        if is_saved and memory.mark_of(work) == mark:
+            memory.forget(work)
+
+    def _undo_older(self) -> None:
+        """Take back the changes before a checkpoint that an earlier release has made without notes."""
+        self.flush()
+        while self._changes:
+            _, _, _, name, before, after = self._changes.pop()
+            if name not in self._copies and self._is_kept(name):
+                self._revert(name, after.value(), before.value())
+        self._at = self._at[0], self._at[1] + 1
+        self._on_record.clear()
+        self._write(Saved(self._number, self._number))
+
+    # The end --------------------------------------------------------------------------------------------------------
+
+    def close(self, error: BaseException | None) -> None:
+        """End the attempt, whose code has raised this."""
+        try:
+            with contextlib.suppress(AIPError):  # The attempt can record nothing more.
+                self._note_end(error)
+        finally:
+            self._open.clear()
+            if error is None:
+                self.end_replay()  # For tasks that outlive the turn.
+            self._leave()
+
+    def _note_end(self, error: BaseException | None) -> None:
+        self.flush()
+        if error is None:
+            return
+        self._write_large(only_changed=False)
+        raised = error.__traceback__
+        while raised is not None and raised.tb_next is not None:
+            raised = raised.tb_next
+        tested = source.tested(raised.tb_frame.f_code, raised.tb_lasti) if raised else ()
+        again = [one for one in tested if one in self._left and not (self._has_saved and self._is_kept(one))]
+        if self._stopped() != "waiting" and (self._changes or again):
+            changes = [
+                Change(number, memory, at, name, self._recorded(before), self._recorded(after))
+                for age, (number, memory, at, name, before, after) in enumerate(reversed(self._changes))
+                if age < LARGE_CHANGES_MAX or len(after.data) <= SMALL_BYTES
+            ]
+            self._number += 1
+            self._write(Failed(self._number, self._at, changes[::-1], (*again,)))
+
+    def _leave(self) -> None:
+        views = self._views
+        views.all.pop(self, None)
+        views.open = None if views.open is self else views.open
+        self._sync()
+        if not views.all:
+            _VIEWS.pop(id(self._agent), None)
+            originals = {id(one.original): one.copy for one in views.twins}
+            for twin in reversed(views.twins):
+                twin.sync()
+                for parent in (twin.parent, originals.get(id(twin.parent))):
+                    twin.swap_back(parent)
+
+    def forget(self) -> None:
+        """The work's success is on record, which says that the agent has all its changes."""
+        self._memory.forget(self._records.work)
+
+
+# The agent's class ------------------------------------------------------------------------------------------------------
+
+
+@functools.lru_cache(4_096)
+def _may_be_state(kind: type, name: str) -> bool:
+    is_descriptor = hasattr(type(_of_class(kind, name)), "__get__")
+    return not (is_descriptor or name.startswith("__") or name == "config" or SECRET.search(name))
+
+
+def _of_class(kind: type, name: str) -> Any:
+    return next((vars(one)[name] for one in kind.__mro__ if name in vars(one)), ABSENT)
+
+
+def _has_default(kind: type, name: str) -> bool:
+    """Whether an assignment may give the agent this attribute. A list of its class is shared, like a global one."""
+    return isinstance(_of_class(kind, name), (*IMMUTABLE, tuple))
+
+
+def _migrates(kind: Any) -> bool:
+    return not kind.on_upgrade.__module__.startswith("aip.")
+
+
+def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | None:
+    """The view through which the caller of a hook reaches this attribute."""
+    views = _VIEWS.get(id(agent))
+    if views is None or str(sys._getframe(2).f_globals.get("__name__")).startswith("aip."):
+        return None
+    view = views.current()
+    if view in views.all and view is not None:
+        is_state = _may_be_state(view._kind, name) if is_set else name == "__dict__" or view.covers(name)
+        return view if is_state else None
+    if views.open is not None and asyncio._get_running_loop() is not None:
+        with contextlib.suppress(AIPError):  # Its own next step meets that.
+            views.open.flush()
+    return None
+
+
+def _hook(kind: Any) -> None:
+    """Have the attributes of a class's agents pass their views."""
+    if getattr(kind.__getattribute__, "__module__", "") == __name__:
+        return
+    plain_get, plain_set, plain_delete = kind.__getattribute__, kind.__setattr__, kind.__delattr__
+
+    def get(self: object, name: str) -> Any:
+        if id(self) not in _VIEWS or (view := _view_for(self, name)) is None:
+            return plain_get(self, name)
+        if name == "__dict__":
+            return view.whole()
+        values = view.values_for(name)
+        if values is view._attributes:
+            return plain_get(self, name)
+        if (value := values[name]) is ABSENT and (value := _of_class(type(self), name)) is ABSENT:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return value
+
+    def put(self: object, name: str, value: Any) -> None:
+        view = _view_for(self, name, is_set=True)
+        if view is not None and (values := view.values_for(name)) is not view._attributes:
+            values[name] = value
+        else:
+            plain_set(self, name, value)
+
+    def delete(self: object, name: str) -> None:
+        view = _view_for(self, name, is_set=True)
+        if view is not None and (values := view.values_for(name)) is not view._attributes:
+            values[name] = ABSENT
+        else:
+            plain_delete(self, name)
+
+    kind.__getattribute__, kind.__setattr__, kind.__delattr__ = get, put, delete
