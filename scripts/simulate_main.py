@@ -1,4 +1,7 @@
-"""`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken."""
+"""`scripts/simulate NAME --seeds N [--first S] [--json] [--verbose SEED]`: exit 1 where a promise was broken.
+
+`programs` also takes `--family NAME`, and `--against COMMIT` for a comparison with a release.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ import click
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import simulate_programs
-from simulate_programs import tools
+from simulate_programs import releases, tools
 
 from aip.simulation import consensus, council, replication, simulate
 
@@ -60,17 +63,51 @@ SIMULATIONS: dict[str, Callable[..., simulate.Result]] = {
     default="1",
     help="platform: with more, the control node loses its disk.",
 )
-def main(name: str, seeds: int, first: int, as_json: bool, verbose_seed: int | None, replicas: str) -> None:
+@click.option(
+    "--family",
+    type=click.Choice(simulate_programs.FAMILIES),
+    help="programs: only this kind, not each in turn.",
+)
+@click.option(
+    "--against",
+    metavar="COMMIT",
+    help="programs: run them on this release too. What it has finished rightly must finish here.",
+)
+def main(
+    name: str,
+    seeds: int,
+    first: int,
+    as_json: bool,
+    verbose_seed: int | None,
+    replicas: str,
+    family: str | None,
+    against: str | None,
+) -> None:
     run: Callable[..., simulate.Result] = SIMULATIONS[name]
+    if family or against:
+        if name != "programs":
+            raise click.UsageError("--family and --against are for the simulation `programs`")
+        run = partial(run, family=family or "")
     if replicas != "1":
         if run is not simulate.simulate:
             raise click.UsageError("--replicas is for the simulation `platform`")
         run = partial(run, replicas=int(replicas))
-    if verbose_seed is not None:
-        result = run(verbose_seed, verbose=True)
-        show(result)
-        sys.exit(bool(result.violations))
-    row, failed = simulate.simulate_many(range(first, first + seeds), run)
+    try:
+        if verbose_seed is not None:
+            if against:
+                click.echo(f"On {against}:", err=True)
+                show(releases.run_on(against, [verbose_seed], family or "", shrinks=True)[0])
+                click.echo("Here:", err=True)
+                run = partial(run, closures_only=True)
+            result = run(verbose_seed, verbose=True)
+            show(result)
+            sys.exit(bool(result.violations))
+        if against:
+            row, failed = releases.compare(against, range(first, first + seeds), family or "")
+        else:
+            row, failed = simulate.simulate_many(range(first, first + seeds), run)
+    except releases.Unavailable as error:
+        raise click.ClickException(str(error)) from None
     for result in failed:
         show(result)
     click.echo(

@@ -1,7 +1,15 @@
 """Generated durable programs against the world's own ledger: `scripts/simulate programs`.
 
-`generate.py` writes a program, `driver.py` runs and interrupts it, and `world.py` judges what it does. An unchanged program must
-also finish: with its result, or with an error that it has not handled. A program that fails is shrunk, and shown as source.
+The seeds take turns among the families. A program that fails is shrunk, and shown as source.
+
+    branches     concurrency, errors, time-outs, approvals and edits of the code. `generate.py` writes a program, `driver.py` runs
+                 and interrupts it, and `world.py` judges each act. An unchanged program must also finish: with its result, or
+                 with an error that it has not handled.
+    the others   are in `families`. `writer.py` writes a program, `broker.py` runs and interrupts it, and `verdict.py` compares
+                 it with its uninterrupted executions. A careful program must finish rightly; a careless one may also stop
+                 before a wrong act.
+
+`releases.py` runs the same programs on released commits.
 """
 
 from __future__ import annotations
@@ -14,44 +22,76 @@ import random
 import warnings
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from unittest.mock import patch
 
 from aip.simulation.clock import VirtualLoop
+from aip.simulation.invariants import Violation
 from aip.simulation.simulate import Result, end_tasks
 
+from . import families, outside, verdict
+from .broker import Broker
 from .driver import Driver
 from .generate import Block, edited, generate, smaller, source, walk
+from .loading import loaded
 from .world import World
+from .writer import Writer
 
+FAMILIES = ("branches", *families.FAMILIES)
 UPDATED_SHARE = 0.25
 SHRINK_TRIES_MAX = 1_500
 CANCELS = {"group", "race", "wait_for", "timeout", "first_error"}
 
 
-def simulate(seed: int, *, verbose: bool = False, shrinks: bool = True) -> Result:
-    program = generate(random.Random(f"{seed} program"))
-    result, tries = run(seed, program), 0
+def simulate(
+    seed: int, *, verbose: bool = False, shrinks: bool = True, family: str = "", closures_only: bool = False
+) -> Result:
+    """The result has the family as its `profile`, and in `fates` the reason for which the program may have stopped."""
+    family = family or FAMILIES[seed % len(FAMILIES)]
+    if family == "branches":
+        program, run = generate(random.Random(f"{seed} program")), partial(_run_branches, seed)
+    else:
+        program, run = families.FAMILIES[family].generate(seed), partial(_run, seed, family, closures_only)
+    result, tries = run(program), 0
     forms = smaller(program)
     while (
         shrinks and result.violations and tries < SHRINK_TRIES_MAX and (less := next(forms, None)) is not None
     ):
         tries += 1
-        other = run(seed, less)
+        other = run(less)
         if other.violations and other.violations[0].row == result.violations[0].row:
             result, forms = other, smaller(less)
     return result
 
 
-def run(seed: int, program: Block) -> Result:
+def _run(seed: int, name: str, closures_only: bool, nodes: Block) -> Result:
+    family, world = families.FAMILIES[name], World(seed)
+    program, books = Writer(family, seed, closures_only).write(nodes), outside.Observed(world)
+    world.events.append((0.0, f"the program:\n{program.listing()}"))
+    with (
+        loaded(f"# The second version.\n{program.text}") as second,
+        loaded(program.text) as first,
+        _virtual_loop(seed) as loop,
+        outside.watched_reads(seed),
+    ):
+        broker = Broker(seed, family, program, books, [first.Desk, second.Desk])
+        with outside.kept_in(books):
+            ending = loop.run_until_complete(broker.settle())
+        if not world.violations and (fault := verdict.fault_of(program, books, ending)):
+            world.violations.append(Violation(*fault, loop.time()))
+    result = result_of(seed, name, broker, ending.code)
+    result.fates.update(filter(None, [verdict.excuse_of(program, books)]))
+    return result
+
+
+def _run_branches(seed: int, program: Block) -> Result:
     rng, world = random.Random(f"{seed} update"), World(seed)
     versions = [program, edited(program, rng)] if program and rng.random() < UPDATED_SHARE else [program]
     texts = list(map(source, versions))
     world.events += [(0.0, "the program:\n" + text[text.index("    async def work") :]) for text in texts]
-    driver = Driver(seed, world, [_agent(text, world) for text in texts])
 
-    async def judged() -> str:
+    async def judged(driver: Driver) -> str:
         code, outcome = await driver.settle("work")
         if code == "done":
             world.agree(outcome, "the result")
@@ -68,11 +108,14 @@ def run(seed: int, program: Block) -> Result:
         world.check("W15", bool(may_cut) or not world.cut_off, f"the acts {world.cut_off} were cut off")
         return code
 
-    with _virtual_loop(seed) as loop:
-        return result_of(seed, "programs", driver, loop.run_until_complete(judged()))
+    with ExitStack() as modules, _virtual_loop(seed) as loop:
+        driver = Driver(seed, world, [modules.enter_context(loaded(text, w=world)).Desk for text in texts])
+        result = result_of(seed, "branches", driver, loop.run_until_complete(judged(driver)))
+    result.fates.update(["edited code"] if driver.injected["update"] else [])
+    return result
 
 
-def result_of(seed: int, profile: str, driver: Driver, code: str) -> Result:
+def result_of(seed: int, profile: str, driver: Driver | Broker, code: str) -> Result:
     events, violations = driver.world.events, driver.world.violations
     digest = hashlib.sha256(repr(events).encode()).hexdigest()[:16]
     return Result(
@@ -87,12 +130,6 @@ def result_of(seed: int, profile: str, driver: Driver, code: str) -> Result:
     )
 
 
-def _agent(text: str, world: World) -> Any:
-    names: dict[str, Any] = {"__name__": "generated", "w": world}
-    exec(compile(text, "generated.py", "exec"), names)
-    return names["Desk"]
-
-
 @contextmanager
 def _virtual_loop(seed: int) -> Iterator[asyncio.AbstractEventLoop]:
     loop, was_collecting = VirtualLoop(random.Random(f"{seed} loop")), gc.isenabled()
@@ -102,6 +139,7 @@ def _virtual_loop(seed: int) -> Iterator[asyncio.AbstractEventLoop]:
     with (
         patch("time.time", loop.clock),
         patch.object(logging.getLogger("aip.agent"), "disabled", True),
+        patch.object(logging.getLogger("aip.failure"), "disabled", True),
         warnings.catch_warnings(action="ignore", category=RuntimeWarning),
     ):
         try:

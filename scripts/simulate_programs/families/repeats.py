@@ -1,0 +1,105 @@
+"""Equal effects without a key: repetitions, which all happen, and retries, which happen once."""
+
+from __future__ import annotations
+
+from ..generate import Node
+from ..writer import EFFECTS, Family, Writer, among_others, inner, lines
+
+
+def _charge(write: Writer, node: Node, how: str = "", function: str = "pay") -> str:
+    act = write.act(f"charge{node.site}", '"ada"', how, function=function)
+    return f"receipt{node.site} = await {act}"
+
+
+def _confirm(write: Writer, node: Node) -> str:
+    """A step or an effect that fails at first."""
+    arguments = f'"confirm{node.site}"', str(write.rng.randint(1, 2))
+    effect = f'ctx.effect("confirm", lambda: confirm({", ".join(arguments)}))'
+    return "await " + write.rng.choice((write.step("confirm", "confirm", *arguments), effect))
+
+
+def _retried(write: Writer, node: Node, *body: str) -> str:
+    pause = write.rng.choice(("continue", "await asyncio.sleep(0.1)", write.wait(node.site)))
+    return lines(
+        "for attempt in range(4):", inner("try:", inner(*body, "break"), "except Declined:", inner(pause))
+    )
+
+
+def _months(write: Writer, node: Node) -> str:
+    rng, charge = write.rng, _charge(write, node)
+    keep = f'answer.setdefault("months{node.site}", []).append(receipt{node.site})'
+    wait = rng.choice(("", write.wait(node.site), write.wait(node.site)))
+    body = rng.choice(
+        (
+            lines(charge, keep, wait),
+            lines(charge, keep, wait),
+            lines("try:", inner(charge, keep), "except Declined:", inner("break"), wait),
+            lines("try:", inner(charge, keep, wait), "except Declined:", inner('answer["declined"] = True')),
+        )
+    )
+    helper = lines(f"async def bill{node.site}():", inner(charge, keep, wait))
+    return rng.choice(
+        (
+            lines("for month in range(3):", inner(body)),
+            lines("month = 0", "while month < 3:", inner("month += 1", body)),
+            lines(helper, "for month in range(3):", inner(f"await bill{node.site}()")),
+            lines(charge, keep, wait, charge, keep),
+        )
+    )
+
+
+def _together(write: Writer, node: Node) -> str:
+    act = write.act(f"charge{node.site}", '"ada"')
+    return f'answer["seats{node.site}"] = sorted(await asyncio.gather(*[{act} for _ in range(3)]))'
+
+
+def _outbox(write: Writer, node: Node) -> str:
+    arguments = f'"mail{node.site}", {write.rng.randint(2, 4)}'
+    takes_arguments = write.rng.random() < 0.5 and write.has_arguments
+    action = f"send_next, {arguments}" if takes_arguments else f"lambda: send_next({arguments})"
+    return lines(
+        "rounds = 1",
+        f'while await ctx.effect("mail", {action}) and rounds < 8:',
+        inner("rounds += 1", write.rng.choice(("", "", write.wait(node.site)))),
+        f'answer["rounds{node.site}"] = rounds',
+    )
+
+
+def _retry(write: Writer, node: Node) -> str:
+    """The charge succeeds, and what follows it fails: a step, or the code itself, of which there is no record."""
+    write.program.once.add(f"charge{node.site}")
+    charge = _charge(write, node, write.rng.choice((*EFFECTS, "connector")))
+    fails = _confirm(write, node)
+    if node.kind == "unrecorded_retry":
+        write.program.is_ambiguous = True
+        fails = lines("if attempt == 0:", inner('raise Declined("not yet")'))
+    return lines(
+        _retried(write, node, charge, fails), f'answer["charge{node.site} ada"] = receipt{node.site}'
+    )
+
+
+def _declined_month(write: Writer, node: Node) -> str:
+    """The charge of the second month is declined once."""
+    charge = _charge(write, node, write.rng.choice(("lambda", "partial", "arguments")), "charge")
+    return lines("for month in range(3):", inner(_retried(write, node, charge), write.wait(node.site)))
+
+
+def _confirmed_month(write: Writer, node: Node) -> str:
+    """A recorded failure lies between two charges, but its retry does not include the charge."""
+    write.program.is_ambiguous = True
+    retry = _retried(write, node, _confirm(write, node))
+    return lines("for month in range(3):", inner(_charge(write, node), retry, write.wait(node.site)))
+
+
+FORMS = {
+    "months": _months,
+    "together": _together,
+    "outbox": _outbox,
+    "retry": _retry,
+    "unrecorded_retry": _retry,
+    "declined_month": _declined_month,
+    "confirmed_month": _confirmed_month,
+}
+KINDS = (*FORMS, "months", "months", "outbox", "retry")
+
+FAMILY = Family(lambda rng, node: among_others(rng, node, *rng.sample(KINDS, rng.choice((1, 1, 2)))), FORMS)
