@@ -319,6 +319,8 @@ class Broker:
         self.books.is_stopped = True
         if self._stop == "kill":
             self._platform.kill("desk")
+            # Until the next sweep the turn could still send, and only a real broker would stop that message.
+            self._cell.host.enforce(time.time())
 
     # Waits ------------------------------------------------------------------------------------------------------------
 

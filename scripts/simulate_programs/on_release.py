@@ -30,7 +30,7 @@ def main(release: Path) -> None:
         result = simulate(seed, family=asked["family"], shrinks=asked["shrinks"], closures_only=True)
         told = {field.name: getattr(result, field.name) for field in dataclasses.fields(result)}
         told["violations"] = [dataclasses.asdict(one) for one in result.violations]
-        print(json.dumps(told | {"tail": result.tail if asked["shrinks"] else []}))
+        print(json.dumps(told | {"tail": result.tail if asked["shrinks"] else result.tail[:1]}))
 
 
 if __name__ == "__main__":

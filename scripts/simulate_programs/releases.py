@@ -50,7 +50,7 @@ def _git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
 
 
 def run_on(commit: str, seeds: Sequence[int], family: str = "", shrinks: bool = False) -> list[Result]:
-    """The results on a commit. They have their events only if they are shrunk."""
+    """The results on a commit. Unless they are shrunk, their only event is the program."""
     if not has_commit(commit):
         raise Unavailable(
             f"git does not have the commit {commit}: a shallow clone needs `git fetch --unshallow`"

@@ -12,12 +12,13 @@ from aip.runtime.durable import replay
 from aip.runtime.transcripts import typed_values
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
-from simulate_programs import simulate, tools
+from simulate_programs import FAMILIES, simulate, tools
 
 
 def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
     results = [
-        simulate(seed, shrinks=False) for seed in (*range(200), 420, 813, 3250, 3889, 4326, 7585, 9791)
+        simulate(seed, family="branches", shrinks=False)
+        for seed in (*range(200), 420, 813, 3250, 3889, 4326, 7585, 9791)
     ]
     assert [(one.seed, one.violations) for one in results if one.violations] == []
     assert sum(one.outcomes["done"] for one in results) > 120
@@ -29,8 +30,21 @@ def test_no_program_acts_wrongly_and_the_unchanged_ones_finish() -> None:
     }
 
 
+@pytest.mark.parametrize("family", FAMILIES[1:])
+def test_careful_programs_finish_rightly_and_careless_ones_never_act_wrongly(family: str) -> None:
+    results = [simulate(seed, family=family, shrinks=False) for seed in range(100)]
+    broken = [(one.seed, one.violations) for one in results if one.violations]
+    assert not broken, f"scripts/simulate programs --family {family} --verbose {broken[0][0]}: {broken}"
+    more = {"state": {"other message"}, "cancellation": {"cancel", "kill"}}.get(family, set())
+    injected = set(sum((one.injected for one in results), Counter()))
+    assert injected == {"crash", "kill desk", "passivation", "update", *more}
+
+
 def test_a_seed_repeats_its_events() -> None:
-    assert [simulate(seed).digest for seed in range(5)] == [simulate(seed).digest for seed in range(5)]
+    def digests() -> list[str]:
+        return [simulate(seed, shrinks=False, closures_only=True).digest for seed in range(5 * len(FAMILIES))]
+
+    assert digests() == digests()
 
 
 @pytest.mark.parametrize("seed", range(16))
@@ -50,7 +64,9 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
         monkeypatch.setattr(typed_values, "pack", lambda value: value)
     else:
         monkeypatch.setattr(replay.Records, "add", without_errors)
-    found = next(one for seed in range(200) if (one := simulate(seed, shrinks=False)).violations)
-    shrunk = simulate(found.seed)
+    found = next(
+        one for seed in range(200) if (one := simulate(seed, family="branches", shrinks=False)).violations
+    )
+    shrunk = simulate(found.seed, family="branches")
     assert shrunk.violations[0].row == found.violations[0].row
     assert len(shrunk.tail[0][1]) < len(found.tail[0][1])
