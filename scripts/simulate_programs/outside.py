@@ -61,6 +61,9 @@ class Unordered(set[str]):
         return iter(self._order)
 
 
+IN_A_STEP = "", 0  # The place of a read by the function of a step, which the program has only named.
+
+
 class Books:
     """What an execution does to the world. `reference.py` and `Observed` decide what it reads."""
 
@@ -81,6 +84,8 @@ class Books:
         """The line of the program that is reading."""
         frame: Any = sys._getframe()
         while not frame.f_code.co_filename.endswith(FILE):
+            if frame.f_back is None:
+                return IN_A_STEP
             frame = frame.f_back
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
         self.passes[line] += 1
@@ -148,7 +153,7 @@ class Observed(Books):
         return super().book(act)
 
     def read(self, value: Any, is_free: bool = True) -> Any:
-        if value not in (values := self.values[place := self.place()]):
+        if (place := self.place()) != IN_A_STEP and value not in (values := self.values[place]):
             self.world.note(f"reads {value} in `{place[0]}`")
             values.append(value)
         return value

@@ -23,7 +23,7 @@ KNOWN = {
     "aip/runtime/turns/handling.py:_handle:handle",
     "aip/runtime/turns/handling.py:_invoke:method",
     # In a sandbox, for a turn of its cell.
-    "aip/compute/sandbox/guest.py:_turn:perform",
+    "aip/compute/sandbox/guest.py:_answer:perform",
     "aip/compute/sandbox/guest.py:_load:instance",
     "aip/compute/sandbox/guest.py:_perform:handle",
     "aip/compute/sandbox/guest.py:_invoke:method",
@@ -33,6 +33,7 @@ KNOWN = {
     # Within the turn of the same message.
     "aip/agent/base.py:handle_stream:handle",
     # These read the signature, or wrap the method for a debugger, and call nothing.
+    "aip/runtime/durable/branches.py:is_authors_capability:method",
     "aip/agent/contract.py:_build:method",
     "aip/agent/contract.py:input_schema:method",
     "aip/agent/contract.py:with_defaults:method",

@@ -40,7 +40,7 @@ class Desk(aip.Agent):
     async def on_start(self, ctx: aip.Context) -> None:
         started.append(ctx.agent)
         self.balance = 100 if ctx.restored is None else ctx.restored
-        self.greeted: set[str] = set()
+        self.greeted: list[str] = []
 
     @aip.capability(durable=True)
     async def settle(self, in_step: bool, sleep_s: int, ctx: aip.Context) -> dict[str, str]:
@@ -88,9 +88,10 @@ class Desk(aip.Agent):
         return int(self.balance)
 
     @aip.capability(durable=True)
-    async def greet(self, ctx: aip.Context) -> None:
-        is_new = "ada" not in self.greeted
-        self.greeted.add("ada")
+    async def greet(self, ctx: aip.Context, is_global: bool = False) -> None:
+        greeted = book if is_global else self.greeted
+        is_new = "ada" not in greeted
+        greeted.append("ada")
         await ctx.step("look", lambda: None)
         if is_new:
             await ctx.send("mailer/a", {"to": "ada"}, "mail")
@@ -151,11 +152,11 @@ async def test_branches_pass() -> None:
         assert await p.check_replay("desk/a", "together", reset=book.clear) == list("abc")
 
 
-async def test_state_in_memory_fails_on_the_same_instance() -> None:
+async def test_an_attribute_is_safe_to_replay_and_a_global_variable_is_not() -> None:
     async with platform(Desk) as p:
+        await p.check_replay("desk/a", "greet")
         with pytest.raises(AssertionError) as raised:
-            await p.check_replay("desk/a", "greet")
-    assert "a replay on the same instance of desk/a after step 1 (look-1)" in str(raised.value)
+            await p.check_replay("desk/a", "greet", is_global=True, reset=book.clear)
     assert "message to mailer/a mail happens 0 times instead of 1; missing: {'to': 'ada'}" in str(
         raised.value
     )

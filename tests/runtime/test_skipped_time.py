@@ -12,26 +12,27 @@ from aip.runtime.guard.credential import Claims
 from aip.testing import CREDENTIALS, platform, work
 
 DAY_S = 86_400
+attempts: list[str] = []
 
 
 class Desk(aip.Agent):
     reentrant = True
 
     def __init__(self) -> None:
-        self.attempts = 0
+        attempts.clear()
         self.woken: list[str] = []
         self.go_on = asyncio.Event()
 
     @aip.capability(durable=True)
     async def nap(self, duration: str, ctx: aip.Context) -> list[str]:
-        self.attempts += 1
+        attempts.append(duration)
         await ctx.sleep(duration)
         await ctx.effect("wake", lambda: self.woken.append(duration))
         return self.woken
 
     @aip.capability
     async def count(self) -> int:
-        return self.attempts
+        return len(attempts)
 
     @aip.capability
     async def slow(self) -> list[str]:

@@ -185,6 +185,7 @@ class Recorder:
         self._refs: References | None = None
         self._parted = ""
         self._is_closed = False
+        self._noted: asyncio.Future[None] | None = None
         self._has_settled = False  # Before the first function of this attempt.
         self._cancel_place = 0.0  # Once the code is cancelled.
         self._has_cleaned_up = False  # An act has followed that.
@@ -263,7 +264,7 @@ class Recorder:
     def note_state(self, note: bytes) -> None:
         """Append a note of the agent's attributes. The next step waits for it with its own entries."""
         if not self._is_closed:
-            self._write(StateNoted(note))
+            self._noted = self._write(StateNoted(note))
 
     def _cancel(self) -> bool:
         """Cancel the code of work that has replayed its records (semantics W20)."""
@@ -582,6 +583,10 @@ class Recorder:
             if asked.kind in ACTS and not self._is_closed:
                 _note_act(slot)
                 await asyncio.shield(self._write_begun(slot, asked))
+            elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
+                await asyncio.shield(
+                    self._noted
+                )  # A state must not be saved without the notes of its changes.
         except AIPError as error:
             await self._park(slot, error)
         return begun, None
@@ -707,10 +712,12 @@ class Recorder:
             request = asked.payload
         has_branch = slot.record is not None and slot.record.begun.lane is not None
         branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
-        identity, slot.is_written = slot.asked, False
+        identity, slot.is_written, values = slot.asked, False, asked.origin.values
+        if values is not None and slot.lane.records.unreached() is not None:
+            values = msgspec.structs.replace(values, live=b"")  # No later attempt may pass that act by it.
         slot.begun = StepBegun(
             number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
-            slot.lane.name, identity.family, branch, 0, asked.origin.values,
+            slot.lane.name, identity.family, branch, 0, values,
         )  # fmt: skip
         return slot.begun
 

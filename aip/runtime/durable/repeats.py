@@ -89,7 +89,8 @@ def _judge(code: CodeType, file: str, before: int, now: int, has_failed: bool) -
                     return "unknown"
             elif has_failed or is_certain:
                 return "retry"
-            if any(map(_may_fail, [*rest, *(walk([here]) if is_inside else ())])):
+            awaited = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
+            if any(map(_may_fail, rest)) or (is_inside and not any(one in _STEPS for one in awaited)):
                 verdicts.add("unknown")
         elif has_failed and any(_sets(one, tested) for one in walk(handlers)):
             verdicts.add("unknown")

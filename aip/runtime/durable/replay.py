@@ -75,6 +75,8 @@ class Records:
         default_factory=dict
     )  # The place of each branch's latest used record.
 
+    _newest: dict[Path, int] = field(default_factory=dict)  # And the highest number among them.
+
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
         if step.may_have_acted:
@@ -123,6 +125,8 @@ class Records:
         is_used = step.is_replayed or step.may_have_acted
         if not _has_arguments_of(step, asked) or (is_used and not _is_same_item(step, asked, is_other_code)):
             return None
+        if step.may_have_acted and not step.is_replayed and not is_edited and _may_mislead(step, asked):
+            return None  # Its record could not say afterwards with which values it has happened.
         self.use(step, asked, is_sure=False)
         if is_used:
             self._lent[asked.family, step.begun.digest, _held(step.begun.values)] = step
@@ -135,6 +139,7 @@ class Records:
         self.due.pop(step.begun_place, None)
         self._latest = max(self._latest, step.place)
         if is_sure if step.version != self.version else asked is None or _goes_on_alike(step, asked):
+            self._newest[step.begun.branch] = max(step.begun.number, self._newest.get(step.begun.branch, 0))
             self._reached[step.begun.branch] = max(step.begun_place, self._reached.get(step.begun.branch, 0))
         return step
 
@@ -171,11 +176,12 @@ class Records:
 
     def owed(self, before: Step | None = None) -> Step | None:
         """An unused act that began `before` this step, unless its branch has gone on to a later record without it."""
+        is_repeat = before is not None and before.may_have_acted and before not in self._lent.values()
         for step in (*self._acts.values(), *self._unsure):
             if (
-                before not in (None, step)
-                and before
-                and (before.may_have_acted or before.begun_place < step.begun_place)
+                before is not None
+                and (is_repeat or before.begun_place < step.begun_place)
+                and before is not step
             ):
                 continue
             if not self._is_passed(step):
@@ -191,7 +197,12 @@ class Records:
         return None
 
     def _is_passed(self, step: Step) -> bool:
-        return 0 < step.place < max(self._reached.get(path, 0) for path in prefixes(step.begun.branch))
+        paths = list(prefixes(step.begun.branch))
+        if step.version == self.version and all(
+            self._newest.get(one, 0) < step.begun.number for one in paths
+        ):
+            return False  # The records that agree with this attempt are from before that act.
+        return 0 < step.place < max(self._reached.get(one, 0) for one in paths)
 
     def _is_removed(self, step: Step) -> bool:
         return step.version != self.version and self._is_passed(step)
@@ -255,7 +266,7 @@ def _may_mislead(step: Step, asked: Identity) -> bool:
     then, now = step.begun.values, asked.origin.values
     if then is None or now is None or then.held == now.held or _goes_on_alike(step, asked):
         return False
-    return not (then.stable and then.stable == now.stable) or (now.has_fresh_id and step.may_have_acted)
+    return not (then.stable and then.stable == now.stable) or (now.is_fresh_used and step.may_have_acted)
 
 
 def _order(step: Step) -> float:

@@ -39,6 +39,7 @@ _PURE = re.compile(
 _ADDS = frozenset(
     "append appendleft extend add insert setdefault pop popleft remove discard put_nowait write".split()  # noqa: SIM905
 )
+_LOGS = ("print", "debug", "info", "warning", "error", "exception", "progress")
 _OF_MAPS = frozenset({"get", "items", "keys", "values"})
 
 
@@ -48,11 +49,11 @@ class Site:
 
     is_in_loop: bool
     items: tuple[str, ...] = ()  # Which the loops around it set in each round.
-    live: tuple[str, ...] = ()  # Which the function reads afterwards, without readings of the clock.
+    live: tuple[str, ...] = ()  # Which the function reads afterwards, other than for a log or a duration.
     # The sources of its step's values, if these are apart from the clock, fresh ids, and `sinks` that the step itself fills.
     inputs: tuple[str, ...] | None = None
     sinks: tuple[str, ...] = ()
-    has_fresh_id: bool = False
+    is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
 
 
 @functools.lru_cache(FILES_MAX)
@@ -128,9 +129,9 @@ def site_of(code: CodeType, file: str, offset: int) -> Site:
     is_spread &= any(isinstance(one, ast.Call) and called(one) in ("gather", "wait") for one in walk([here]))
     sources = _Sources(function)
     own = {*code.co_varnames, *code.co_cellvars}
-    live = [one for name in _read_later(path, loops) for one in sources.of(name, _CLOCK) if one in own]
+    live = _read_later(path, loops) & own
     items = tuple(name for loop in loops for name in _items(loop, here, sources))
-    site = functools.partial(Site, bool(loops) or is_spread, items, tuple(sorted(set(live))))
+    site = functools.partial(Site, bool(loops) or is_spread, items, tuple(sorted(live)))
     calls = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
     if is_spread or not all(_PURE.fullmatch(one) or _is_fresh(one) for one in calls):
         return site()
@@ -140,11 +141,24 @@ def site_of(code: CodeType, file: str, offset: int) -> Site:
     inner = [part for one in (*bodies, *filter(None, map(defined.get, used))) for part in ast.walk(one)]
     held = [name for name in _names(inner) if name in own or name in code.co_freevars]
     names, sinks = {*used, *held} - defined.keys(), _sinks(inner) & {*own, *code.co_freevars}
-    inputs = {one for name in names - sinks for one in sources.of(name, _CLOCK, _FRESH_ID)}
-    without_clock = {one for name in names - sinks for one in sources.of(name, _CLOCK)}
+    inputs = {one for name in names - sinks for one in sources.of(name)}
     if inputs == names and not sinks and not any(map(_is_fresh, calls)):
         return site()
-    return site(tuple(sorted(inputs)), tuple(sorted(sinks)), inputs != without_clock)
+    fresh = sources.fresh_in(names - sinks)
+    own_uses = {*ast.walk(here), *inner, *walk(sources.values_of(fresh)), *_unimportant(function)}
+    others = _names(one for one in ast.walk(function) if one not in own_uses)
+    return site(tuple(sorted(inputs)), tuple(sorted(sinks)), not fresh.isdisjoint(others))
+
+
+def _unimportant(function: ast.AST) -> Iterator[ast.AST]:
+    """The nodes that only log something, or measure a time against the clock."""
+    for one in ast.walk(function):
+        if isinstance(one, ast.Call) and called(one) in _LOGS:
+            yield from ast.walk(one)
+        elif isinstance(one, ast.Compare) or isinstance(getattr(one, "op", None), ast.Sub):
+            parts = [*ast.iter_child_nodes(one)]
+            if any(isinstance(it, ast.Call) and _CLOCK.fullmatch(called(it)) for it in parts):
+                yield from parts
 
 
 def _is_fresh(call: str) -> bool:
@@ -170,18 +184,29 @@ class _Sources:
             for one, its in zip(target.elts, value.elts, strict=False):
                 self._assign(one, its)
 
-    def of(self, name: str, *fresh: re.Pattern[str], seen: tuple[str, ...] = ()) -> set[str]:
-        """The variable itself; for one that only `fresh` calls can change, the others that it is computed from."""
+    def values_of(self, names: Iterable[str]) -> list[ast.expr]:
+        return [one for name in names for one in self._values[name]]
+
+    def fresh_in(self, names: set[str]) -> set[str]:
+        """The variables with a time or a fresh id among these, and among those that they are computed from."""
+        found: set[str] = set()
+        while more := {one for one in names - found if self.of(one) != {one}}:
+            found |= more
+            names = set(_names(walk(self.values_of(more))))
+        return found
+
+    def of(self, name: str, seen: tuple[str, ...] = ()) -> set[str]:
+        """The variable itself; for one that only the clock or a fresh id can change, the others that it is computed from."""
         values = self._values.get(name, [])
         if name in seen or not values or len(values) != self._stores.count(name):
             return {name}
         nodes = list(walk(values))
         calls = {called(one) for one in nodes if isinstance(one, ast.Call)}
-        others = {one for one in calls if not any(kind.fullmatch(one) for kind in fresh)}
+        others = {one for one in calls if not _is_fresh(one)}
         if not all(map(_PURE.fullmatch, others)) or any(isinstance(one, ast.Await) for one in nodes):
             return {name}
         used = set(_names(nodes))
-        found = {one for other in used for one in self.of(other, *fresh, seen=(*seen, name))}
+        found = {one for other in used for one in self.of(other, seen=(*seen, name))}
         return found if calls != others or found != used else {name}
 
 
@@ -204,7 +229,7 @@ def _items(loop: ast.AST, here: ast.AST, sources: _Sources) -> list[str]:
     plain = [one for one in loop.body if isinstance(one, ast.Assign) and not _awaits(one)]
     used = _names(ast.walk(here))
     names = (one for one in _names(walk([loop.test, *plain]), ast.Store) if one in used)
-    return [one for one in names if sources.of(one, _CLOCK, _FRESH_ID) == {one}]
+    return [one for one in names if sources.of(one) == {one}]
 
 
 def _awaits(node: ast.AST) -> bool:
@@ -218,6 +243,7 @@ def _read_later(path: Sequence[ast.AST], loops: Sequence[ast.AST]) -> set[str]:
     calls = (one.value for one in nodes if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call))
     lambdas = (one.body for one in nodes if isinstance(one, ast.Lambda) and isinstance(one.body, ast.Call))
     filled = {getattr(one.func, "value", None) for one in (*calls, *lambdas) if called(one) in _ADDS}
+    filled |= set(_unimportant(function))
     counted = {one.target for one in nodes if isinstance(one, ast.AugAssign)}
     certain = {
         target

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import weakref
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 MARKS_MAX = 10_000  # Of one agent. Beyond it, the oldest work counts as far as its own last checkpoint.
 STARTS_MAX = 64
@@ -21,25 +21,30 @@ ID_CHARS = 16
 _MARKS, _STATE = b"aip.marks", b"state"
 
 
+class Mark(NamedTuple):
+    number: int = 0
+    place: float = 0  # With `steps`, the position of that note.
+    steps: int = 0
+    starts_left: int = 0  # 0: without a limit.
+
+
 @dataclass(slots=True, eq=False)
 class Memory:
     """One life of an agent's attributes, from its start until it leaves its process."""
 
     id: bytes = field(default_factory=lambda: os.urandom(8))
-    marks: dict[str, tuple[int, int]] = field(
-        default_factory=dict
-    )  # By work, with the starts that it has left, or 0.
+    marks: dict[str, Mark] = field(default_factory=dict)  # By work.
     saves: int = 0  # Counts the states that were encoded for a checkpoint.
     saved: int = 0  # The latest of them that was sent.
 
-    def mark(self, work: str, number: int) -> None:
+    def mark(self, work: str, mark: Mark) -> None:
         self.forget(work)
-        self.marks[work[-ID_CHARS:]] = number, 0
+        self.marks[work[-ID_CHARS:]] = mark
         if len(self.marks) > MARKS_MAX:
             del self.marks[next(iter(self.marks))]
 
-    def mark_of(self, work: str) -> int:
-        return self.marks.get(work[-ID_CHARS:], (0, 0))[0]
+    def mark_of(self, work: str) -> Mark:
+        return self.marks.get(work[-ID_CHARS:], Mark())
 
     def forget(self, work: str) -> None:
         self.marks.pop(work[-ID_CHARS:], None)
@@ -62,7 +67,8 @@ def marked(agent: object, state: Any, work: str = "") -> Any:
         return state
     memory.saves += 1
     memory.saved = memory.saved if work else memory.saves
-    own = {work[-ID_CHARS:]: (number, STARTS_MAX)} if (number := memory.mark_of(work)) else {}
+    mark = memory.mark_of(work)
+    own = {work[-ID_CHARS:]: mark._replace(starts_left=STARTS_MAX)} if mark.number else {}
     return {_STATE: state, _MARKS: memory.marks | own} if memory.marks else state
 
 
@@ -74,8 +80,7 @@ def split(saved: Any) -> tuple[Any, dict[str, Any]]:
 def restored(agent: object, saved: Any) -> Any:
     """The state in a decoded checkpoint, with which this agent starts."""
     state, marks = split(saved)
-    if marks:
-        memory_of(agent).marks = {
-            work: (number, max(left - 1, 0)) for work, (number, left) in marks.items() if left != 1
-        }
+    for work, fields in marks.items():
+        if (mark := Mark(*fields)).starts_left != 1:
+            memory_of(agent).mark(work, mark._replace(starts_left=max(mark.starts_left - 1, 0)))
     return state

@@ -90,9 +90,9 @@ class History:
         self.tested: tuple[str, ...] = ()
         self._resets: list[Reset] = []
         for note in map(_decode, notes):
-            self._apply(note)
+            self.apply(note)
 
-    def _apply(self, note: Note) -> None:
+    def apply(self, note: Note) -> None:
         self.number = max(self.number, note.number)
         match note:
             case Seen():

@@ -32,6 +32,7 @@ from ...errors import AIPError
 from .. import codec
 from ..transcripts.transcript import StateRecords, StepsDiverged
 from . import source, state_marks, state_notes
+from .state_marks import Mark
 from .state_notes import Change, Failed, History, Note, Position, Read, Saved, Seen
 from .state_values import (
     ABSENT,
@@ -88,6 +89,11 @@ class StateView:
         self._attributes: dict[str, Any] = vars(agent)
         self._memory = state_marks.memory_of(agent)
         self._history = history = History(records.notes)
+        if (mark := self._memory.mark_of(records.work)).number > history.number:
+            # Another turn has saved the state, and a crash has come before the notes of these changes.
+            names = dict.fromkeys(filter(self._is_kept, self._attributes), b"")
+            history.apply(lost := Seen(mark.number, b"", 0, (mark.place, mark.steps), names, (*names,)))
+            self._write(lost)
         self._number = self._attempt = history.number + 1
         self._size_bytes = sum(map(len, records.notes))
         self._last_place = max(records.places, default=0.0)
@@ -112,7 +118,8 @@ class StateView:
 
     def _reset(self) -> None:
         history, memory = self._history, self._memory
-        saved = max(history.saved, memory.mark_of(self._records.work))
+        mark = memory.mark_of(self._records.work)
+        saved = max(history.saved, mark.number)
 
         def has(number: int, made_in: bytes, name: str) -> bool:
             return (
@@ -130,9 +137,9 @@ class StateView:
         if note.void or note.undone:
             self._write(note)
         if changes:
-            memory.mark(self._records.work, note.number)
+            memory.mark(self._records.work, Mark(note.number, -1))
         elif saved > history.saved:
-            memory.mark(self._records.work, saved)  # It no longer runs out.
+            memory.mark(self._records.work, mark._replace(starts_left=0))  # It no longer runs out.
 
     def _is_kept(self, name: str) -> bool:
         kept = source.restored_attributes(self._kind)
@@ -311,7 +318,7 @@ class StateView:
                 )
             )
             if any(map(self._is_kept, changed)):
-                self._memory.mark(self._records.work, self._number)
+                self._memory.mark(self._records.work, Mark(self._number, *self._at))
 
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
         kind = type(self._attributes.get(name))
@@ -384,8 +391,8 @@ class StateView:
                 memory.saved = count
                 await save(value)
                 self._has_saved = is_saved = True
-                if mark:
-                    self._write(Saved(self._number, mark))
+                if mark.number:
+                    self._write(Saved(self._number, mark.number))
 
         await (once() if self._stopped() else step(once))
         if is_saved and memory.mark_of(work) == mark:

@@ -105,7 +105,7 @@ def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> 
         live,
         items,
         is_repeated,
-        is_direct and sites[0][1].has_fresh_id,
+        is_direct and sites[0][1].is_fresh_used,
     )
 
 

@@ -118,7 +118,7 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     live: _Digest = b""  # The variables that the code reads after the step.
     items: _Digest = b""  # The variables of the loops around it.
     is_in_loop: bool = False
-    has_fresh_id: bool = False
+    is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
 
 
 class StateRecords(msgspec.Struct, frozen=True, array_like=True):
