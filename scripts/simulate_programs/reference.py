@@ -111,12 +111,13 @@ class _Chosen(Books):
         return super().book(act)
 
     def read(self, value: Any, is_free: bool = True) -> Any:
-        values = self._observed.values.get(self.place()) if is_free else None
+        values = self._observed.values.get(place := self.place()) if is_free else None
         if not values:
             return value
         # A value that the ledger shows has been chosen: trying the others would only take time.
         words = {word for act in self._observed.acts for word in act.split()}
-        shown = [one for one in values if len(str(one)) > 6 and str(one) in words]
+        is_compared = "<" in place[0]  # Then an equal value in the ledger is that of another line.
+        shown = [one for one in values if len(str(one)) > 6 and str(one) in words and not is_compared]
         return self.choose(shown or values)
 
     def look(self) -> None:

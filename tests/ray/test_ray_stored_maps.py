@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from ray_kit import CommandLine, until
 
-from aip import Agent
 from aip.actors.sandboxed import host_features
 from aip.client import Platform, connect
 from aip.compute.sandbox import Demand
@@ -25,7 +24,6 @@ STORED = record_of("b1c29a8d-maps")
 KNOWN = STORED["known"]
 MAPS, MODELS = ["dict", "dict"], ["Receipt", "Receipt"]
 ALL_IS_DUE_S = 2 * 3600
-NEEDS_SETTING = pytest.mark.xfail(not hasattr(Agent, "step_results"), reason="steps do not read the setting")
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +45,6 @@ def upgraded(aip: CommandLine) -> Iterator[Platform]:
         yield platform
 
 
-@NEEDS_SETTING
 @pytest.mark.parametrize("agent", STORED["kinds"])
 def test_a_service_a_sandbox_and_a_standing_agent_keep_their_maps(agent: str, upgraded: Platform) -> None:
     if agent == "shop.boxed" and host_features().missing(Demand()):
@@ -60,7 +57,6 @@ def test_a_class_that_has_the_setting_keeps_its_own(upgraded: Platform) -> None:
     assert upgraded.call("shop.modern/bob", "pay") == MODELS
 
 
-@NEEDS_SETTING
 def test_work_that_waited_gets_maps(upgraded: Platform) -> None:
     assert until(lambda: upgraded.message(KNOWN["message"]).get("answer")) == MAPS
     upgraded.decide_approval(f"{KNOWN['order']}/agree")

@@ -119,7 +119,6 @@ def test_a_withdrawal_is_paid_once(wait: str, upgraded: Platform, world: World) 
     assert paid(world.ledger, f"withdraw-{wait}") == ["cash"] + ["release"] * (wait == "approval")
 
 
-@pytest.mark.xfail(reason="a replay changes a checkpointed attribute again")
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_withdrawal_changes_the_balance_once(wait: str, upgraded: Platform) -> None:
     answer = answer_of(upgraded, KNOWN["messages"][f"withdraw-{wait}"])

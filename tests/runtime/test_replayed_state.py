@@ -203,6 +203,22 @@ async def test_a_replay_reads_what_the_first_attempt_read(bank) -> None:
     assert (await bank.work(program), book) == ([100, 40, 45], [40])
 
 
+async def test_a_lost_change_is_made_again_although_its_condition_no_longer_holds(bank) -> None:
+    async def program(self, ctx):
+        if self.balance == 100:
+            await withdraw(self, ctx)
+            await ctx.effect("pay", note, 10)
+        await wait(ctx)
+        await self.save(ctx)
+
+    await bank.waits(program)
+    await bank.restart()
+    await bank.call("deposit")
+    bank.p.answers["go"] = True
+    await bank.work(program)
+    assert (await bank.call("show"), book) == ([95, 101, ["deposit", "withdrawal"], 0], [10])
+
+
 def flaky() -> None:
     if not book:
         raise LookupError(note("failed"))
@@ -404,6 +420,9 @@ trees = st.recursive(
 
 @given(trees, trees)
 def test_a_change_that_is_taken_back_leaves_the_value_from_before(before, after) -> None:
-    assert state_values.reverted(copy.deepcopy(after), after, copy.deepcopy(before)) == before
+    assert (
+        state_values.changed(copy.deepcopy(after), after, copy.deepcopy(before), state_values.undoing)
+        == before
+    )
     snapshot = state_values.Snapshot.of(before)
     assert snapshot.value() == state_values.from_record(snapshot.recorded()) == before

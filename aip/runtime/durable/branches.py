@@ -353,6 +353,10 @@ class Branches:
             quiet = quiet + 1 if self.activity == before else 0
             if quiet == QUIET_TICKS:
                 break
+        if inspects and self._state is not None and self.wait is not None:  # The work may be suspended next.
+            with contextlib.suppress(AIPError):
+                self._state.flush()
+            self._state.resumes(0)
         return {serial for serial, tree in self._trees.items() if _is_working(tree)} if inspects else set()
 
 

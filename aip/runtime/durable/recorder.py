@@ -688,7 +688,7 @@ class Recorder:
         if not self._parted:
             text = self._parted = f"this attempt parts from the records of {self.id} at {here}"
             _log.warning("%s", text, extra={"agent": self._turn.agent, "run": self._turn.run})
-        hint = READ_IN_STEPS if step.version == self._records[""].version else ""
+        hint = READ_IN_STEPS if self._records[step.begun.lane or ""].is_unchanged(step) else ""
         return StepsDiverged(text, hint=hint, step=step.begun.number, work=self.id)
 
     def _numbered(self, slot: Slot, asked: Asked) -> StepBegun:

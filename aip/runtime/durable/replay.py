@@ -74,8 +74,9 @@ class Records:
     _reached: dict[Path, float] = field(
         default_factory=dict
     )  # The place of each branch's latest used record.
-
-    _newest: dict[Path, int] = field(default_factory=dict)  # And the highest number among them.
+    # The same, and the highest number, among the records at which the code's variables are as they were.
+    _agreed: dict[Path, tuple[float, int]] = field(default_factory=dict)
+    _functions: set[bytes] = field(default_factory=set)  # Digests of those that have asked for steps.
 
     def add(self, step: Step) -> None:
         self._families[step.begun.family][step.begun.number] = step
@@ -85,6 +86,7 @@ class Records:
     def exact(self, asked: Identity) -> Step | None:
         """Use the record that rule 1 finds."""
         name, digest = asked.former
+        self._functions |= _digests(asked.origin.values.code) if asked.origin.values else set()
         for step in self.former.get(name, ()):
             if step.begun.digest == digest or asked.is_single:
                 self.former[name].remove(step)
@@ -116,7 +118,7 @@ class Records:
         step = next((one for one in near if not self._is_removed(one)), None)
         if step is None or not asked.is_loose or self.lent(asked):
             return None
-        is_edited = step.version != self.version
+        is_edited = not self.is_unchanged(step)
         is_other_code = step.begun.digest[:CODE_BYTES] != asked.digest[:CODE_BYTES]
         if step.may_have_acted and (self.is_strict or (is_other_code and not is_edited)):
             return None
@@ -138,9 +140,12 @@ class Records:
         self._acts.pop(step.begun.number, None)
         self.due.pop(step.begun_place, None)
         self._latest = max(self._latest, step.place)
-        if is_sure if step.version != self.version else asked is None or _goes_on_alike(step, asked):
-            self._newest[step.begun.branch] = max(step.begun.number, self._newest.get(step.begun.branch, 0))
-            self._reached[step.begun.branch] = max(step.begun_place, self._reached.get(step.begun.branch, 0))
+        branch = step.begun.branch
+        if is_sure or step.version == self.version:
+            self._reached[branch] = max(step.begun_place, self._reached.get(branch, 0))
+        if (is_sure or step.is_replayed) and (asked is None or _goes_on_alike(step, asked)):
+            place, number = self._agreed.get(branch, (0, 0))
+            self._agreed[branch] = max(step.begun_place, place), max(step.begun.number, number)
         return step
 
     def lent(self, asked: Identity) -> Step | None:
@@ -189,20 +194,28 @@ class Records:
         return None
 
     def unreached(self) -> Step | None:
-        """An act that this very code has made in an earlier attempt, and that an answer of this one would not account for."""
+        """An act of an earlier attempt that no update has removed, and that an answer of this one would not account for."""
         for step in (*self._acts.values(), *self._unsure):
             is_authors = step.begun.values is not None or (step.begun.kind == "effect" and not step.has_notes)
-            if is_authors and step.version == self.version and not self._is_passed(step):
+            if is_authors and self._is_due(step) and not self._is_passed(step):
                 return step
         return None
 
+    def is_unchanged(self, step: Step) -> bool:
+        """Whether today's code has the functions that asked for a record."""
+        code = step.begun.values.code if step.begun.values else b""
+        return step.version == self.version or (bool(code) and _digests(code) <= self._functions)
+
+    def _is_due(self, step: Step) -> bool:
+        """Whether other data, rather than an update, is the likely reason for which the code has not asked for a record."""
+        return self.is_unchanged(step) or bool(step.begun.values and step.begun.values.is_in_loop)
+
     def _is_passed(self, step: Step) -> bool:
         paths = list(prefixes(step.begun.branch))
-        if step.version == self.version and all(
-            self._newest.get(one, 0) < step.begun.number for one in paths
-        ):
-            return False  # The records that agree with this attempt are from before that act.
-        return 0 < step.place < max(self._reached.get(one, 0) for one in paths)
+        if not self._is_due(step):
+            return 0 < step.place < max(self._reached.get(one, 0) for one in paths)
+        agreed = [self._agreed.get(one, (0, 0)) for one in paths]
+        return any(0 < step.place < place and step.begun.number < number for place, number in agreed)
 
     def _is_removed(self, step: Step) -> bool:
         return step.version != self.version and self._is_passed(step)
@@ -220,6 +233,10 @@ class Records:
         if not asked.is_loose and (same := next(self.unused(asked), None)) is not None:
             return same
         return next((one for one in edited if one.begun.digest == asked.digest), None)
+
+
+def _digests(joined: bytes) -> set[bytes]:
+    return {joined[at : at + VALUE_BYTES] for at in range(0, len(joined), VALUE_BYTES)}
 
 
 def _held(values: Values | None) -> bytes:
@@ -249,10 +266,7 @@ def _is_same_item(step: Step, asked: Identity, is_other_code: bool) -> bool:
         return bool(now.stable) or is_other_code
     if then.held == now.held or (then.stable and then.stable == now.stable):
         return True
-    old, new = (
-        {one[at : at + VALUE_BYTES] for at in range(0, len(one), VALUE_BYTES)}
-        for one in (then.held, now.held)
-    )
+    old, new = _digests(then.held), _digests(now.held)
     return is_other_code and (old <= new or new <= old)
 
 

@@ -4,6 +4,7 @@
     `reads_map`   whether it takes the result of its step for a map
     `tested`      the attributes whose test has led to an exception
     `stored_names`, `restored_attributes`    what a function puts into the agent, and what `on_start` takes from a checkpoint
+    `ways_of_change`    whether a number of the state is added to, or set
 
 Code without a source file gets answers with which a replay stops rather than matches.
 """
@@ -40,6 +41,7 @@ _ADDS = frozenset(
     "append appendleft extend add insert setdefault pop popleft remove discard put_nowait write".split()  # noqa: SIM905
 )
 _LOGS = ("print", "debug", "info", "warning", "error", "exception", "progress")
+_STARTS = ("__init__", "on_start")
 _OF_MAPS = frozenset({"get", "items", "keys", "values"})
 
 
@@ -48,6 +50,7 @@ class Site:
     """An `await` in the agent's code. Its tuples name variables."""
 
     is_in_loop: bool
+    names_step: bool = False  # Its own line asks for the step, and no function that it calls.
     items: tuple[str, ...] = ()  # Which the loops around it set in each round.
     live: tuple[str, ...] = ()  # Which the function reads afterwards, other than for a log or a duration.
     # The sources of its step's values, if these are apart from the clock, fresh ids, and `sinks` that the step itself fills.
@@ -131,8 +134,9 @@ def site_of(code: CodeType, file: str, offset: int) -> Site:
     own = {*code.co_varnames, *code.co_cellvars}
     live = _read_later(path, loops) & own
     items = tuple(name for loop in loops for name in _items(loop, here, sources))
-    site = functools.partial(Site, bool(loops) or is_spread, items, tuple(sorted(live)))
     calls = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
+    names_step = not {"effect", "step", "send"}.isdisjoint(calls)
+    site = functools.partial(Site, bool(loops) or is_spread, names_step, items, tuple(sorted(live)))
     if is_spread or not all(_PURE.fullmatch(one) or _is_fresh(one) for one in calls):
         return site()
     bodies = [one for one in walk([here]) if isinstance(one, ast.Lambda)]
@@ -340,6 +344,29 @@ def restored_attributes(kind: type) -> frozenset[str] | None:
                 found |= named - {"config"}
                 tainted.update(_names(nodes, ast.Store))
     return frozenset(found)
+
+
+@functools.lru_cache(CODES_MAX)
+def ways_of_change(kind: type, attribute: str, key: object) -> frozenset[str]:
+    """Whether an agent's module `adds` to a number in this attribute, `sets` it, or both. `key` is its last key or name."""
+    code = next(
+        (one.__code__ for base in kind.__mro__ for one in vars(base).values() if inspect.isfunction(one)),
+        None,
+    )
+    module = code and module_with(code)
+    functions = [one for one in ast.walk(module) if isinstance(one, FUNCTIONS[:2])] if module else []
+    by_name, by_variable = set[str](), set[str]()
+    for one in walk(it for function in functions if function.name not in _STARTS for it in function.body):
+        change = one if isinstance(one, ast.AugAssign) else getattr(one, "value", one)
+        for target in getattr(one, "targets", [one.target] if isinstance(one, ast.AugAssign) else []):
+            last = getattr(target, "slice", None)
+            base = ast.unparse(target.value if last else target)
+            adds = isinstance(getattr(change, "op", None), ast.Add | ast.Sub) and base in ast.unparse(change)
+            if getattr(target, "attr", getattr(last, "value", None)) == key:
+                by_name.add("adds" if adds else "sets")
+            elif last and not isinstance(last, ast.Constant) and f".{attribute}" in base:
+                by_variable.add("adds" if adds else "sets")
+    return frozenset(by_name or by_variable or ("adds", "sets"))
 
 
 def _named_by(kind: type, names: set[str]) -> set[str]:

@@ -31,6 +31,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     unrecorded: tuple[
         str, ...
     ] = ()  # These have got objects that are no data, which a replay must put there again.
+    is_saving: bool = False  # It ends in a checkpoint.
 
 
 class Saved(msgspec.Struct, frozen=True, array_like=True, tag="s"):
@@ -59,7 +60,8 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, tag="f"):
 class Reset(msgspec.Struct, frozen=True, array_like=True, tag="r"):
     number: int
     memory: bytes
-    void: list[tuple[int, str]]  # Changes that the agent's state does not have.
+    void: list[tuple[int, str]]  # Changes whose stretches run anew.
+    lost: list[tuple[int, str]]
     undone: list[int]
 
 
@@ -76,7 +78,9 @@ class Read:
     value: bytes = b""
     number: int = 0
     memory: bytes = b""
+    is_saving: bool = False
     is_void: bool = False
+    is_lost: bool = False
 
 
 class History:
@@ -101,7 +105,7 @@ class History:
                     reads = self.reads.setdefault(name, {})
                     if (read := reads.get(note.at)) is None or read.attempt != note.attempt:
                         read = reads[note.at] = Read(note.attempt)
-                    read.value = read.value or value
+                    read.value, read.is_saving = read.value or value, note.is_saving
                     if name in note.changed:
                         read.number, read.memory = note.number, note.memory
             case Saved():
@@ -121,7 +125,9 @@ class History:
         `places` are those of the outcomes that it replays. `has` says whether the state has the change of a note to an attribute.
         """
         void = {one for reset in self._resets for one in reset.void}
+        lost = {one for reset in self._resets for one in reset.lost}
         new: set[tuple[int, str]] = set()
+        newly_lost: list[tuple[int, str]] = []
         undone, undo = [], list[Change]()
         for failure in reversed(self.failures):
             earlier = [one for one in self._resets if failure.number in one.undone]
@@ -136,6 +142,7 @@ class History:
                 for one in changes
                 if one.name not in failure.tested
                 and has(one.number, one.memory, one.name)
+                and (one.number, one.name) not in lost
                 and not any(has(reset.number, reset.memory, one.name) for reset in earlier)
             ]
             undone += [failure.number] if left or not earlier else []
@@ -143,7 +150,10 @@ class History:
             new.update((one.number, one.name) for one in changes)
         for name, reads in self.reads.items():
             for read in reads.values():
-                if read.number and (name in self.tested or not has(read.number, read.memory, name)):
-                    new.add((read.number, name))
-                read.is_void = (read.number, name) in void or (read.number, name) in new
-        return Reset(self.number + 1, memory, sorted(new - void), undone), undo
+                change = read.number, name
+                if read.number and name in self.tested:
+                    new.add(change)
+                read.is_void = change in void or change in new
+                read.is_lost = change in lost or bool(read.number and not has(read.number, read.memory, name))
+                newly_lost += [change] if read.is_lost and change not in lost else []
+        return Reset(self.number + 1, memory, sorted(new - void), newly_lost, undone), undo

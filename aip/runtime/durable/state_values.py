@@ -8,7 +8,7 @@ import pickle
 import sys
 import zlib
 from collections import deque
-from collections.abc import Container, Iterator, MutableSequence
+from collections.abc import Callable, Container, Iterator, MutableSequence
 from dataclasses import dataclass
 from enum import Enum
 from numbers import Number
@@ -23,6 +23,8 @@ from .introspection import TEXT_MODULES, by_class
 from .values import SECRET, naming
 
 VALUE_BYTES_MAX = 4 * 2**20  # Of one attribute on record, compressed.
+
+Merge = Callable[[Any, Any, Any, object], Any]  # Takes the live, the old and the new value, and their key.
 
 
 class _Absent(Enum):
@@ -166,48 +168,59 @@ def is_same(one: Any, other: Any) -> bool:
     return Snapshot.of(one).equals(Snapshot.of(other))
 
 
-def reverted(live: Any, after: Any, before: Any) -> Any:
-    """Take the change from `before` to `after` back from a value, in place if possible. Later changes of others stay."""
-    if is_same(after, before):
+def changed(live: Any, old: Any, new: Any, merge: Merge, key: object = None) -> Any:
+    """Make the change from `old` to `new` to a value, in place if possible. `merge` decides where others have changed it too."""
+    if is_same(old, new):
         return live
-    parts, new, old = map(content, (live, after, before))
-    if parts is None or not type(live) is type(after) is type(before):
-        if is_same(live, after):
-            return before
-        are_numbers = all(
-            isinstance(one, Number) and not isinstance(one, bool) for one in (live, after, before)
-        )
-        return live - after + before if are_numbers else live
+    parts, had, has = map(content, (live, old, new))
+    if parts is None or not type(live) is type(old) is type(new):
+        return new if is_same(live, old) else merge(live, old, new, key)
     if isinstance(parts, dict):
-        for key in [*old, *(one for one in new if one not in old)]:
-            value = reverted(*(one.get(key, ABSENT) for one in (parts, new, old)))
+        for name in [*has, *(one for one in had if one not in has)]:
+            value = changed(
+                parts.get(name, ABSENT), had.get(name, ABSENT), has.get(name, ABSENT), merge, name
+            )
             if value is ABSENT:
-                parts.pop(key, None)
+                parts.pop(name, None)
             else:
-                parts[key] = value
+                parts[name] = value
     elif isinstance(parts, set):
-        parts -= new - old
-        parts |= old - new
+        parts -= had - has
+        parts |= has - had
     else:
-        _revert_items(parts, list(new), list(old))
+        _change_items(parts, list(had), list(has), merge)
     return live
 
 
-def _revert_items(items: MutableSequence[Any], new: list[Any], old: list[Any]) -> None:
-    if len(new) == len(old) <= len(items):
-        for at, pair in enumerate(zip(new, old, strict=True)):
-            items[at] = reverted(items[at], *pair)
+def _change_items(items: MutableSequence[Any], old: list[Any], new: list[Any], merge: Merge) -> None:
+    pairs = zip(old, items, strict=False)
+    if len(old) == len(new) <= len(items) and all(_is_same_item(*one) for one in pairs):
+        for at, (had, has) in enumerate(zip(old, new, strict=True)):
+            items[at] = changed(items[at], had, has, merge)
         return
-    differing = (at for at, pair in enumerate(zip(new, old, strict=False)) if not is_same(*pair))
-    first = next(differing, min(len(new), len(old)))
-    while min(len(new), len(old)) > first and is_same(new[-1], old[-1]):
-        del new[-1], old[-1]
-    for added in new[first:]:
-        found = (at for at in reversed(range(len(items))) if is_same(items[at], added))
-        if (last := next(found, None)) is not None:
-            del items[last]
-    for at, removed in enumerate(old[first:], first):
-        items.insert(at, removed)
+    differing = (at for at, pair in enumerate(zip(old, new, strict=False)) if not is_same(*pair))
+    first = next(differing, min(len(old), len(new)))
+    while min(len(old), len(new)) > first and is_same(old[-1], new[-1]):
+        del old[-1], new[-1]
+    for removed in old[first:]:
+        places = sorted(range(len(items)), key=lambda at: abs(at - first))
+        if (found := next((at for at in places if is_same(items[at], removed)), None)) is not None:
+            del items[found]
+    for at, added in enumerate(new[first:], first):
+        items.insert(at, added)
+
+
+def _is_same_item(one: Any, other: Any) -> bool:
+    return is_same(one, other) if content(one) is None else _names(one) == _names(other)
+
+
+def are_numbers(*values: Any) -> bool:
+    return all(isinstance(one, Number) and not isinstance(one, bool) for one in values)
+
+
+def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
+    """The `Merge` of a change that is taken back: what others have set since stays."""
+    return live - old + new if are_numbers(live, old, new) else live
 
 
 # Aliases ----------------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@
 
 Each stretch of code between two steps notes the attributes that it reads, unless they are as the work has left them
 (`state_notes.py`). A replay of the stretch gets copies of these values. It gets the agent's own attributes from the first stretch
-whose changes the agent lacks: one that is new, that a restart has lost, or that has failed and was taken back.
+that is new, or that has failed and was taken back. A change that a restart has lost is carried over from the copy.
 
 Only the capability's own tasks see copies. The functions of its steps, other turns, threads and AIP see the agent.
 
@@ -38,12 +38,15 @@ from .state_values import (
     ABSENT,
     IMMUTABLE,
     Graft,
+    Merge,
     Snapshot,
     Twin,
+    are_numbers,
+    changed,
     content,
     from_record,
     is_plain_class,
-    reverted,
+    undoing,
 )
 from .values import SECRET, Line, has_methods
 
@@ -133,8 +136,8 @@ class StateView:
         for one in changes:
             with contextlib.suppress(StepsDiverged):
                 if one.before and one.after:
-                    self._revert(one.name, from_record(one.after), from_record(one.before))
-        if note.void or note.undone:
+                    self._change(one.name, from_record(one.after), from_record(one.before))
+        if note.void or note.lost or note.undone:
             self._write(note)
         if changes:
             memory.mark(self._records.work, Mark(note.number, -1))
@@ -181,7 +184,17 @@ class StateView:
         if self._is_over or name in self._live or not reads:
             return False
         is_last = self._at[0] >= self._last_place
-        if is_last and self._at > self._last_noted if read is None else read.is_void:
+        if read is None:
+            is_new = is_last and self._at > self._last_noted
+        elif is_last and read.is_saving:  # Its checkpoint is still to be made.
+            is_new = (
+                read.is_void
+                or read.is_lost
+                or not any(one.number and not one.is_lost for one in self._reads_here())
+            )
+        else:
+            is_new = read.is_void or (read.is_lost and not self._is_kept(name))
+        if is_new:
             if self._is_kept(name):  # A checkpoint must not mix it with copies of the others.
                 self.end_replay()
             return False
@@ -189,6 +202,9 @@ class StateView:
         if is_last and self._records.is_retry and not is_changed:
             return False  # A person may have mended it.
         return is_changed or any(one.value for one in reads.values())
+
+    def _reads_here(self) -> list[Read]:
+        return [reads[self._at] for reads in self._history.reads.values() if self._at in reads]
 
     def _copy(self, name: str, reads: dict[Position, Read], read: Read | None) -> None:
         data = read.value if read else b""
@@ -234,8 +250,28 @@ class StateView:
     def _snapshot(self, name: str) -> Snapshot:
         return Snapshot.of(self._copies[name] if name in self._copies else self._attributes.get(name, ABSENT))
 
-    def _revert(self, name: str, after: Any, before: Any) -> None:
-        value = reverted(self._attributes.get(name, ABSENT), after, before)
+    def _redo(self, name: str, before: Snapshot, after: Snapshot) -> None:
+        """Make a change again that a restart has lost. The code has made it to a copy, and so has gone its recorded way."""
+
+        def merge(live: Any, old: Any, new: Any, key: object) -> Any:
+            ways = (
+                source.ways_of_change(self._kind, name, key or name)
+                if are_numbers(live, old, new)
+                else frozenset()
+            )
+            if len(ways) > 1:
+                self.refusal = self.refusal or StepsDiverged(
+                    f"a restart has lost this work's change of self.{name} from {old} to {new}, and other messages have "
+                    f"made it {live} since",
+                    hint="call `ctx.checkpoint` right after a change, before the next step",
+                )
+                return live
+            return live - old + new if "adds" in ways else new
+
+        self._change(name, before.value(), after.value(), merge)
+
+    def _change(self, name: str, old: Any, new: Any, merge: Merge = undoing) -> None:
+        value = changed(self._attributes.get(name, ABSENT), old, new, merge)
         if value is ABSENT:
             self._attributes.pop(name, None)
         else:
@@ -275,37 +311,42 @@ class StateView:
         for twin in self._views.twins:
             twin.sync()
 
-    def flush(self) -> None:
+    def flush(self, is_saving: bool = False) -> None:
         """End the open stretch, and note it."""
         if self._views.open is self:
             self._views.open = None
         self._sync()
         self._check_unsure()
         found, self._open = self._open, {}
-        values, changed, unrecorded = dict[str, bytes](), list[str](), list[str]()
+        values, changes, unrecorded = dict[str, bytes](), list[str](), list[str]()
         for name, before in found.items():
             after = self._snapshot(name)
             is_changed, was_left = not after.equals(before), before.equals(self._left.get(name))
             self._left[name] = after
             if name in self._copies:
                 read = self._history.reads[name].get(self._at)
+                if is_changed and read and read.is_lost:
+                    self._redo(name, before, after)
+                    read.number, read.memory, read.is_lost = self._number + 1, self._memory.id, False
+                    values[name] = read.value
+                    changes.append(name)
                 if is_changed and read and read.number:
                     self._changes.append((read.number, read.memory, self._at, name, before, after))
                 continue
             if self._stopped() == "waiting":  # Its `finally` blocks have not happened yet.
                 if is_changed and after.is_data and before.is_data:  # A lock has to be given back.
-                    self._revert(name, after.value(), before.value())
+                    self._change(name, after.value(), before.value())
                 continue
             values[name] = b""
             if not was_left or name not in self._on_record:
                 values[name] = self._value(name, before, is_changed)
             if is_changed:
-                changed.append(name)
+                changes.append(name)
                 self._changes.append((self._number + 1, self._memory.id, self._at, name, before, after))
                 unrecorded += [] if after.is_data or self._is_kept(name) else [name]
         if values:
             self._number += 1
-            self._changed.update(changed)
+            self._changed.update(changes)
             self._write(
                 Seen(
                     self._number,
@@ -313,11 +354,12 @@ class StateView:
                     self._attempt,
                     self._at,
                     values,
-                    (*changed,),
+                    (*changes,),
                     (*unrecorded,),
+                    is_saving,
                 )
             )
-            if any(map(self._is_kept, changed)):
+            if any(map(self._is_kept, changes)):
                 self._memory.mark(self._records.work, Mark(self._number, *self._at))
 
     def _value(self, name: str, snapshot: Snapshot, is_changed: bool) -> bytes:
@@ -372,7 +414,7 @@ class StateView:
             self._undo_older()
             return
         encoded = msgspec.Raw(codec.encode(state))
-        self.flush()
+        self.flush(is_saving=True)
         self._write_large(only_changed=True)
         # Made of copies, after a crash between a checkpoint and its record.
         is_outdated = any(
@@ -404,7 +446,7 @@ class StateView:
         while self._changes:
             _, _, _, name, before, after = self._changes.pop()
             if name not in self._copies and self._is_kept(name):
-                self._revert(name, after.value(), before.value())
+                self._change(name, after.value(), before.value())
         self._at = self._at[0], self._at[1] + 1
         self._on_record.clear()
         self._write(Saved(self._number, self._number))

@@ -17,14 +17,21 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import islice
 from numbers import Number
-from types import FrameType, FunctionType, MethodType, ModuleType
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from ...errors import InvalidPayload, UsageError
 from .. import codec
 from ..transcripts import typed_values
-from ..transcripts.transcript import HELD_MAX, SHOWN_BYTES_MAX, VALUE_BYTES, WHERE_CHARS_MAX, Values
-from .introspection import TEXT_MODULES, by_class, parts_of
+from ..transcripts.transcript import (
+    CALLERS_MAX,
+    HELD_MAX,
+    SHOWN_BYTES_MAX,
+    VALUE_BYTES,
+    WHERE_CHARS_MAX,
+    Values,
+)
+from .introspection import CODES_MAX, TEXT_MODULES, by_class, parts_of
 from .source import Site, site_of
 
 HELD_WORDS_MAX = 2_000  # Of one variable of a function. A longer list also counts by its length.
@@ -88,8 +95,11 @@ def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> 
         if abs(frame.f_lasti - offset) <= AWAIT_BYTES
     ]
     live = _of([(frame, site.live) for frame, site in sites]) if sites else b""
+    code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
+    if action is not None and not (sites and sites[0][1].names_step):
+        code = b""  # The function that asks has returned already, or is another task's.
     if action is None:
-        return Values(where(lines), live=live)
+        return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     given = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
     held = sorted({digest(one, HELD_WORDS_MAX) for one in given if _tells(one)}) or [items]
@@ -99,6 +109,7 @@ def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> 
     is_direct = bool(sites) and sites[0][0] is lines[0][0]
     return Values(
         where(lines),
+        code,
         action.digest if isinstance(action, WithArguments) else b"",
         b"".join(held),
         _stable(*sites[0]) if is_direct else b"",
@@ -107,6 +118,13 @@ def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> 
         is_repeated,
         is_direct and sites[0][1].is_fresh_used,
     )
+
+
+@functools.lru_cache(CODES_MAX)
+def _code_digest(code: CodeType) -> bytes:
+    """Without its place in its file."""
+    constants = [_code_digest(one) if isinstance(one, CodeType) else one for one in code.co_consts]
+    return digest([code.co_code, code.co_names, constants], None)
 
 
 def is_in_loop(lines: Sequence[Line]) -> bool:

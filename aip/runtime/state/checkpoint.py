@@ -750,7 +750,7 @@ def _with_successors(state: bytes) -> bytes:
 # Version 3 has shares of upgrades. An earlier AIP must not take a share for all agents.
 # Version 4 has forgotten agents, and sleeping ones in pages.
 # Version 5 lists effects in doubt, and 6 may compress the directory of sleeping agents.
-# Version 7 has the archive of effects. A saved state may begin with the byte 0xC1: marks of durable work, opaque to the shard.
+# Version 7 has the archive of effects. A saved state may have the marks of durable work (`durable/state_marks.py`).
 FORM = Form((Lift(state=_with_successors), Lift(), Lift(), Lift(), Lift(), Lift()))
 
 

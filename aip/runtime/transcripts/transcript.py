@@ -55,6 +55,7 @@ ID_CHARS = 32  # 128 bits in hex.
 BRANCH_DEPTH_MAX = 32  # Tasks that are nested deeper share the path of their parent.
 VALUE_BYTES = 6  # Of the digest of a variable.
 HELD_MAX = 16  # Further variables of a function share one digest.
+CALLERS_MAX = 4
 WHERE_CHARS_MAX = 120
 SHOWN_BYTES_MAX = 2**16  # Larger arguments of a function are compared, and left out of the transcript.
 
@@ -110,6 +111,8 @@ class Values(msgspec.Struct, frozen=True, array_like=True):
     """The line of the author's that asks for a step, and digests of what it depends on (`durable/values.py`)."""
 
     where: Annotated[str, msgspec.Meta(max_length=WHERE_CHARS_MAX)] = ""
+    # One for each of the innermost functions that ask: an update may leave them as they are.
+    code: Annotated[bytes, msgspec.Meta(max_length=CALLERS_MAX * VALUE_BYTES)] = b""
     given: _Digest = b""  # The arguments that `ctx.step` or `ctx.effect` has got for its function.
     held: Annotated[bytes, msgspec.Meta(max_length=HELD_MAX * VALUE_BYTES)] = (
         b""  # One for each of its variables.
