@@ -93,6 +93,7 @@ class History:
         self.failures: list[Failed] = []
         self.tested: tuple[str, ...] = ()
         self._resets: list[Reset] = []
+        self._gone: set[tuple[int, str]] = set()
         for note in map(_decode, notes):
             self.apply(note)
 
@@ -103,9 +104,12 @@ class History:
                 self.unrecorded.update(note.unrecorded)
                 for name, value in note.values.items():
                     reads = self.reads.setdefault(name, {})
-                    if (read := reads.get(note.at)) is None or read.attempt != note.attempt:
+                    read = reads.get(note.at)
+                    # A replay may end within a stretch, whose change then stands.
+                    stands = read and read.number and (read.number, name) not in self._gone
+                    if read is None or (read.attempt != note.attempt and not stands):
                         read = reads[note.at] = Read(note.attempt)
-                    read.value, read.is_saving = read.value or value, note.is_saving
+                    read.value, read.is_saving = read.value or value, note.is_saving or read.is_saving
                     if name in note.changed:
                         read.number, read.memory = note.number, note.memory
             case Saved():
@@ -115,6 +119,7 @@ class History:
                 self.tested = note.tested
             case Reset():
                 self._resets.append(note)
+                self._gone.update(note.void, note.lost)
                 self.tested = ()
 
     def reset(
