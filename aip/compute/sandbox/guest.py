@@ -147,8 +147,7 @@ class Guest:
                     running.task.cancel()
             case wire.Unwind(turn=number):
                 if (running := self._turns.get(number)) is not None and running.code is not None:
-                    running.code.gives(Origin(), frame.place)
-                    running.code.cancel(Origin())
+                    running.code.cancel(frame.place)
             case wire.More(turn=number):
                 if (running := self._turns.get(number)) is not None:
                     running.room.release()

@@ -21,12 +21,13 @@ ORIGIN: ContextVar[Origin | None] = ContextVar(
 class RemoteCode:
     """A `Code`. A child that lies about its branches confuses only its own replay: each step still passes the guard."""
 
-    is_remote = True
+    is_remote = has_begun = True
 
     def __init__(self, ask_child: Callable[[bool], Awaitable[None]], unwind: Callable[[float], None]) -> None:
         self.places: dict[int, float] = {}  # Of outcomes that are to be sent, by serial.
         self._ask_child, self._unwind = ask_child, unwind
         self._answer: asyncio.Future[Sequence[int]] | None = None
+        self._settling = asyncio.Lock()  # An answer does not say to which question it belongs.
         self._is_closed = False
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin:
@@ -42,11 +43,14 @@ class RemoteCode:
     def performs(self) -> None:
         """The child learns that from `Act`."""
 
-    def cancel(self, origin: Origin) -> bool:
-        self._unwind(self.places.pop(origin.serial, 0))
-        return True
+    def cancel(self, place: float) -> None:
+        self._unwind(place)
 
     async def settle(self, inspects: bool = False) -> set[int]:
+        async with self._settling:
+            return await self._settle(inspects)
+
+    async def _settle(self, inspects: bool) -> set[int]:
         working: Sequence[int] = ()
         await _let_host_calls_run()
         if not self._is_closed:

@@ -100,6 +100,7 @@ class Branches:
         self._refusals: dict[str | None, AIPError] = {}
         self._classes: set[str] = set()  # Of the results of steps.
         self.is_cancelled = False
+        self.has_begun = not getattr(agent, "_is_sandboxed", False)
         keys.code = keys.branches = self
         if wait is not None:
             _install(asyncio.get_running_loop())
@@ -195,14 +196,13 @@ class Branches:
         if self._state is not None and self.wait is not None:
             self._state.performs()
 
-    def cancel(self, origin: Origin) -> bool:
-        if self._task is None or getattr(self._agent, "_is_sandboxed", False):
-            return False
+    def cancel(self, place: float) -> None:
+        assert self._task is not None
         self.is_cancelled = True
-        self.resumes(origin)
+        if self._state is not None:
+            self._state.resumes(place)
         self._task.cancel()
         self._cancel_rest([*self._top.tasks], QUIET_TICKS)
-        return True
 
     def _cancel_rest(self, tasks: list[asyncio.Task[Any]], ticks: int) -> None:
         """Cancel the tasks that the capability's own cancellation has not reached."""
@@ -379,7 +379,12 @@ def _values(branch: _Branch, lines: Sequence[Line], action: Any) -> Values | Non
     from .values import is_in_loop, values_of
 
     is_authors = action is not None and not str(getattr(action, "__module__", "")).startswith("aip.")
-    return values_of(action if is_authors else None, lines or branch.lines, is_in_loop(branch.lines))
+    return values_of(
+        action if is_authors else None,
+        lines or branch.lines,
+        is_in_loop(branch.lines),
+        bool(lines and branch.lines),
+    )
 
 
 def _own_state() -> StateView | None:

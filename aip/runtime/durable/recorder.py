@@ -18,11 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import NoReturn, Protocol
 
 import msgspec
@@ -42,11 +40,10 @@ from ...errors import (
     from_record,
     to_record,
 )
-from ...ids import is_well_known, name_in_plan, plain_type
+from ...ids import plain_type
 from ..guard.conversations import conversation_owner
 from ..guard.credential import Claims
 from ..ports import Clock
-from ..terms import Terms
 from ..transcripts import typed_values
 from ..transcripts.transcript import (
     ACTS,
@@ -64,7 +61,6 @@ from ..transcripts.transcript import (
     StepBegun,
     StepCancelled,
     StepEnded,
-    StepKind,
     Steps,
     StepSeen,
     StepsLost,
@@ -81,26 +77,22 @@ from ..transcripts.transcript import ENDS_THE_ATTEMPT as ENDS_THE_ATTEMPT
 from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
-from .replay import Event, Identity, forgettable, lanes_of, state_records
+from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
+from .asked import READ_IN_STEPS, difference, identity_of, lines_of
+from .asked import Asked as Asked
+from .asked import kind_of as kind_of
+from .replay import Event, forgettable, lanes_of, state_records
 from .sequencer import Lane, RecordedTurn, Sequencer, Slot
-from .turn_keys import Code, Scope, StepKeys, Unsettled
+from .stream_parts import Parts, decode_parts
+from .turn_keys import Code, StepKeys, Unsettled
 
 STEPS_MAX = 50_000  # Of one piece of work: each attempt reads them all. An ask may make 2,000 times 17.
 RENEWED_BEFORE_S = 600.0  # With less time left, the loop of an agent goes on in a new attempt at its message.
 STEP_BYTES_MAX = 10 * 2**20  # Of one entry. Above the largest message; a stream is recorded whole.
 WORK_BYTES_MAX = 256 * 2**20  # Of all entries of a piece of work, which a repeated attempt has in memory.
 SLEEPS_MAX = 100_000  # Further ones of asyncio are not recorded: they are those of a polling loop.
-DIGEST_BYTES = 16
-MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
-READ_IN_STEPS = (
-    "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
-    "`ctx.step` (or use `ctx.now`, `ctx.uuid`, `ctx.random`), and give effects a key=. See what is done with `aip transcript "
-    "show`; `aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its effects"
-)
 
 _log = logging.getLogger("aip.agent")  # The logger of `ctx.log`.
-_encode = msgspec.msgpack.Encoder().encode
-_parts = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 # The exception from `ENDS_THE_ATTEMPT`: an MCP server is down. Its effects end in doubt instead, so the work can go on.
@@ -113,40 +105,6 @@ class References(Protocol):
     arguments: bytes
 
     def shortened(self, addition: bytes) -> bytes: ...
-
-
-@dataclass(slots=True)
-class Asked:
-    """A step as the agent asks for it. `is_exact`: only AIP's own errors, which a record has whole, can end it."""
-
-    kind: StepKind
-    scope: Scope
-    name: str
-    payload: bytes = b"\xc0"
-    target: str = ""
-    capability: str = ""
-    key: str = ""
-    is_exact: bool = True
-    origin: Origin = field(default_factory=Origin)
-    has_code: bool = False  # A function of the author runs during it.
-    raised: Exception | None = None  # By a framework's tool, whose call ends in a typed error instead.
-    unsettled: Unsettled | None = None  # Set by the recorder, for a keyless effect.
-    number: int = 0  # Set by the recorder.
-    diverged: str = ""  # Set by the recorder: the call may be made, but no effect may follow from it.
-    terms: Terms | None = None  # Of a framework's tool.
-    cancels: bool = (
-        False  # Set by the recorder: this call is made again only to cancel the work of its receiver.
-    )
-    is_own: bool = False  # The function of this `ctx.step` is AIP's.
-
-
-def kind_of(target: str, capability: str) -> StepKind:
-    """The kind of step that a call is."""
-    kind = plain_type(target)
-    if is_well_known(target) or ("@" not in target and kind == "memory"):
-        return "memory"
-    is_model = kind == "model-agent" or (name_in_plan(target) or kind).startswith("models.")
-    return "model" if is_model and capability in MODEL_CAPABILITIES else "call"
 
 
 def state_after(error: BaseException) -> State:
@@ -268,15 +226,14 @@ class Recorder:
 
     def _cancel(self) -> bool:
         """Cancel the code of work that has replayed its records (semantics W20)."""
-        code, records, origin = self._code, self._records[""], Origin()
-        place = records.timers.get(CANCELLED, 0)
-        code.gives(origin, place or self._count)
-        if not code.cancel(origin):
+        code, records = self._code, self._records[""]
+        if not code.has_begun:
             return False
-        if not place:
+        if not (place := records.timers.get(CANCELLED, 0)):
             place = self._count
             with contextlib.suppress(AIPError):  # The next step meets it.
                 self._write(TimerFired("", CANCELLED, ()))
+        code.cancel(place)
         for skipped in [one for one in records.due if one <= place]:
             del records.due[skipped]
         self._cancel_place = place
@@ -292,7 +249,7 @@ class Recorder:
             if (step := records.unreached()) is not None:
                 self._parted = self._parted or (
                     f"this attempt parts from the records of {self.id}: it would end without step {step.begun.number} "
-                    f"({step.begun.name}){_lines(step)}, or with other values than that was made with"
+                    f"({step.begun.name}){lines_of(step)}, or with other values than that was made with"
                 )
                 raise StepsDiverged(self._parted, hint=READ_IN_STEPS, step=step.begun.number, work=self.id)
 
@@ -410,7 +367,7 @@ class Recorder:
                 begun, ended = await self._begin(slot, asked, check)
                 if ended is None:
                     slot.lane.records.is_strict |= slot.record is not None and asked.kind != "model"
-                    parts = _Parts(asked.kind == "model")
+                    parts = Parts(asked.kind == "model", STEP_BYTES_MAX)
                     try:
                         async with aclosing(make(begun.target, begun.key)) as live:
                             async for part in live:
@@ -432,7 +389,7 @@ class Recorder:
         if answer is not None:
             yield answer
         if ended is not None:
-            for recorded in _parts.decode(ended.result or b"\x90"):
+            for recorded in decode_parts(ended.result or b"\x90"):
                 yield bytes(recorded)
             if ended.error is not None:
                 raise from_record(ended.error)
@@ -500,7 +457,7 @@ class Recorder:
         if not self._has_succeeded and (self._is_closed or self._turn.stopped is not None):
             # A sandbox waits for an answer. Other code must not get an error that a retry loop would catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
-        identity = _identity(asked)
+        identity = identity_of(asked)
         slot = Slot(self._lane(asked), identity, Event(identity), has_code=asked.has_code)
         if asked.has_code:
             self._parents[asked.origin.serial] = slot
@@ -676,14 +633,7 @@ class Recorder:
 
     def _diverged(self, step: Step, asked: Asked) -> StepsDiverged:
         """Say where this attempt leaves its records: the first such place, since the others follow from it."""
-        if not step.begun.name.endswith(asked.name):
-            how = f"{asked.name} in its place"
-        elif step.begun.kind == "effect":
-            is_same_key = asked.origin.is_numbered or asked.key == step.begun.key
-            how = "another function or other values" if is_same_key else "another key"
-        else:
-            how = "other arguments"
-        here = f"step {step.begun.number} ({step.begun.name}) with {how}{_lines(step, asked)}"
+        here = difference(step, asked)
         text = f"{self._parted}, and would make {here}"
         if not self._parted:
             text = self._parted = f"this attempt parts from the records of {self.id} at {here}"
@@ -879,39 +829,6 @@ class Recorder:
             self._failure = self._failure or failure
 
 
-def _identity(asked: Asked) -> Identity:
-    kind, scope, origin = asked.kind, asked.scope, asked.origin
-    told = b"" if kind == "step" else asked.key.encode() if kind == "effect" else asked.payload
-    digest = hashlib.sha256(told).digest()[:DIGEST_BYTES]
-    if kind == "step":  # Its name has its scope and its number.
-        name, family = asked.name, "step " + asked.name.rpartition("/")[2].rpartition("-")[0]
-    else:
-        name = f"{scope.name} {asked.name}" if scope.name else asked.name
-        family = f"{scope.name.rpartition('/')[2]} {asked.name}" if scope.single else asked.name
-    is_loose = bool(origin.fingerprint) and (kind == "step" or origin.is_numbered)
-    known_by = (
-        origin.fingerprint
-        if is_loose
-        else hashlib.sha256(asked.payload).digest()[:DIGEST_BYTES]
-        if kind == "step"
-        else digest
-    )
-    return Identity(
-        kind, family, known_by, origin, is_loose, scope.single and kind not in ACTS, (name, digest)
-    )
-
-
-def _lines(step: Step, asked: Asked | None = None) -> str:
-    then, now = (one.where if one else "" for one in (step.begun.values, asked and asked.origin.values))
-    return (
-        f" ({now}; on record: {then})"
-        if then and now and then != now
-        else f" ({then or now})"
-        if then or now
-        else ""
-    )
-
-
 def _has_unwound(error: Exception, record: Step | None) -> bool:
     """Whether the receiver of a call has ended its work as cancelled, or has never been let in."""
     before = record and record.ended and record.ended.error
@@ -937,32 +854,6 @@ def _is_named(origin: Origin, error: AIPError) -> bool:
 def _runs_each_time(step: Step) -> bool:
     """Whether a step has ended with a result that could not be recorded, so that later records wait for it."""
     return step.ended is not None and not step.ended.replays and step.ended.error is None
-
-
-class _Parts:
-    """The parts of a stream for its record. A model's deltas become one."""
-
-    def __init__(self, is_model: bool) -> None:
-        self._is_model = is_model
-        self._parts: list[msgspec.Raw] = []
-        self._deltas: list[str] = []
-        self._size_bytes = 0
-
-    def add(self, part: bytes) -> bool:
-        """Keep a part, and return whether it is the answer of a model."""
-        self._size_bytes += len(part)
-        if self._size_bytes > STEP_BYTES_MAX:
-            raise TooManySteps(f"a stream of more than {STEP_BYTES_MAX} bytes cannot be recorded")
-        if self._is_model:
-            value = msgspec.msgpack.decode(part)
-            if isinstance(value, dict) and value.keys() == {"delta"}:
-                self._deltas.append(value["delta"])
-                return False
-        self._parts.append(msgspec.Raw(part))
-        return self._is_model
-
-    def encoded(self) -> bytes:
-        return _encode([{"delta": "".join(self._deltas)}, *self._parts] if self._deltas else self._parts)
 
 
 def _same_replica(target: str, before: str) -> str:

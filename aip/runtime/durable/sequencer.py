@@ -362,13 +362,13 @@ class Sequencer:
             elif self._is_ending or self._cancel or any(lane.held or lane.records.due for lane in self.lanes):
                 changes = self._changes
                 working = await code.settle(inspects=True)
-                if (
-                    changes != self._changes
-                    or self._cancels(working)
-                    or self._each_lane(self._unstall, working)
-                ):
+                if changes != self._changes:
                     continue
-                if self._cancels(working, is_stalled=True):
+                is_cancelled = self._cancels(working)
+                if not is_cancelled and self._each_lane(self._unstall, working):
+                    continue
+                if is_cancelled or self._cancels(working, is_stalled=True):
+                    await self._code.settle()  # A sandbox gets the cancellation with this.
                     continue
                 if self._is_ending and self._is_idle(working):
                     self._end()

@@ -41,7 +41,6 @@ _ADDS = frozenset(
     "append appendleft extend add insert setdefault pop popleft remove discard put_nowait write".split()  # noqa: SIM905
 )
 _LOGS = ("print", "debug", "info", "warning", "error", "exception", "progress")
-_STARTS = ("__init__", "on_start")
 _OF_MAPS = frozenset({"get", "items", "keys", "values"})
 
 
@@ -295,7 +294,7 @@ def tested(code: CodeType, offset: int) -> set[str]:
     return {one.attr for one in walk(tests) if isinstance(one, ast.Attribute)}
 
 
-def _function(code: CodeType) -> ast.AST | None:
+def function_of(code: CodeType) -> ast.AST | None:
     module = module_with(code)
     found = (one for one in (ast.walk(module) if module else ()) if isinstance(one, FUNCTIONS[:2]))
     firsts = ((min(it.lineno for it in (one, *one.decorator_list)), one) for one in found)
@@ -305,7 +304,7 @@ def _function(code: CodeType) -> ast.AST | None:
 @functools.lru_cache(CODES_MAX)
 def stored_names(code: CodeType) -> tuple[str, ...]:
     """The variables whose objects a function puts into attributes, as `self.last = order` does."""
-    function = _function(code)
+    function = function_of(code)
     stored: list[ast.AST] = []
     for one in walk(ast.iter_child_nodes(function)) if function else ():
         if isinstance(one, ast.Assign) and any(isinstance(it, ast.Attribute) for it in walk(one.targets)):
@@ -326,7 +325,7 @@ def restored_attributes(kind: type) -> frozenset[str] | None:
     ]
     for method in filter(None, starts):
         code = getattr(inspect.unwrap(method), "__code__", None)
-        function = code and _function(code)
+        function = code and function_of(code)
         if not isinstance(function, ast.AsyncFunctionDef) or len(function.args.args) != 2:
             return None
         agent, context = (one.arg for one in function.args.args)
@@ -346,27 +345,28 @@ def restored_attributes(kind: type) -> frozenset[str] | None:
     return frozenset(found)
 
 
-@functools.lru_cache(CODES_MAX)
-def ways_of_change(kind: type, attribute: str, key: object) -> frozenset[str]:
-    """Whether an agent's module `adds` to a number in this attribute, `sets` it, or both. `key` is its last key or name."""
-    code = next(
-        (one.__code__ for base in kind.__mro__ for one in vars(base).values() if inspect.isfunction(one)),
-        None,
-    )
-    module = code and module_with(code)
-    functions = [one for one in ast.walk(module) if isinstance(one, FUNCTIONS[:2])] if module else []
+def ways_of_change(nodes: Iterable[ast.AST | None], attribute: str, key: object) -> set[str]:
+    """Whether these functions or statements `add` to a number in an attribute, `set` it, or `compute` it from itself otherwise.
+
+    `key` is the last key or name on the way to it.
+    """
     by_name, by_variable = set[str](), set[str]()
-    for one in walk(it for function in functions if function.name not in _STARTS for it in function.body):
+    for one in (part for node in nodes if node is not None for part in ast.walk(node)):
         change = one if isinstance(one, ast.AugAssign) else getattr(one, "value", one)
         for target in getattr(one, "targets", [one.target] if isinstance(one, ast.AugAssign) else []):
             last = getattr(target, "slice", None)
             base = ast.unparse(target.value if last else target)
-            adds = isinstance(getattr(change, "op", None), ast.Add | ast.Sub) and base in ast.unparse(change)
+            adds = isinstance(getattr(change, "op", None), ast.Add | ast.Sub)
+            way = "set" if base not in ast.unparse(change) else "add" if adds else "compute"
             if getattr(target, "attr", getattr(last, "value", None)) == key:
-                by_name.add("adds" if adds else "sets")
+                by_name.add(way)
             elif last and not isinstance(last, ast.Constant) and f".{attribute}" in base:
-                by_variable.add("adds" if adds else "sets")
-    return frozenset(by_name or by_variable or ("adds", "sets"))
+                by_variable.add(way)
+    return by_name or by_variable
+
+
+def statement_at(code: CodeType, offset: int) -> ast.AST | None:
+    return next((one for one in reversed(path_to(code, offset)) if isinstance(one, ast.stmt)), None)
 
 
 def _named_by(kind: type, names: set[str]) -> set[str]:

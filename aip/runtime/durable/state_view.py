@@ -21,9 +21,10 @@ import asyncio
 import contextlib
 import functools
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from types import CodeType
 from typing import Any, Literal
 
 import msgspec
@@ -111,6 +112,10 @@ class StateView:
         self._unwritten: list[tuple[Position, str, Snapshot]] = []
         self._changed: set[str] = set()
         self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
+        self._readers: defaultdict[str, set[CodeType]] = defaultdict(set)  # Of copies.
+        self._sets: dict[
+            str, set[tuple[CodeType, int]]
+        ] = {}  # The assignments to copies in the open stretch.
         self._own: set[int] = set()
         self._unsure: list[tuple[str, Any, Snapshot]] = []
         self._has_saved = bool(history.saved)
@@ -155,11 +160,17 @@ class StateView:
             name in self._attributes or name in self._copies or _has_default(self._kind, name)
         )
 
-    def values_for(self, name: str) -> dict[str, Any]:
-        """The map in which the work's own code finds this attribute."""
+    def values_for(self, name: str, is_set: bool = False) -> dict[str, Any]:
+        """The map in which the caller of a hook finds this attribute."""
         if name not in self._open:
             self._enter(name)
-        return self._copies if name in self._copies else self._attributes
+        if name not in self._copies:
+            return self._attributes
+        frame = sys._getframe(2)
+        self._readers[name].add(frame.f_code)
+        if is_set:
+            self._sets.setdefault(name, set()).add((frame.f_code, frame.f_lasti))
+        return self._copies
 
     def whole(self) -> dict[str, Any]:
         """`vars(self)`."""
@@ -215,7 +226,7 @@ class StateView:
             if data and not (self._records.is_edited and _migrates(self._kind)):
                 values[name] = from_record(data)
         if name not in self._copies:
-            values = values or {name: Snapshot.of(self._attributes.get(name, ABSENT)).value()}
+            values = values or {name: Snapshot.of(self._of_agent(name)).value()}
         elif values:
             self._graft(name, values)
         self._copies |= values
@@ -247,31 +258,37 @@ class StateView:
             if is_open:
                 self._open[name] = self._snapshot(name)
 
+    def _of_agent(self, name: str) -> Any:
+        if name in self._attributes:
+            return self._attributes[name]
+        return _of_class(self._kind, name) if _has_default(self._kind, name) else ABSENT
+
     def _snapshot(self, name: str) -> Snapshot:
-        return Snapshot.of(self._copies[name] if name in self._copies else self._attributes.get(name, ABSENT))
+        return Snapshot.of(self._copies[name] if name in self._copies else self._of_agent(name))
 
     def _redo(self, name: str, before: Snapshot, after: Snapshot) -> None:
         """Make a change again that a restart has lost. The code has made it to a copy, and so has gone its recorded way."""
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
-            ways = (
-                source.ways_of_change(self._kind, name, key or name)
-                if are_numbers(live, old, new)
-                else frozenset()
+            if not are_numbers(live, old, new):
+                return new
+            sets = [source.statement_at(*one) for one in self._sets.get(name, ()) if key is None]
+            ways = source.ways_of_change(
+                sets or map(source.function_of, self._readers[name]), name, key or name
             )
-            if len(ways) > 1:
+            if ways not in ({"add"}, {"set"}):
                 self.refusal = self.refusal or StepsDiverged(
                     f"a restart has lost this work's change of self.{name} from {old} to {new}, and other messages have "
                     f"made it {live} since",
                     hint="call `ctx.checkpoint` right after a change, before the next step",
                 )
                 return live
-            return live - old + new if "adds" in ways else new
+            return live - old + new if "add" in ways else new
 
         self._change(name, before.value(), after.value(), merge)
 
     def _change(self, name: str, old: Any, new: Any, merge: Merge = undoing) -> None:
-        value = changed(self._attributes.get(name, ABSENT), old, new, merge)
+        value = changed(self._of_agent(name), old, new, merge)
         if value is ABSENT:
             self._attributes.pop(name, None)
         else:
@@ -344,6 +361,7 @@ class StateView:
                 changes.append(name)
                 self._changes.append((self._number + 1, self._memory.id, self._at, name, before, after))
                 unrecorded += [] if after.is_data or self._is_kept(name) else [name]
+        self._sets.clear()
         if values:
             self._number += 1
             self._changed.update(changes)
@@ -418,7 +436,7 @@ class StateView:
         self._write_large(only_changed=True)
         # Made of copies, after a crash between a checkpoint and its record.
         is_outdated = any(
-            not Snapshot.of(one).equals(Snapshot.of(self._attributes.get(name, ABSENT)))
+            not Snapshot.of(one).equals(Snapshot.of(self._of_agent(name)))
             for name, one in self._copies.items()
             if self._is_kept(name) and self._at[0] >= self._last_place
         )
@@ -558,7 +576,7 @@ def _hook(kind: Any) -> None:
 
     def put(self: object, name: str, value: Any) -> None:
         view = _view_for(self, name, is_set=True)
-        if view is not None and (values := view.values_for(name)) is not view._attributes:
+        if view is not None and (values := view.values_for(name, is_set=True)) is not view._attributes:
             values[name] = value
         else:
             plain_set(self, name, value)

@@ -110,6 +110,7 @@ class Code(Protocol):
     """The agent's code as the recorder sees it: `Branches`, or a sandbox that has them."""
 
     is_remote: bool
+    has_begun: bool  # False while a sandbox starts.
 
     def origin(self, key: str | None = None, action: Any = None) -> Origin: ...
     async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any: ...
@@ -120,8 +121,8 @@ class Code(Protocol):
     def performs(self) -> None:
         """The function of a step is about to run."""
 
-    def cancel(self, origin: Origin) -> bool:
-        """Raise `CancelledError` in the capability, whose steps go on. False if it has not begun."""
+    def cancel(self, place: float) -> None:
+        """Raise `CancelledError` in the capability, whose steps go on."""
 
     def close(self) -> None: ...
 

@@ -84,7 +84,9 @@ def with_arguments(
     return bound
 
 
-def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> Values:
+def values_of(
+    action: Any, lines: Sequence[Line], is_repeated: bool = False, is_branch: bool = False
+) -> Values:
     """Describe a step with this function or request. `lines` are the author's that ask for it, the innermost first."""
     sites = [(frame, site_of(frame.f_code, frame.f_code.co_filename, offset)) for frame, offset in lines]
     is_repeated |= any(site.is_in_loop for _, site in sites)
@@ -94,7 +96,11 @@ def values_of(action: Any, lines: Sequence[Line], is_repeated: bool = False) -> 
         for one, (frame, offset) in zip(sites, lines, strict=True)
         if abs(frame.f_lasti - offset) <= AWAIT_BYTES
     ]
-    live = _of([(frame, site.live) for frame, site in sites]) if sites else b""
+    outermost = [
+        frame for frame, _ in sites[-1:] if is_branch
+    ]  # Its arguments tell it from the tasks beside it.
+    arguments = [(one, one.f_code.co_varnames[: one.f_code.co_argcount]) for one in outermost]
+    live = _of([*((frame, site.live) for frame, site in sites), *arguments]) if sites else b""
     code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
     if action is not None and not (sites and sites[0][1].names_step):
         code = b""  # The function that asks has returned already, or is another task's.

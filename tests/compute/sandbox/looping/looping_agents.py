@@ -60,3 +60,40 @@ class Support(aip.LLMAgent):
             await ctx.effect("bank", {"usd": int(price * 2)})
         await asyncio.gather(ctx.question("A?", name="a"), ctx.question("B?", name="b"))
         return [str(price * 2) for price in prices]
+
+
+class Account(aip.Agent):
+    async def on_start(self, ctx: aip.Context) -> None:
+        self.balance = 100 if ctx.restored is None else ctx.restored
+
+    @aip.capability
+    async def deposit(self, ctx: aip.Context) -> int:
+        self.balance += 5
+        await ctx.checkpoint(self.balance)
+        return self.balance
+
+    @aip.capability
+    async def crash(self) -> None:
+        os._exit(1)
+
+    @aip.capability(durable=True)
+    async def withdraw(self, saves: bool, ctx: aip.Context) -> list:
+        before, began = self.balance, await ctx.now()
+        self.balance -= await ctx.effect("pay", abs, -10)
+        if saves:
+            await ctx.checkpoint(self.balance)
+        try:
+            await ctx.question("Go on?", name="go")
+        except asyncio.CancelledError:
+            self.balance += 10
+            await ctx.effect("bank", {"usd": -10})
+            raise
+        finally:
+            await ctx.checkpoint(self.balance)
+        return [before, self.balance, began <= await ctx.now()]
+
+    @aip.capability(durable=True)
+    async def settle(self, ctx: aip.Context) -> None:
+        for usd in [random.random()]:
+            await ctx.effect("bank", {"usd": usd})
+        await ctx.question("Go on?", name="go")

@@ -1,0 +1,99 @@
+"""A step as the agent's code asks for it: its kind, what its record is known by, and how it differs from another."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+
+from ...ids import is_well_known, name_in_plan, plain_type
+from ..terms import Terms
+from ..transcripts.transcript import ACTS, EMBED, Origin, Step, StepKind
+from .replay import Identity
+from .turn_keys import Scope, Unsettled
+
+DIGEST_BYTES = 16
+MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
+READ_IN_STEPS = (
+    "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
+    "`ctx.step` (or use `ctx.now`, `ctx.uuid`, `ctx.random`), and give effects a key=. See what is done with `aip transcript "
+    "show`; `aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its effects"
+)
+
+
+@dataclass(slots=True)
+class Asked:
+    """A step as the agent asks for it. `is_exact`: only AIP's own errors, which a record has whole, can end it."""
+
+    kind: StepKind
+    scope: Scope
+    name: str
+    payload: bytes = b"\xc0"
+    target: str = ""
+    capability: str = ""
+    key: str = ""
+    is_exact: bool = True
+    origin: Origin = field(default_factory=Origin)
+    has_code: bool = False  # A function of the author runs during it.
+    raised: Exception | None = None  # By a framework's tool, whose call ends in a typed error instead.
+    unsettled: Unsettled | None = None  # Set by the recorder, for a keyless effect.
+    number: int = 0  # Set by the recorder.
+    diverged: str = ""  # Set by the recorder: the call may be made, but no effect may follow from it.
+    terms: Terms | None = None  # Of a framework's tool.
+    cancels: bool = (
+        False  # Set by the recorder: this call is made again only to cancel the work of its receiver.
+    )
+    is_own: bool = False  # The function of this `ctx.step` is AIP's.
+
+
+def kind_of(target: str, capability: str) -> StepKind:
+    """The kind of step that a call is."""
+    kind = plain_type(target)
+    if is_well_known(target) or ("@" not in target and kind == "memory"):
+        return "memory"
+    is_model = kind == "model-agent" or (name_in_plan(target) or kind).startswith("models.")
+    return "model" if is_model and capability in MODEL_CAPABILITIES else "call"
+
+
+def identity_of(asked: Asked) -> Identity:
+    kind, scope, origin = asked.kind, asked.scope, asked.origin
+    told = b"" if kind == "step" else asked.key.encode() if kind == "effect" else asked.payload
+    digest = hashlib.sha256(told).digest()[:DIGEST_BYTES]
+    if kind == "step":  # Its name has its scope and its number.
+        name, family = asked.name, "step " + asked.name.rpartition("/")[2].rpartition("-")[0]
+    else:
+        name = f"{scope.name} {asked.name}" if scope.name else asked.name
+        family = f"{scope.name.rpartition('/')[2]} {asked.name}" if scope.single else asked.name
+    is_loose = bool(origin.fingerprint) and (kind == "step" or origin.is_numbered)
+    known_by = (
+        origin.fingerprint
+        if is_loose
+        else hashlib.sha256(asked.payload).digest()[:DIGEST_BYTES]
+        if kind == "step"
+        else digest
+    )
+    return Identity(
+        kind, family, known_by, origin, is_loose, scope.single and kind not in ACTS, (name, digest)
+    )
+
+
+def difference(step: Step, asked: Asked) -> str:
+    """Name a record, and say what the code asks for in its place."""
+    if not step.begun.name.endswith(asked.name):
+        how = f"{asked.name} in its place"
+    elif step.begun.kind == "effect":
+        is_same_key = asked.origin.is_numbered or asked.key == step.begun.key
+        how = "another function or other values" if is_same_key else "another key"
+    else:
+        how = "other arguments"
+    return f"step {step.begun.number} ({step.begun.name}) with {how}{lines_of(step, asked)}"
+
+
+def lines_of(step: Step, asked: Asked | None = None) -> str:
+    then, now = (one.where if one else "" for one in (step.begun.values, asked and asked.origin.values))
+    return (
+        f" ({now}; on record: {then})"
+        if then and now and then != now
+        else f" ({then or now})"
+        if then or now
+        else ""
+    )
