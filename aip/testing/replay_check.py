@@ -26,6 +26,7 @@ from typing import Any
 from ..errors import AIPError
 from ..models.scripted import ScriptedModel
 from ..runtime import codec
+from ..runtime.durable.state_marks import split
 from ..runtime.waits import DIVERGED
 from .clock import LOOK_EVERY_S
 from .trial import Act, Interruption, Seen, Steps, Trial
@@ -110,7 +111,7 @@ class _Runs:
             seen.acts += [Act(f"approval of {one.capability}", one.arguments) for one in trial.approvals]
             for agent in trial.saved:
                 state = trial.checkpoints.table.state(agent)
-                seen.values[f"the checkpoint of {agent}"] = state and codec.decode(state)
+                seen.values[f"the checkpoint of {agent}"] = state and split(codec.decode(state))[0]
             seen.values |= self._world.read()
         finally:
             await cell.stop()

@@ -278,8 +278,9 @@ def _watch_recorders() -> None:
     step: Any = Recorder.step
 
     def watched(recorder: Recorder, asked: Asked, make: Any, *more: Any) -> Any:
-        if trial := getattr(recorder._steps, "trial", None):
-            make = functools.partial(trial.make, asked, make)
+        steps: object = recorder._steps
+        if isinstance(steps, _Port):
+            make = functools.partial(steps.trial.make, asked, make)
         return step(recorder, asked, make, *more)
 
     Recorder.step = watched  # type: ignore[method-assign,assignment]

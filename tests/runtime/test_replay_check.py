@@ -71,6 +71,19 @@ class Desk(aip.Agent):
         await ctx.effect("refund", lambda: note(f"refund {usd}"))
 
     @aip.capability(durable=True)
+    async def withdraw(self, ctx: aip.Context) -> list[Any]:
+        receipt = await ctx.effect("pay", lambda id: uuid.uuid4().hex, await ctx.uuid())
+        self.balance -= 10
+        await ctx.checkpoint(self.balance)
+        await ctx.sleep("1d")
+        await ctx.effect("file", str.upper, f"{receipt} of {await ctx.now()}")
+        return [self.balance, (await ctx.random()).random()]
+
+    @aip.capability(durable=True)
+    async def number(self, ctx: aip.Context) -> None:
+        await ctx.effect("pay", str, len(started))
+
+    @aip.capability(durable=True)
     async def together(self, ctx: aip.Context) -> list[str]:
         async def pay(invoice: str) -> str:
             await ctx.step("look", lambda: invoice)
@@ -145,6 +158,19 @@ async def test_recorded_values_fresh_receipts_and_all_kinds_of_waits_pass() -> N
         assert await p.call("desk/other", "statement") == 101
     assert p.sent == [("mailer/a", "mail", {"colour": "red", "receipt": answer["receipt"]})]
     assert (len(p.approvals), book) == (1, ["refund 5"])
+
+
+async def test_a_change_of_state_and_the_recorded_time_and_ids_pass() -> None:
+    async with platform(Desk) as p:
+        assert (await p.check_replay("desk/a", "withdraw"))[0] == 90
+
+
+async def test_the_arguments_of_an_effect_are_shown() -> None:
+    async with platform(Desk) as p:
+        with pytest.raises(AssertionError) as raised:
+            await p.check_replay("desk/a", "number", reset=started.clear)
+    assert "a crash of desk/a before step 1 (effect pay)" in str(raised.value)
+    assert "effect pay happens with other values; missing: {'1': 1}; new: {'1': 2}" in str(raised.value)
 
 
 async def test_branches_pass() -> None:
