@@ -192,6 +192,20 @@ async def with_the_time_in_requests(ctx):
     await wait(ctx)
 
 
+def new_id() -> str:
+    return f"ref-{uuid.uuid4().hex[:8]}"
+
+
+async def through_functions(ctx):
+    async def pay(invoice, at):
+        reference = new_id()
+        await ctx.effect("pay", lambda: note(invoice) and f"{reference} {at}")
+
+    for invoice in "ab":
+        await pay(invoice, time.time())
+    await wait(ctx)
+
+
 async def filling_a_list(ctx):
     paid = book
     for invoice in "ab":
@@ -233,6 +247,7 @@ async def in_another_order(ctx):
         with_an_id,
         with_both_in_a_loop,
         with_the_time_in_requests,
+        through_functions,
         filling_a_list,
         with_a_client,
         unless_paid,
@@ -363,6 +378,14 @@ async def monthly_with_retries(ctx):
                 continue
 
 
+async def monthly_by_a_counter(ctx):
+    months = 0
+    while months < 3:
+        with contextlib.suppress(LookupError):
+            json.dumps(await ctx.effect("charge", charge))
+            months += 1
+
+
 async def until_enough(ctx):
     while True:
         await asyncio.wait_for(ctx.effect("charge", charge), 30)
@@ -463,6 +486,7 @@ async def retry_of_own_code(ctx):
                 monthly,
                 monthly_with_a_failure,
                 monthly_with_retries,
+                monthly_by_a_counter,
                 until_enough,
                 side_by_side,
                 line_by_line,

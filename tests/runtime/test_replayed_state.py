@@ -219,6 +219,38 @@ async def test_a_lost_change_is_made_again_although_its_condition_no_longer_hold
     assert (await bank.call("show"), book) == ([95, 101, ["deposit", "withdrawal"], 0], [10])
 
 
+async def test_a_lost_change_and_another_may_both_begin_a_counter_and_a_list(bank) -> None:
+    async def program(self, ctx):
+        self.rows["count"] = self.rows.get("count", 0) + 1
+        self.rows.setdefault("keys", []).append(ctx.idempotency_key)
+        if ctx.idempotency_key == "lost":
+            await wait(ctx)
+        await self.save(ctx)
+        return self.rows["count"], sorted(self.rows["keys"])
+
+    await bank.waits(program, "lost")
+    await bank.restart()
+    await bank.work(program, "other")
+    bank.p.answers["go"] = True
+    assert await bank.work(program, "lost") == [2, ["lost", "other"]]
+
+
+async def test_a_lost_change_that_cannot_be_merged_stops_the_work(bank) -> None:
+    async def program(self, ctx):
+        self.balance *= 2
+        await wait(ctx)
+        await self.save(ctx)
+
+    await bank.waits(program)
+    await bank.restart()
+    await bank.call("deposit")
+    bank.p.answers["go"] = True
+    for _ in range(2):
+        with pytest.raises(StepsDiverged, match=r"self\.balance"):
+            await bank.work(program)
+    assert (await bank.call("show"))[0] == 105
+
+
 def flaky() -> None:
     if not book:
         raise LookupError(note("failed"))

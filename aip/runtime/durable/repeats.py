@@ -22,7 +22,7 @@ import ast
 import dis
 import functools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Literal
 
@@ -38,22 +38,30 @@ _RETRYING = re.compile(r"(?i)retry|attempt")  # Such as tenacity's `with attempt
 
 
 def judge(
-    first: Sequence[Line], second: Sequence[Line], has_failed: bool
+    first: Sequence[Line],
+    second: Sequence[Line],
+    has_failed: bool,
+    numbers: Mapping[FrameType, Mapping[str, int]],
 ) -> tuple[Verdict, FrameType | None]:
     """The verdict, and the frame that has led to it. `has_failed`: a step between the two effects has.
 
-    The lines are the callers of each effect, the innermost first.
+    The lines are the callers of each effect, the innermost first. `numbers` are their variables at the first.
     """
     offsets = dict(first)
     shared = [(frame, offsets[frame], offset) for frame, offset in second if frame in offsets]
     if not shared:
         return "retry" if has_failed else "unknown", None
     frame, before, now = shared[0]
-    return _judge(frame.f_code, frame.f_code.co_filename, before, now, has_failed), frame
+    counted = frozenset(
+        name for name, one in numbers.get(frame, {}).items() if frame.f_locals.get(name) != one
+    )
+    return _judge(frame.f_code, frame.f_code.co_filename, before, now, has_failed, counted), frame
 
 
 @functools.lru_cache(CODES_MAX)
-def _judge(code: CodeType, file: str, before: int, now: int, has_failed: bool) -> Verdict:
+def _judge(
+    code: CodeType, file: str, before: int, now: int, has_failed: bool, counted: frozenset[str] = frozenset()
+) -> Verdict:
     first, second = in_function(path_to(code, before)), in_function(path_to(code, now))
     if not first or not second:
         catches = any(one.opname == "PUSH_EXC_INFO" for one in dis.get_instructions(code))
@@ -65,15 +73,15 @@ def _judge(code: CodeType, file: str, before: int, now: int, has_failed: bool) -
     verdicts: set[Verdict] = set()
     is_handled = False
     for block in walk(ast.iter_child_nodes(around)):
-        handlers = _handlers(block)
-        if handlers is None or (not loops and start(there) < end(block.body[-1])):  # type: ignore[attr-defined]
+        handlers, body = _handlers(block), getattr(block, "body", [])
+        if handlers is None or (not loops and start(there) < end(body[-1])):
             continue
-        rest = [one for one in walk(block.body) if start(one) >= end(here)]  # type: ignore[attr-defined]
+        rest = [one for one in walk(body) if start(one) >= end(here)]
         is_inside = block in first
         if not rest and not is_inside:
             continue
         is_handled = True
-        is_within = is_inside and start(block) < start(there) < end(block.body[-1])  # type: ignore[attr-defined]
+        is_within = is_inside and start(block) < start(there) < end(body[-1])
         if is_within and start(there) > start(here):
             continue  # No handler lies on the way.
         if any(start(one) <= start(there) < end(one) for one in handlers) and start(there) > start(here):
@@ -81,8 +89,14 @@ def _judge(code: CodeType, file: str, before: int, now: int, has_failed: bool) -
         outer = [one for one in loops if start(one) < start(block) < end(one)]
         success = _on_success(block, handlers, outer or [around])
         leaves = [one for one in walk(success) if start(one) >= end(here) or one in first]
-        if any(_ends(one, tested, outer) for one in leaves) or _is_of_library(code, block):
+        endings = [one for one in leaves if _ends(one, tested, outer)]
+        if endings and all(getattr(one, "id", "") in counted for one in endings):
+            continue  # It has counted its success, as in `months += 1`.
+        if endings or _is_of_library(code, block):
             is_certain = len(loops) <= 1 and isinstance(success[-1], ast.Break | ast.Return)
+            is_certain &= not any(
+                isinstance(one, ast.Continue) and one not in walk(handlers) for one in walk(outer)
+            )
             if is_within and (there is not here or start(loops[-1]) > start(block)):
                 # Each try makes several, and AIP cannot know which of them this one repeats.
                 if has_failed:

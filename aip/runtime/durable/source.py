@@ -41,6 +41,7 @@ _ADDS = frozenset(
     "append appendleft extend add insert setdefault pop popleft remove discard put_nowait write".split()  # noqa: SIM905
 )
 _LOGS = ("print", "debug", "info", "warning", "error", "exception", "progress")
+_FRESH_NAMES = ("time", "datetime", "dt", "date", "UTC", "timezone", "uuid", "secrets", "os", "random")
 _OF_MAPS = frozenset({"get", "items", "keys", "values"})
 
 
@@ -52,8 +53,11 @@ class Site:
     names_step: bool = False  # Its own line asks for the step, and no function that it calls.
     items: tuple[str, ...] = ()  # Which the loops around it set in each round.
     live: tuple[str, ...] = ()  # Which the function reads afterwards, other than for a log or a duration.
-    # The sources of its step's values, if these are apart from the clock, fresh ids, and `sinks` that the step itself fills.
+    # The arguments of its call that have a time or a fresh id, by position or name, each with its other sources.
+    passed: tuple[tuple[int | str, tuple[str, ...]], ...] = ()
+    # The sources of its step's values, apart from the clock, fresh ids, and `sinks` that the step itself fills.
     inputs: tuple[str, ...] | None = None
+    has_others: bool = False  # Whether it has any of these.
     sinks: tuple[str, ...] = ()
     is_fresh_used: bool = False  # Other lines use its time or its fresh id too.
 
@@ -129,14 +133,16 @@ def site_of(code: CodeType, file: str, offset: int) -> Site:
     loops = [one for one in path if isinstance(one, (*LOOPS, *_COMPREHENSIONS))]
     is_spread = any(isinstance(one, (ast.Starred, *_COMPREHENSIONS)) for one in walk([here]))
     is_spread &= any(isinstance(one, ast.Call) and called(one) in ("gather", "wait") for one in walk([here]))
-    sources = _Sources(function)
+    sources = _Sources(function, _fresh_functions(module_with(code)))
     own = {*code.co_varnames, *code.co_cellvars}
     live = _read_later(path, loops) & own
     items = tuple(name for loop in loops for name in _items(loop, here, sources))
     calls = [called(one) for one in walk([here]) if isinstance(one, ast.Call)]
     names_step = not {"effect", "step", "send"}.isdisjoint(calls)
-    site = functools.partial(Site, bool(loops) or is_spread, names_step, items, tuple(sorted(live)))
-    if is_spread or not all(_PURE.fullmatch(one) or _is_fresh(one) for one in calls):
+    site = functools.partial(
+        Site, bool(loops) or is_spread, names_step, items, tuple(sorted(live)), _passed(here, sources)
+    )
+    if is_spread or not all(_PURE.fullmatch(one) or sources.is_fresh(one) for one in calls):
         return site()
     bodies = [one for one in walk([here]) if isinstance(one, ast.Lambda)]
     defined = {one.name: one for one in walk(sources.body) if isinstance(one, FUNCTIONS[:2])}
@@ -145,12 +151,12 @@ def site_of(code: CodeType, file: str, offset: int) -> Site:
     held = [name for name in _names(inner) if name in own or name in code.co_freevars]
     names, sinks = {*used, *held} - defined.keys(), _sinks(inner) & {*own, *code.co_freevars}
     inputs = {one for name in names - sinks for one in sources.of(name)}
-    if inputs == names and not sinks and not any(map(_is_fresh, calls)):
-        return site()
+    if inputs == names and not sinks and not any(map(sources.is_fresh, calls)):
+        return site(tuple(sorted(inputs)))
     fresh = sources.fresh_in(names - sinks)
     own_uses = {*ast.walk(here), *inner, *walk(sources.values_of(fresh)), *_unimportant(function)}
     others = _names(one for one in ast.walk(function) if one not in own_uses)
-    return site(tuple(sorted(inputs)), tuple(sorted(sinks)), not fresh.isdisjoint(others))
+    return site(tuple(sorted(inputs)), True, tuple(sorted(sinks)), not fresh.isdisjoint(others))
 
 
 def _unimportant(function: ast.AST) -> Iterator[ast.AST]:
@@ -164,14 +170,35 @@ def _unimportant(function: ast.AST) -> Iterator[ast.AST]:
                 yield from parts
 
 
-def _is_fresh(call: str) -> bool:
-    return bool(_CLOCK.fullmatch(call) or _FRESH_ID.fullmatch(call))
+def _passed(here: ast.AST, sources: _Sources) -> tuple[tuple[int | str, tuple[str, ...]], ...]:
+    call = getattr(here, "value", None)
+    if not isinstance(call, ast.Call) or any(isinstance(one, ast.Starred) for one in call.args):
+        return ()
+    is_method = isinstance(call.func, ast.Attribute) and ast.unparse(call.func.value) == "self"
+    given: list[tuple[int | str, ast.expr]] = [*enumerate(call.args, is_method)]
+    given += [(one.arg, one.value) for one in call.keywords if one.arg]
+    found = ((place, sources.inputs_of([one])) for place, one in given)
+    return tuple((place, tuple(sorted(inputs))) for place, inputs in found if inputs is not None)
+
+
+@functools.lru_cache(FILES_MAX)
+def _fresh_functions(module: ast.Module | None) -> frozenset[str]:
+    """The functions of a module that only return a time or a fresh id."""
+    found = set()
+    for one in ast.walk(module) if module else ():
+        if isinstance(one, ast.FunctionDef) and isinstance(last := one.body[-1], ast.Return) and last.value:
+            is_short = all(isinstance(getattr(it, "value", None), ast.Constant) for it in one.body[:-1])
+            inputs = _Sources(one, frozenset()).inputs_of([last.value]) if is_short else None
+            if inputs is not None and inputs <= {*_FRESH_NAMES, *(it.arg for it in one.args.args)}:
+                found.add(one.name)
+    return frozenset(found)
 
 
 class _Sources:
     """The assignments of a function."""
 
-    def __init__(self, function: ast.AST) -> None:
+    def __init__(self, function: ast.AST, fresh_functions: frozenset[str]) -> None:
+        self._fresh_functions = fresh_functions
         self.body = list(ast.iter_child_nodes(function))
         self._stores = _names(walk(self.body), ast.Store)
         self._values: dict[str, list[ast.expr]] = {}
@@ -186,6 +213,9 @@ class _Sources:
         elif isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
             for one, its in zip(target.elts, value.elts, strict=False):
                 self._assign(one, its)
+
+    def is_fresh(self, call: str) -> bool:
+        return bool(_CLOCK.fullmatch(call) or _FRESH_ID.fullmatch(call)) or call in self._fresh_functions
 
     def values_of(self, names: Iterable[str]) -> list[ast.expr]:
         return [one for name in names for one in self._values[name]]
@@ -203,14 +233,19 @@ class _Sources:
         values = self._values.get(name, [])
         if name in seen or not values or len(values) != self._stores.count(name):
             return {name}
+        found = self.inputs_of(values, (*seen, name))
+        return {name} if found is None else found
+
+    def inputs_of(self, values: Sequence[ast.expr], seen: tuple[str, ...] = ()) -> set[str] | None:
+        """The variables in expressions that have a time or a fresh id; None for any others."""
         nodes = list(walk(values))
         calls = {called(one) for one in nodes if isinstance(one, ast.Call)}
-        others = {one for one in calls if not _is_fresh(one)}
+        others = {one for one in calls if not self.is_fresh(one)}
         if not all(map(_PURE.fullmatch, others)) or any(isinstance(one, ast.Await) for one in nodes):
-            return {name}
-        used = set(_names(nodes))
-        found = {one for other in used for one in self.of(other, seen=(*seen, name))}
-        return found if calls != others or found != used else {name}
+            return None
+        used = set(_names(nodes)) - calls
+        found = {one for other in used for one in self.of(other, seen)}
+        return found if calls != others or found != used else None
 
 
 def _sinks(nodes: Iterable[ast.AST]) -> set[str]:

@@ -220,7 +220,24 @@ def are_numbers(*values: Any) -> bool:
 
 def undoing(live: Any, old: Any, new: Any, key: object) -> Any:
     """The `Merge` of a change that is taken back: what others have set since stays."""
+    if new is ABSENT and type(live) is type(old):  # Others have added to what the change has begun.
+        return (
+            live - old
+            if are_numbers(live)
+            else changed(live, old, emptied(old), undoing)
+            if emptied(old) is not old
+            else live
+        )
     return live - old + new if are_numbers(live, old, new) else live
+
+
+def emptied(value: Any) -> Any:
+    """An empty container of the same kind; any other value itself."""
+    if content(value) is not value:
+        return value
+    empty = value.copy()
+    empty.clear()
+    return empty
 
 
 # Aliases ----------------------------------------------------------------------------------------------------------------

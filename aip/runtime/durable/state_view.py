@@ -45,6 +45,7 @@ from .state_values import (
     are_numbers,
     changed,
     content,
+    emptied,
     from_record,
     is_plain_class,
     undoing,
@@ -266,26 +267,34 @@ class StateView:
     def _snapshot(self, name: str) -> Snapshot:
         return Snapshot.of(self._copies[name] if name in self._copies else self._of_agent(name))
 
-    def _redo(self, name: str, before: Snapshot, after: Snapshot) -> None:
+    def _redo(self, name: str, before: Snapshot, after: Snapshot) -> bool:
         """Make a change again that a restart has lost. The code has made it to a copy, and so has gone its recorded way."""
 
         def merge(live: Any, old: Any, new: Any, key: object) -> Any:
-            if not are_numbers(live, old, new):
-                return new
+            if old is ABSENT and type(live) is type(new):  # Others have begun the same list or counter.
+                if content(new) is new:
+                    return changed(live, emptied(new), new, merge)
+                old = 0
             sets = [source.statement_at(*one) for one in self._sets.get(name, ()) if key is None]
             ways = source.ways_of_change(
                 sets or map(source.function_of, self._readers[name]), name, key or name
             )
-            if ways not in ({"add"}, {"set"}):
-                self.refusal = self.refusal or StepsDiverged(
-                    f"a restart has lost this work's change of self.{name} from {old} to {new}, and other messages have "
-                    f"made it {live} since",
-                    hint="call `ctx.checkpoint` right after a change, before the next step",
-                )
-                return live
-            return live - old + new if "add" in ways else new
+            if ways == {"add"} and are_numbers(live, old, new):
+                return live - old + new
+            if ways == {"set"} or new is ABSENT:
+                return new
+            raise StepsDiverged(
+                f"a restart has lost this work's change of self.{name}, and other messages have changed that value since",
+                hint="call `ctx.checkpoint` right after a change, before the next step",
+            )
 
+        try:
+            changed(Snapshot.of(self._of_agent(name)).value(), before.value(), after.value(), merge)
+        except StepsDiverged as conflict:
+            self.refusal = self.refusal or conflict
+            return False
         self._change(name, before.value(), after.value(), merge)
+        return True
 
     def _change(self, name: str, old: Any, new: Any, merge: Merge = undoing) -> None:
         value = changed(self._of_agent(name), old, new, merge)
@@ -342,8 +351,7 @@ class StateView:
             self._left[name] = after
             if name in self._copies:
                 read = self._history.reads[name].get(self._at)
-                if is_changed and read and read.is_lost:
-                    self._redo(name, before, after)
+                if is_changed and read and read.is_lost and self._redo(name, before, after):
                     read.number, read.memory, read.is_lost = self._number + 1, self._memory.id, False
                     values[name] = read.value
                     changes.append(name)

@@ -59,6 +59,9 @@ class _Effect:
     state: str = "begun"  # Or done, failed, doubt.
     callers: Callers | None = None  # When it was last asked for.
     failures: int = 0  # Of the turn, until then.
+    numbers: dict[FrameType, dict[str, int]] = field(
+        default_factory=dict
+    )  # The counters of its callers then.
     repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
 
 
@@ -264,6 +267,10 @@ class TurnKeys:
                 name,
             )
         effect.callers, effect.failures = callers, self.failures
+        effect.numbers = {
+            frame: {name: one for name, one in frame.f_locals.items() if type(one) is int}
+            for frame, _ in callers.lines
+        }
         before.unsettled.keys.pop(effect.key, None)
         was_done, effect.state = effect.state == "done", "done" if effect.state == "done" else "begun"
         try:
@@ -300,7 +307,7 @@ class TurnKeys:
         has_failed = self.failures > done.failures
         if callers.is_beside(done.callers):  # Only durable work knows the tasks between these and the turn's.
             return "unknown" if has_failed and self.branches is None else "again", None
-        verdict, frame = judge(done.callers.lines, callers.lines, has_failed)
+        verdict, frame = judge(done.callers.lines, callers.lines, has_failed, done.numbers)
         is_one_of_several = done.repeated_in is not None and all(
             one is not done.repeated_in for one, _ in callers.lines
         )

@@ -15,7 +15,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from itertools import islice
+from itertools import compress, islice
 from numbers import Number
 from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -91,15 +91,10 @@ def values_of(
     sites = [(frame, site_of(frame.f_code, frame.f_code.co_filename, offset)) for frame, offset in lines]
     is_repeated |= any(site.is_in_loop for _, site in sites)
     # A frame that has moved on since it started this task has other values by now.
-    sites = [
-        one
-        for one, (frame, offset) in zip(sites, lines, strict=True)
-        if abs(frame.f_lasti - offset) <= AWAIT_BYTES
-    ]
-    outermost = [
-        frame for frame, _ in sites[-1:] if is_branch
-    ]  # Its arguments tell it from the tasks beside it.
-    arguments = [(one, one.f_code.co_varnames[: one.f_code.co_argcount]) for one in outermost]
+    is_there = [abs(frame.f_lasti - offset) <= AWAIT_BYTES for frame, offset in lines]
+    sites = list(compress(sites, is_there))
+    # The arguments of a task tell it from those beside it.
+    arguments = [(one, _parameters(one)) for one, _ in sites[-1:] if is_branch]
     live = _of([*((frame, site.live) for frame, site in sites), *arguments]) if sites else b""
     code = b"".join(_code_digest(frame.f_code) for frame, _ in lines[:CALLERS_MAX])
     if action is not None and not (sites and sites[0][1].names_step):
@@ -109,20 +104,19 @@ def values_of(
     given = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
     held = sorted({digest(one, HELD_WORDS_MAX) for one in given if _tells(one)}) or [items]
-    held[HELD_MAX - 1 :] = (
-        [digest(held[HELD_MAX - 1 :], None)] if len(held) > HELD_MAX else held[HELD_MAX - 1 :]
-    )
-    is_direct = bool(sites) and sites[0][0] is lines[0][0]
+    if len(held) > HELD_MAX:
+        held[HELD_MAX - 1 :] = [digest(held[HELD_MAX - 1 :], None)]
+    stable, is_fresh_used = _stable(sites) if all(is_there[:1]) and sites else (b"", False)
     return Values(
         where(lines),
         code,
         action.digest if isinstance(action, WithArguments) else b"",
         b"".join(held),
-        _stable(*sites[0]) if is_direct else b"",
+        stable,
         live,
         items,
         is_repeated,
-        is_direct and sites[0][1].is_fresh_used,
+        is_fresh_used,
     )
 
 
@@ -148,12 +142,32 @@ def where(lines: Sequence[Line]) -> str:
     return ""
 
 
-def _stable(frame: FrameType, site: Site) -> bytes:
-    if site.inputs is None:
-        return b""
-    found = {**{name: frame.f_globals.get(name) for name in site.inputs}, **frame.f_locals}
-    inputs = [digest(found[name], HELD_WORDS_MAX) for name in site.inputs]
-    return digest([inputs, [naming(_attributes(found.get(name))) for name in site.sinks]], None)
+def _parameters(frame: FrameType) -> tuple[str, ...]:
+    return frame.f_code.co_varnames[: frame.f_code.co_argcount]
+
+
+def _stable(sites: Sequence[tuple[FrameType, Site]]) -> tuple[bytes, bool]:
+    """`Values.stable`, and whether other lines may use what it leaves out."""
+    (frame, site), (caller, call) = sites[0], sites[:2][-1]
+    named = dict(enumerate(_parameters(frame)))
+    passed = {
+        named.get(at, "") if type(at) is int else at: one for at, one in call.passed if caller is not frame
+    }
+    is_passed = not passed.keys().isdisjoint(site.inputs or ())
+    if site.inputs is None or not (site.has_others or is_passed):
+        return b"", False
+    inputs = [
+        digest(_variable(where, one), HELD_WORDS_MAX)
+        for name in site.inputs
+        for where, names in [(caller, passed[name]) if name in passed else (frame, (name,))]
+        for one in names
+    ]
+    sinks = [naming(_attributes(_variable(frame, name))) for name in site.sinks]
+    return digest([inputs, sinks], None), site.is_fresh_used or is_passed
+
+
+def _variable(frame: FrameType, name: str) -> Any:
+    return frame.f_locals.get(name, frame.f_globals.get(name))
 
 
 def _of(variables: Sequence[tuple[FrameType, Sequence[str]]]) -> bytes:
