@@ -131,8 +131,9 @@ class BrokerApprovals:
 
     @handles(BrokerClient.approved)
     async def _approved(self, id: str, digest: str) -> list[str]:
-        found = (one.messages.get(id)[1] for one in self._store.projects_of(None) if id in one.messages)
-        at_work = (one for one in found if one.state is State.WORKING)
+        known = [one.messages for one in self._store.projects_of(None)]
+        found = (one.clean_up_of(id) or (one.get(id) if id in one else None) for one in known)
+        at_work = (one[1] for one in found if one and one[1].state is State.WORKING)
         return [grant.by for one in at_work for grant in one.approved if grant.digest == digest]
 
     def _roles(self, message: Message, asked: Asked, by: str, role: str) -> frozenset[str]:

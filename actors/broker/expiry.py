@@ -46,7 +46,9 @@ class BrokerExpiry:
         _only(ShardClient.process)
         listed = (one for project in self._projects.values() for one in project.messages.listed())
         return {
-            message.id for message, progress in listed if progress.state not in (State.DONE, State.CANCELLED)
+            message.work_of
+            for message, progress in listed
+            if progress.state not in (State.DONE, State.CANCELLED)
         }
 
     @handles(BrokerClient.idle_chats)

@@ -47,7 +47,7 @@ from ..clients.registry import RegistryClient
 from ..guard.local_policy import LocalPolicy
 from ..guard.principal import PrincipalCheck
 from ..ipc.peers import Peers
-from ..records.deployed_types import TypeRecord, current_types
+from ..records.deployed_types import TypeRecord, current_types, may_be_durable
 from ..records.name_resolution import unknown
 
 ATTEMPT_S = 3_600.0  # The deadline of one attempt. Longer work belongs in a run.
@@ -124,6 +124,13 @@ class TypeCache:
         if is_well_known(kind):  # Its first message deploys it.
             return {"type": kind, "open_ended": True, "capabilities": {}}
         raise NotFound(f"no agent type {kind!r} is deployed", hint="see `aip agents list`")
+
+    def may_be_durable(self, message: Message) -> bool:
+        """Whether the capability of a message is durable, or its description is not at hand."""
+        kind = described_type(message.recipient)
+        if not kind or is_well_known(kind):
+            return False
+        return kind not in self._types or may_be_durable(self._types[kind].manifest, message.capability)
 
     async def streams(self, message: Message) -> bool:
         """Whether the agent's answer comes in parts."""

@@ -43,7 +43,11 @@ class LiveTurns:
             return message.payload
         if "history" in (given := codec.decode(message.payload)):  # It continues the work of an earlier turn.
             return message.payload
-        return codec.encode({**given, "history": self._chats.history(message.id)})
+        if message.cancels:
+            history = self._chats.history_in(message.sender, message.conversation, message.cancels.id)
+        else:
+            history = self._chats.history(message.id)
+        return codec.encode({**given, "history": history})
 
     async def gather(self, id: str, parts: AsyncGenerator[Any, None]) -> bytes:
         """Log the parts of an attempt, and return its answer."""

@@ -49,6 +49,7 @@ from aip.runtime.hosting.drain import Step, Work
 from aip.runtime.journal.disk_space import with_room
 from aip.runtime.ports import CellLost, NotSent
 from aip.runtime.transcripts.lifetime import FIRST_DUE
+from aip.runtime.waits import CANCEL
 from aip.settings import Home
 from aip.telemetry.metrics import Measure
 
@@ -59,6 +60,7 @@ from ..clients.worker import WorkerClient
 from ..ipc.request import handlers_of, handles
 from .approvals import BrokerApprovals
 from .chat import BrokerChat
+from .ended_services import EndedServices
 from .expiry import BrokerExpiry
 from .file_requests import FileRequests
 from .guard import ATTEMPT_S, LOOK_EVERY_S
@@ -86,7 +88,13 @@ class Broker(Process):
         approvals, self._kept_effects = BrokerApprovals(self, store), KeptEffects(self, store)
         parts = BrokerRequests(self, store), BrokerChat(self, store, approvals), BrokerExpiry(store.projects)
         self.methods |= handlers_of(
-            store, approvals, self._kept_effects, FileRequests(store), BrokerTriggers(store), *parts
+            store,
+            approvals,
+            self._kept_effects,
+            FileRequests(store),
+            BrokerTriggers(store),
+            EndedServices(store, self.site.home),
+            *parts,
         )
 
     def measures(self) -> Iterable[Measure]:
@@ -190,7 +198,7 @@ class Broker(Process):
             credential = self.store.guard.renewed(message, approved)
             if message.run:
                 await asyncio.to_thread(check_payer, self.site.home, message)
-            labels = [("message", message.id), ("sender", message.sender)]
+            labels = [("message", message.work_of), ("sender", message.sender)]
             if person := person_of(credential):
                 labels.append(("person", person))
             if message.conversation:
@@ -200,11 +208,11 @@ class Broker(Process):
             project, payload = self.store.project(message.tenant), message.payload
             progress = project.messages.get(message.id)[1]
             if answers or progress.failures or progress.since is not None:
-                at = message.accepted_at
-                labels.append(
-                    (FIRST_DUE, repr(max(at, message.timer.first_due_at(at)) if message.timer else at))
-                )
-            if is_turn := message.id in project.messages.chats:
+                labels.append((FIRST_DUE, repr(message.first_due_at)))
+            if message.cancels:
+                labels.append((CANCEL, "1"))
+            is_turn = message.id in project.messages.chats
+            if is_turn or (message.cancels and message.cancels.is_turn):
                 await self.store.types.read([message.recipient])
                 payload = project.turns.arguments(
                     message, self.store.types.manifest(type_of(message.recipient))

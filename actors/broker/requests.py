@@ -71,13 +71,15 @@ class BrokerRequests:
         found = [
             views.listed(message, progress)
             for project in self._store.projects_of(tenant)
-            for message, progress in itertools.islice(project.messages.listed(state), min(limit, LISTED_MAX))
+            for message, progress in itertools.islice(
+                filter(_is_listed, project.messages.listed(state)), min(limit, LISTED_MAX)
+            )
         ]
         return sorted(found, key=lambda one: one["accepted_at"], reverse=True)[:limit]
 
     @handles(BrokerClient.message)
     async def _show(self, id: str, tenant: str | None = None, sender: str = "") -> MessageView:
-        return views.whole(*self._store.find(id, tenant, sender).messages.get(id))
+        return views.shown(self._store.find(id, tenant, sender).messages, id)
 
     @handles(BrokerClient.settled)
     async def _settled(
@@ -103,6 +105,7 @@ class BrokerRequests:
             for project in self._store.projects_of(tenant)
             for message, progress in project.messages.of_sender(sender)
             if progress.at >= since
+            and not message.cancels
             and (not type or base_type(message.recipient) == type)
             and (not conversation or message.conversation == conversation)
             and (not states or progress.state in states)
@@ -151,11 +154,19 @@ class BrokerRequests:
         self, id: str, tenant: str | None = None, budget: str = "", fresh: bool = False
     ) -> MessageView:
         project = self._store.find(id, tenant)
+        if not fresh:
+            await _after_clean_up(project, id)
+        project = self._store.find(id, tenant)
         again = project.messages.again(id, self._broker.clock(), self._broker.rng, budget)
         error = project.messages.get(id)[1].error
+        if fresh and again.cancels:
+            raise UsageError(
+                f"message {id} is the clean-up of {again.cancels.id}, and needs the records of that work",
+                hint="leave out --fresh",
+            )
         if fresh:
             again = msgspec.structs.replace(again, work="", key=f"{id}/fresh")
-        elif error is not None and error.code == DIVERGED:
+        elif again.cancels or (error is not None and error.code == DIVERGED):
             again = await self._continued(project, id, again)
         (made,) = await self._store.keep([again])
         if isinstance(made, AIPError):
@@ -163,7 +174,7 @@ class BrokerRequests:
         return await self._show(made, tenant)
 
     async def _continued(self, project: ProjectMessages, id: str, again: Message) -> Message:
-        """Accept the retry of work whose steps have diverged, with its decisions, and a turn's history."""
+        """Accept the retry of a clean-up, or of work whose steps have diverged, with its decisions, and a turn's history."""
         messages, types, written = project.messages, self._store.types, []
         await types.read([again.recipient])
         message, before = self._store.find(id, None).messages.get(id)
@@ -175,8 +186,10 @@ class BrokerRequests:
             written = messages.chats.send(
                 chat, again.recipient, Turn(again.id, turn.prompt, again.accepted_at)
             )
+        now = again.accepted_at
+        since = now if again.cancels else None
         progress = Progress(
-            State.ACCEPTED, again.accepted_at, answers=before.answers, approved=before.approved
+            State.ACCEPTED, now, answers=before.answers, approved=before.approved, since=since
         )
         await project.commit(*messages.accept(again), messages.continued(again.id, progress), *written)
         project.delivery.serve(again.line)
@@ -339,3 +352,19 @@ class BrokerRequests:
             raise NotFound(f"message {id} has no webhook {webhook[:80]!r}")
         await project.commit(project.messages.webhooks.remove(found))
         return views.webhook(found)
+
+
+def _is_listed(one: tuple[Message, Progress]) -> bool:
+    """A clean-up that is done needs no person."""
+    return not (one[0].cancels and one[1].state is State.DONE)
+
+
+async def _after_clean_up(project: ProjectMessages, id: str) -> None:
+    """Raises `UsageError` unless the clean-up of a message ends soon: it would cancel the work that a retry continues."""
+    if found := project.messages.clean_up_of(id):
+        await project.updates.settled(found[0].id, WAIT_S)
+    if (found := project.messages.clean_up_of(id)) and found[1].state not in ENDED:
+        raise UsageError(
+            f"the clean-up of message {id} has not ended: it is {found[1].state}",
+            hint=f"see what it waits for: aip messages show {found[0].id}; or start new work with --fresh",
+        )

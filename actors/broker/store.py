@@ -55,7 +55,9 @@ class MessageStore:
         self.projects = {path.name: self._open(path) for path in root.iterdir() if path.is_dir()}
 
     def _open(self, path: Path) -> ProjectMessages:
-        return ProjectMessages(self._broker, path, self._executor, self._deliver, self.webhook_sender)
+        project = ProjectMessages(self._broker, path, self._executor, self._deliver, self.webhook_sender)
+        project.messages.may_be_durable = self.types.may_be_durable
+        return project
 
     @handles(BrokerClient.send)
     async def _send(self, messages: list[NewMessage]) -> list[str | ErrorRecord]:

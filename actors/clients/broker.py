@@ -198,6 +198,14 @@ class BrokerClient(OnDemandClient):
         """Answer the questions of a message's agent, by their ids or names. `said` is added to the conversation."""
 
     @idempotent
+    async def has_work_of(self, run: str) -> bool:
+        """Whether messages to this service have a clean-up that is open, or would need one."""
+
+    @idempotent
+    async def end_work_of(self, run: str, since_s: float) -> dict[str, str]:
+        """Refuse those messages. Returns the states of the clean-ups that are open, or have failed since then, by their ids."""
+
+    @idempotent
     async def erase_messages(self, person: str, tenant: str, runs: list[str]) -> int:
         """Cancel and forget the messages that were sent for a person or by these runs. Effects that are still due stay."""
 

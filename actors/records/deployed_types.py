@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -77,3 +77,9 @@ def current_types(
     if missing := [name for name in names if name not in found]:
         raise unknown(missing[0])
     return {name: found[name] for name in names}
+
+
+def may_be_durable(manifest: Mapping[str, Any], capability: str) -> bool:
+    """Whether a capability records its steps. One that an open-ended agent does not describe may do so."""
+    described = manifest.get("capabilities", {}).get(capability)
+    return bool(manifest.get("open_ended") if described is None else described.get("durable"))

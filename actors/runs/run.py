@@ -55,6 +55,7 @@ from aip.orchestration.plan import Plan
 from aip.orchestration.run_driver import RunDriver
 from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.run_state import Run
+from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.orchestration.run_view import short_view, view
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
@@ -72,6 +73,7 @@ from aip.runtime.journal.disk import DiskStorage
 from aip.runtime.journal.disk_space import is_no_room, with_room
 from aip.runtime.journal.log import DiskFull
 from aip.runtime.ports import CellLost, NotSent
+from aip.runtime.waits import CANCEL
 from aip.settings import DEFAULT_LIMITS
 from aip.stored_runs import VIEW_FILE, stored_run
 
@@ -86,6 +88,7 @@ from ..clients.run import RunClient, run_process
 from ..clients.shard import ShardClient
 from ..ipc.peers import NotOpen, Peers
 from ..ipc.request import handlers_of, handles
+from ..records.deployed_types import may_be_durable
 from ..records.run_spec import Addresses, RunSpec, folder, read_spec, spec_version
 from .accounts import RunAccounts
 from .budget import PARTS_KEPT_MAX
@@ -93,7 +96,8 @@ from .council_gates import CouncilGates
 from .evidence import evidence_of
 from .people import RunPeople
 from .room import across_full_disk
-from .service import NoCheckpoints, passed_labels, refuse_begun_before, service_types
+from .service import NoCheckpoints, is_clean_up, passed_labels, refuse_begun_before, service_types
+from .service_end import end_messages, has_open_messages
 from .service_update import successions
 from .shared import Shared
 from .spending import SpendReporter
@@ -109,7 +113,6 @@ VIEW_PAUSE_TIMES = 20
 VIEW_PAUSE_S_MIN = 0.1  # A person reads no faster. The end of a run is shown at once.
 LOOK_AGAIN_FACTOR = 4  # Times the age of a doubt, for which a run rests.
 RESTING = frozenset({RunState.HELD, RunState.PAUSED, RunState.SERVING})
-_STOPS: dict[str, type[msg.Cancel | msg.Pause]] = {"cancel": msg.Cancel, "pause": msg.Pause}
 
 
 class ActiveRun:
@@ -253,7 +256,11 @@ class ActiveRun:
 
     def _recover(self) -> None:
         step = self._driver.recover(
-            load=self._load, rng=self.rng, weights=self._weights, reputation=self._reputation
+            load=self._load,
+            rng=self.rng,
+            weights=self._weights,
+            reputation=self._reputation,
+            is_durable=self._is_durable,
         )
         self.machine = self._driver.machine
         if step is None:
@@ -266,6 +273,13 @@ class ActiveRun:
         if self._spec.updated_by:
             with contextlib.suppress(UsageError):  # It is ending, with the plan of its journal.
                 self._journal_update(self._spec, self._plan)
+
+    def _is_durable(self, agent: str | None, capability: str) -> bool:
+        """An agent that the registry has chosen has no description here, and may be durable."""
+        manifests = self._spec.manifests()
+        return not self._spec.rehearsal and (
+            agent not in manifests or may_be_durable(manifests[agent], capability)
+        )
 
     @property
     def _needs_cells(self) -> bool:
@@ -540,8 +554,22 @@ class ActiveRun:
     async def _attempt(self, command: msg.Dispatch | msg.StartRun) -> None:
         if isinstance(command, msg.StartRun):
             await self._sub_run(command)
+        elif command.task == MESSAGES_CLEAN_UP and command.cancels is None:
+            await self._end_messages(command)
         else:
             await self._call_agent(command)
+
+    async def _end_messages(self, dispatch: msg.Dispatch) -> None:
+        name, lease = dispatch.attempt, dispatch.lease
+        since_s = self.machine.run.tasks[dispatch.task].started_at_s or 0.0
+        try:
+            await end_messages(
+                self.peers, self.run, since_s, lambda text: self._listener(dispatch)(None, text)
+            )
+        except AIPError as failed:
+            self._driver.submit(msg.Failed(name, lease, to_record(failed)))
+        else:
+            self._driver.submit(msg.Succeeded(name, lease, codec.encode(None)))
 
     async def _call_agent(self, dispatch: msg.Dispatch) -> None:
         lease, name = dispatch.lease, dispatch.attempt
@@ -644,6 +672,7 @@ class ActiveRun:
         ends_at = time.time() + timeout_s
         if dispatch.deadline_s is None and self.calls_vendors:
             ends_at = fields["deadline_max"] = ends_at + WAITED_S_MAX
+        of_task, attempt = dispatch.cancels or (dispatch.task, dispatch.attempt)
         envelope = self.cell.request(
             f"run/{self.run}",
             self._sequence,
@@ -659,8 +688,9 @@ class ActiveRun:
             idempotency_key=dispatch.idempotency_key,
             labels=(
                 *dispatch.labels.items(),
-                ("task", dispatch.task),
-                ("attempt", dispatch.attempt),
+                ("task", of_task),
+                ("attempt", attempt),
+                *(((CANCEL, "1"),) if dispatch.cancels else ()),
                 *(((APPROVED, dispatch.approved),) if dispatch.approved else ()),
             ),
             **fields,
@@ -698,7 +728,7 @@ class ActiveRun:
         self._check_kill_order()
         refuse_begun_before(envelope, self._spec)
         run, state = self.run, self.machine.run.state
-        if state is not RunState.SERVING:
+        if state is not RunState.SERVING and not (state is RunState.COMPENSATING and is_clean_up(envelope)):
             hint = f"aip resume {run}" if state is RunState.PAUSED else "see `aip run list`"
             raise Unavailable(f"the service {self._plan.name} is {state} and answers no calls", hint=hint)
         if agent not in self._plan.serves:
@@ -820,7 +850,10 @@ class ActiveRun:
     @handles(RunClient.approved)
     async def _approved(self, attempt: str, digest: str) -> list[str]:
         run = self.machine.run
-        one = next((one for one in run.in_flight.values() if one.id == attempt), None)
+        known_as = (
+            (one, one.task.cleans.attempt if one.task.cleans else one.id) for one in run.in_flight.values()
+        )
+        one = next((one for one, id in known_as if id == attempt), None)
         grants = [] if one is None else run.grants(one.task, one.unit)
         return [grant.by for grant in grants if grant.digest == digest]
 
@@ -904,6 +937,13 @@ class ActiveRun:
         role: str = "",
         arguments: Any = None,
     ) -> RunView:
+        has_messages = (
+            verb == "cancel"
+            and bool(self._plan.serves)
+            and self.machine.run.state in RESTING
+            and self._kill_order() is None
+            and await has_open_messages(self.peers, self.site.home, self._spec)
+        )
         if self._is_leaving:  # The orchestrator takes it for ended, and would not go on with it.
             raise NotOpen(f"run {self.run} is leaving its process", hint="try again")
         if self._driver.is_ahead:
@@ -933,8 +973,12 @@ class ActiveRun:
             input = msg.RetryFrom(task, by, only_failed=not all, fresh=fresh)
         elif verb == "resume":
             input = msg.Resume(by, dict(budget or {}))
+        elif verb == "cancel":
+            input = msg.Cancel(by, reason, has_messages)
+        elif verb == "pause":
+            input = msg.Pause(by, reason)
         else:
-            input = _STOPS[verb](by, reason)
+            raise UsageError(f"a run has no action {verb[:80]!r}")
         inputs: list[msg.Input] = [input]
         if self._is_suspended and verb == "pause":  # A person's pause outlasts the lift.
             inputs.insert(0, msg.Resume(by, {}))

@@ -36,7 +36,8 @@ STATES = (
 def _agent(row: Row) -> str:
     kind, _, key = str(row["recipient"]).partition("/")
     capability = f".{row['capability']}" if row["capability"] else ""  # Queues and topics have none.
-    return f"{kind.partition('@')[0]}/{key}{capability}"
+    cleans = f" (clean-up of {row['clean_up_of']})" if "clean_up_of" in row else ""
+    return f"{kind.partition('@')[0]}/{key}{capability}{cleans}"
 
 
 COLUMNS = (
@@ -153,10 +154,15 @@ def show(session: Session, message: str) -> None:
 @messages.command("cancel", examples="aip messages cancel m-01jd3q8k2m5n7p9r0s")
 @click.argument("message")
 def cancel(session: Session, message: str) -> None:
-    """Cancel a message, and the work of the agent that has it."""
+    """Cancel a message, and the work of the agent that has it.
+
+    Durable work that has begun then runs its `finally` blocks, as a further message: its clean-up. `aip messages show` has the
+    state of that. Cancelling a clean-up gives it up.
+    """
     with session.platform() as platform:
         shown = platform.cancel_message(message)
-    show_value(session, shown, lambda: session.say(f"{message} is cancelled"))
+    more = f"; its clean-up is {shown['clean_up']['message']}" if "clean_up" in shown else ""
+    show_value(session, shown, lambda: session.say(f"{message} is cancelled{more}"))
 
 
 @messages.command("retry", examples="aip messages retry m-01jd3q8k2m5n7p9r0s")
@@ -296,6 +302,10 @@ def _lines(shown: Json) -> Iterator[str]:
         ("answer", shown["answer"]),
         ("waits" if shown["state"] in ("held", "scheduled") else "error", error.get("message")),
     ]
+    if clean_up := shown.get("clean_up"):
+        why = f" [{clean_up['code']}]" if clean_up["code"] else ""
+        more = "" if clean_up["state"] == "done" else f"{why}: aip messages show {clean_up['message']}"
+        fields.append(("clean-up", f"{clean_up['state']}{more}"))
     for one in shown.get("waits") or filter(None, [held]):
         if one.get("kind") == "doubt":
             fields.append(("resolve", how_to_resolve(one["approval"])))

@@ -108,7 +108,7 @@ class _Reader:
 
     def _succeeded(self, attempt: Attempt, event: ev.AttemptSucceeded) -> None:
         worker, task = self._worker(attempt, event.agent), attempt.task
-        if not worker:
+        if not worker or task.is_clean_up:
             return
         self._workers.setdefault(task.name, {})[attempt.unit] = worker
         self._mark(worker, Factor.RESPONSIVENESS, GOOD)

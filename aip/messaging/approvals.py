@@ -224,7 +224,7 @@ def expire(messages: Messages, id: str, wait: Wait, now: float) -> Written:
         return _deny(messages, id, asked, "", "", now)
     if wait.kind == "sleep":
         return messages.resume(id, now)
-    return messages.move(id, State.EXPIRED, now, error=wait.error)
+    return messages.stop(id, State.EXPIRED, now, error=wait.error)
 
 
 def _end(messages: Messages, id: str, name: str, now: float, **changes: Any) -> Written:
@@ -241,4 +241,4 @@ def _deny(messages: Messages, id: str, asked: Asked, by: str, comment: str, now:
         with suppress(AIPError):  # Without room among the answers the work ends.
             return _end(messages, id, asked.digest, now, answers=encode_answers(answers))
     error = approval.denied(by, comment)
-    return messages.move(id, State.REFUSED if by else State.EXPIRED, now, error=to_record(error))
+    return messages.stop(id, State.REFUSED if by else State.EXPIRED, now, error=to_record(error))

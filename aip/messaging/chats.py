@@ -220,6 +220,13 @@ class Chats:
         """The turns before this one, for its agent."""
         return chat_context.history(*self.place(id))
 
+    def history_in(self, sender: str, conversation: str, id: str) -> History:
+        """`history`, also of a turn whose message is forgotten. Raises `NotFound`."""
+        chat = self.get(sender, conversation)
+        if (place := next((at for at, turn in enumerate(chat.turns) if turn.id == id), None)) is None:
+            raise NotFound(f"the conversation {conversation} no longer has the turn {id}")
+        return chat_context.history(chat, place)
+
     # Decisions ------------------------------------------------------------------------------------------------------
 
     def send(self, chat: Chat, address: str, *turns: Turn) -> list[Written]:

@@ -11,7 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
-from ..errors import AIPError, PlatformUnavailable, to_record
+from ..errors import AIPError, Cancelled, PlatformUnavailable, to_record
 from ..runtime.journal.records import Record
 from . import approvals, timers, views
 from .messages import ENDED, Line, Message, Messages, Progress, State, Written
@@ -53,6 +53,7 @@ class Delivery:
         self._served: set[Line] = set()
         self._is_held = self._is_cut = False
         self._pending: dict[str, asyncio.Future[Any]] = {}  # By message: its attempt, or the pause before it.
+        messages.on_clean_up = self._note_clean_up
 
     @property
     def is_idle(self) -> bool:
@@ -68,6 +69,9 @@ class Delivery:
     def fail(self, id: str, error: AIPError, began: Progress | None = None) -> None:
         """End an attempt, which `began` with this progress, in an error. Work that waits has not failed."""
         (message, progress), record, now = self._messages.get(id), to_record(error), self._clock()
+        if message.cancels and isinstance(error, Cancelled):
+            self._end_attempt(id, self._messages.done(id, b"", now))
+            return
         try:
             waits = (
                 None if message.keep_s else approvals.hold(self._messages, id, record, began or progress, now)
@@ -86,6 +90,24 @@ class Delivery:
                 if (digest in before) != (digest in after):
                     kind = "approval.asked" if digest in after else "approval.withdrawn"
                     self._note(kind, id, views.audited(message, asked))
+
+    def _note_clean_up(self, message: Message, progress: Progress) -> None:
+        detail = {
+            "id": message.id,
+            "agent": message.recipient,
+            "capability": message.capability,
+            "run": message.run,
+        }
+        detail |= {"tenant": message.tenant} if message.tenant else {}
+        if progress.state not in ENDED:
+            self._note("clean_up.begun", message.work_of, detail)
+        elif progress.state is State.DONE:
+            self._note("clean_up.done", message.work_of, detail)
+        else:
+            code = progress.error.code if progress.error else ""
+            self._note(
+                "clean_up.failed", message.work_of, {**detail, "state": str(progress.state), "code": code}
+            )
 
     def doubts(self) -> list[tuple[str, str]]:
         """The messages that wait for the outcome of an effect, each with the id of that doubt."""
@@ -136,14 +158,23 @@ class Delivery:
             self.write(*timers.go_off(self._messages, id, now, self._rng))
         self.serve(message.line)
 
-    def cancel(self, id: str, *, cuts: bool = True) -> None:
+    def cancel(self, id: str, *, cuts: bool = True, cleans_up: bool = True) -> None:
         """Without `cuts`, its attempt goes on until it ends or this is called again. Its line waits so long."""
-        for written in self._messages.cancel(id, self._clock()):
+        for written in self._messages.cancel(id, self._clock(), cleans_up=cleans_up):
             self._end_attempt(id, written)
         if cuts and (pending := self._pending.get(id)) is not None:
             pending.cancel()
-        if id in self._messages.chats:  # The next turn may have waited for it.
+        if id in self._messages.chats or self._messages.clean_up_of(
+            id
+        ):  # A next turn may have waited for it.
             self.serve(self._messages.get(id)[0].line)
+
+    def refuse(self, id: str, error: AIPError) -> None:
+        """End an open message as `cancel` does, but as refused."""
+        self._end_attempt(id, self._messages.stop(id, State.REFUSED, self._clock(), error=to_record(error)))
+        if (pending := self._pending.get(id)) is not None:
+            pending.cancel()
+        self.serve(self._messages.get(id)[0].line)
 
     def hold(self) -> None:
         """Begin no further attempt, and record the outcomes of those in progress."""
@@ -159,7 +190,7 @@ class Delivery:
         """Cancel these messages, and forget them."""
         for id in ids:
             if self._messages.get(id)[1].state not in ENDED - {State.CANCELLED}:
-                self.cancel(id)
+                self.cancel(id, cleans_up=False)
         while any(id in self._pending for id in ids):  # noqa: ASYNC110 - an attempt looks at its message when it ends
             await asyncio.sleep(0.01)
         self.write(*(self._messages.forget(id) for id in ids if id in self._messages))

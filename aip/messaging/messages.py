@@ -17,6 +17,8 @@
     scheduled    accepted, cancelled                            its time; a person, or the agent that has set the timer
     done, failed, refused, cancelled, expired                   nothing: each message ends once
 
+A message whose work has begun is also refused, in any open state, when its service ends.
+
 `Messages` is pure. Each method that changes something returns journal records, which the caller journals and applies
 (`apply`), so that a restarted process has the state of the last one. Messages that failed are the dead letters: a person can
 send them again, as new messages. An effect that is kept (`keep_s`) is tried again until its time is over, however often it fails.
@@ -26,6 +28,11 @@ A message to a URL is tried for a day, as a webhook is. No attempt comes earlier
 next. A message that asks, is held or is scheduled is outside its line, and joins it at the end. All versions of an agent's code
 share a line, since a message names the version that was the newest when it was sent, and an upgrade gives it to another one.
 The turns of a chat wait for each other also outside their line (`chats.py`).
+
+**Clean-ups.** A message that is cancelled, expires or loses its service after its durable work may have begun gets a *clean-up*
+in the same record: a further message for the same work, which the agent gets with the label `aip.cancel`, so that the work's
+`finally` blocks run. It waits, fails and is sent again like any message, and is done when the work has ended in `Cancelled`. It
+takes the place of its message in the line, or else the end. That of a chat's turn goes first, and pauses outside the line.
 """
 
 from __future__ import annotations
@@ -47,9 +54,11 @@ import msgspec
 from ..errors import (
     AIPError,
     ApprovalDenied,
+    ApprovalNeeded,
     ErrorRecord,
     InputNeeded,
     Refused,
+    Sleeping,
     UsageError,
     from_record,
     to_record,
@@ -86,12 +95,12 @@ KEPT_S = 7 * 86_400.0  # From acceptance until a message expires, and from its e
 RETRY_AFTER_S = 5.0  # The wait that a refusal for want of room names to the sender.
 
 # The format of the journal, by version. Version 2 has webhooks, subscriptions and conversations, 3 approvals and timers, 4 chats,
-# 5 several waits of one message, 6 conversations with branches, in pages.
-FORM = Form((Lift(), Lift(), Lift(), Lift(), Lift()))
+# 5 several waits of one message, 6 conversations with branches, in pages, 7 clean-ups.
+FORM = Form((Lift(), Lift(), Lift(), Lift(), Lift(), Lift()))
 
 Written = tuple[int, bytes]
 Line = tuple[str, str]  # Sender and recipient, without their versions; only the recipient for a queue.
-_MESSAGE, _PROGRESS, _FORGOTTEN, _SAID = 1, 2, 3, 4
+_MESSAGE, _PROGRESS, _FORGOTTEN, _SAID, _CLEAN_UP = 1, 2, 3, 4, 5
 _QUEUE = f"{QUEUE}/"
 
 
@@ -110,13 +119,13 @@ class State(StrEnum):
 
 _STOPPED = frozenset({State.CANCELLED, State.EXPIRED})
 NEXT: Mapping[State, frozenset[State]] = {
-    State.ACCEPTED: frozenset({State.WORKING}) | _STOPPED,
+    State.ACCEPTED: frozenset({State.WORKING, State.REFUSED}) | _STOPPED,
     State.WORKING: frozenset({State.ACCEPTED, State.ASKING, State.DONE, State.FAILED, State.REFUSED})
     | {State.HELD, State.SCHEDULED}
     | _STOPPED,
-    State.ASKING: frozenset({State.ACCEPTED}) | _STOPPED,
+    State.ASKING: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
     State.HELD: frozenset({State.ACCEPTED, State.REFUSED}) | _STOPPED,
-    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.CANCELLED}),
+    State.SCHEDULED: frozenset({State.ACCEPTED, State.SCHEDULED, State.REFUSED, State.CANCELLED}),
     **dict.fromkeys((State.DONE, State.FAILED, State.REFUSED, *_STOPPED), frozenset()),
 }
 _WAITS = State.HELD, State.ASKING, State.SCHEDULED
@@ -129,6 +138,14 @@ class QueueFull(Refused):
     code = "refused.queue_full"
     retryable = True
     default_hint = "send again later; `aip messages list` shows what waits"
+
+
+class Cancels(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The message whose work a clean-up cancels."""
+
+    id: str
+    first_due_at: float
+    is_turn: bool
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -153,6 +170,18 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timer: Timer | None = None
     session: str = ""  # Of the sending agent's work, whose labels hold for the recipient's (`runtime/guard/sessions.py`).
     untrusted: str = ""  # The setting of the sending agent's plan.
+    cancels: Cancels | None = None  # Of a clean-up.
+
+    @property
+    def work_of(self) -> str:
+        """The id under which agents, transcripts and receipts know the work."""
+        return self.cancels.id if self.cancels else self.id
+
+    @property
+    def first_due_at(self) -> float:
+        if self.cancels:
+            return self.cancels.first_due_at
+        return max(self.accepted_at, self.timer.first_due_at(self.accepted_at) if self.timer else 0.0)
 
     @property
     def line(self) -> Line:
@@ -203,6 +232,7 @@ def age_from(message: Message, progress: Progress) -> float:
 _encode = msgspec.msgpack.Encoder().encode
 _message = msgspec.msgpack.Decoder(Message)
 _progress = msgspec.msgpack.Decoder(tuple[str, Progress])
+_stop = msgspec.msgpack.Decoder(tuple[str, Progress, str])
 _said = msgspec.msgpack.Decoder(tuple[str, tuple[bytes, ...]])
 _state = msgspec.msgpack.Decoder(Progress).decode
 _id, _key = attrgetter("id"), attrgetter("key")
@@ -269,6 +299,9 @@ class Messages:
         self._timers: dict[tuple[str, str], str] = {}  # The last one by such a sender and its key.
         self.size_bytes = 0
         self.on_change: Callable[[str, Progress], None] = lambda id, progress: None
+        self._clean_ups: dict[str, str] = {}  # The latest one, by the message that it is for.
+        self.on_clean_up: Callable[[Message, Progress], None] = lambda *_: None  # At its start and its end.
+        self.may_be_durable: Callable[[Message], bool] | None = None  # Without it there are no clean-ups.
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -285,6 +318,25 @@ class Messages:
 
     def get(self, id: str) -> tuple[Message, Progress]:
         return self._messages[id], self._progress[id]
+
+    def clean_up_of(self, id: str) -> tuple[Message, Progress] | None:
+        found = self._clean_ups.get(id)
+        return None if found is None else self.get(found)
+
+    def needs_clean_up(self, id: str) -> bool:
+        """Whether an open message may have durable work that has begun."""
+        message, progress = self.get(id)
+        if self.may_be_durable is None or message.cancels or message.keep_s or not message.line[0]:
+            return False
+        errors = [one.error for one in progress.waits] or list(filter(None, [progress.error]))
+        if progress.state in _WAITS and any(map(_is_of_durable_work, errors)):
+            return True
+        has_waited = progress.since is not None or bool(progress.answers)
+        if progress.state is State.HELD:
+            has_begun = has_waited or any(one.code != ApprovalNeeded.code for one in errors)
+        else:
+            has_begun = has_waited or progress.failures > 0 or progress.state in (State.WORKING, State.ASKING)
+        return has_begun and self.may_be_durable(message)
 
     def waiting(self) -> Mapping[str, int]:
         """The number of messages that wait or are at work, by recipient."""
@@ -452,9 +504,10 @@ class Messages:
                 id, State.REFUSED if is_refusal else State.FAILED, now, error=record, failures=failures
             )
         if age_s >= (message.keep_s or KEPT_S):
-            return self.move(id, State.EXPIRED, now, error=record, failures=failures)
+            return self.stop(id, State.EXPIRED, now, error=record, failures=failures)
         due_at = now + backoff.pause_after_s(failures, asked_in(error.details), rng)
-        return self.move(id, State.ACCEPTED, now, error=record, failures=failures, due_at=due_at)
+        state = State.SCHEDULED if message.cancels and message.cancels.is_turn else State.ACCEPTED
+        return self.move(id, state, now, error=record, failures=failures, due_at=due_at)
 
     def answer(self, id: str, answers: bytes, now: float) -> Written:
         """Go on with the answers to the agent's questions. Raises `UsageError` for a message that does not ask."""
@@ -481,14 +534,21 @@ class Messages:
         """Add whole messages to the conversation."""
         return _SAID, _encode((id, said))
 
-    def cancel(self, id: str, now: float) -> list[Written]:
+    def cancel(self, id: str, now: float, *, cleans_up: bool = True) -> list[Written]:
         """Cancel a message, once. Raises `UsageError` for one that has ended otherwise."""
         state = self.get(id)[1].state
         if state is State.CANCELLED:
             return []
         if state in ENDED:
             raise UsageError(f"message {id} has ended: it is {state}")
-        return [self.move(id, State.CANCELLED, now)]
+        return [(self.stop if cleans_up else self.move)(id, State.CANCELLED, now)]
+
+    def stop(self, id: str, state: State, now: float, **changes: Any) -> Written:
+        """End a message whose work has not ended, with a clean-up if it needs one."""
+        moved = self.move(id, state, now, **changes)
+        if not self.needs_clean_up(id):
+            return moved
+        return _CLEAN_UP, _encode((*_progress.decode(moved[1]), new_id("m", now, random.Random(id))))
 
     def again(self, id: str, now: float, rng: random.Random, budget: str = "") -> Message:
         """An ended message as a new one, under the key of its first attempts: effects that are done stay done."""
@@ -523,7 +583,7 @@ class Messages:
                 progress.state in (State.ACCEPTED, State.ASKING)
                 and now - age_from(message, progress) >= KEPT_S
             ):
-                written.append(self.move(id, State.EXPIRED, now))
+                written.append(self.stop(id, State.EXPIRED, now))
         return written
 
     def surplus(self) -> list[Written]:
@@ -557,6 +617,8 @@ class Messages:
             self.size_bytes += _size(message)
         elif record.kind == _PROGRESS:
             self._change(*_progress.decode(record.payload))
+        elif record.kind == _CLEAN_UP:
+            self._begin_clean_up(*_stop.decode(record.payload))
         elif record.kind == _FORGOTTEN:
             self._forget(record.payload.decode())
         elif record.kind == _SAID:
@@ -641,12 +703,38 @@ class Messages:
                 self._by_key[message.key] = id
             if message.timer is not None and message.timer.key:
                 self._timers[_timer_key(message)] = id
+            if message.cancels is not None:
+                self._clean_ups[message.cancels.id] = id
+
+    def _begin_clean_up(self, id: str, ended: Progress, own_id: str) -> None:
+        message, now = self._messages[id], ended.at
+        cancels = Cancels(id, message.first_due_at, id in self.chats)
+        work = message.work or id
+        made = msgspec.structs.replace(
+            message, id=own_id, accepted_at=now, key="", work=work, said=(), timer=None, cancels=cancels
+        )
+        progress = Progress(State.ACCEPTED, now, answers=ended.answers, approved=ended.approved, since=now)
+        self._add([made], progress)
+        self._join([made])
+        self.size_bytes += _size(made, progress)
+        line = self._lines[message.line]
+        if cancels.is_turn or id in line:
+            *others, _ = line
+            if cancels.is_turn:
+                place = sum(self._progress[one].state is State.WORKING for one in others)
+            else:
+                place = others.index(id)
+            self._lines[message.line] = dict.fromkeys((*others[:place], own_id, *others[place:]))
+        self._change(id, ended)
+        self.on_clean_up(made, progress)
 
     def _change(self, id: str, progress: Progress) -> None:
         message, before = self.get(id)
         self.size_bytes += _size(message, progress) - _size(message, before)
         self._progress[id] = progress
         self._place(message, progress)
+        if message.cancels is not None and progress.state in ENDED:
+            self.on_clean_up(message, progress)
         if id in self.chats:
             decisions = list(_decisions(self.chats.turn(id)[1], before, progress))
             self.chats.changed(id, progress.state.value, progress.error, decisions)
@@ -725,6 +813,16 @@ class Messages:
             del self._by_key[message.key]
         if message.timer is not None and self._timers.get(_timer_key(message)) == id:
             del self._timers[_timer_key(message)]
+        if message.cancels is not None and self._clean_ups.get(message.cancels.id) == id:
+            del self._clean_ups[message.cancels.id]
+
+
+def _is_of_durable_work(wait: ErrorRecord) -> bool:
+    """Whether only durable work waits so, whatever its description says: an upgrade may have changed it."""
+    asked = wait.details.get("approval")
+    if isinstance(asked, dict):
+        return bool(asked.get("goes_on"))
+    return wait.code == Sleeping.code and "order" not in wait.details
 
 
 def _decisions(turn: Turn, before: Progress, after: Progress) -> Iterator[Decision]:

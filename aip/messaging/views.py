@@ -20,7 +20,7 @@ from ..runtime.guard.approval import Asked, audit_name
 from ..runtime.guard.question import questions_in
 from ..runtime.waits import combined
 from .approvals import asked_in, waits_of
-from .messages import ENDED, Message, Progress, State, Wait
+from .messages import ENDED, Message, Messages, Progress, State, Wait
 from .topics import Subscription
 from .webhooks import Webhook
 
@@ -28,7 +28,7 @@ _DUE = State.ACCEPTED, State.HELD, State.SCHEDULED
 
 
 def listed(message: Message, progress: Progress) -> MessageRow:
-    return {
+    row: MessageRow = {
         "message": message.id,
         "state": str(progress.state),
         "sender": message.sender,
@@ -43,6 +43,9 @@ def listed(message: Message, progress: Progress) -> MessageRow:
         "timer": message.timer.key if message.timer else "",
         "every_s": (message.timer and message.timer.every_s) or None,
     }
+    if message.cancels:
+        row["clean_up_of"] = message.cancels.id
+    return row
 
 
 def whole(message: Message, progress: Progress) -> MessageView:
@@ -51,7 +54,7 @@ def whole(message: Message, progress: Progress) -> MessageView:
         error = to_record(combined([from_record(one.error) for one in progress.waits]))
     held = (one for one in waits if one["kind"] != "question" and progress.state is State.HELD)
     return {
-        **listed(message, progress),
+        **listed(message, progress),  # type: ignore[typeddict-item]  # mypy demands the optional keys here
         "arguments": codec.decode(message.payload),
         "said": [codec.decode(one) for one in message.said],
         "answer": codec.decode(progress.answer) if progress.answer else None,
@@ -59,6 +62,16 @@ def whole(message: Message, progress: Progress) -> MessageView:
         "approval": next(held, None),
         "waits": waits,
     }
+
+
+def shown(messages: Messages, id: str) -> MessageView:
+    """A message with the state of its clean-up."""
+    view = whole(*messages.get(id))
+    if found := messages.clean_up_of(id):
+        message, progress = found
+        code = progress.error.code if progress.error else ""
+        view["clean_up"] = {"message": message.id, "state": str(progress.state), "code": code}
+    return view
 
 
 def waiting(message: Message, progress: Progress) -> list[WaitingMessage]:
@@ -103,7 +116,7 @@ def audited(message: Message, asked: Asked) -> dict[str, Any]:
     """An approval as the audit log names it. Its digest stands for the arguments."""
     detail = {
         "digest": asked.digest,
-        "approvals": [audit_name(message.id, asked.digest)],
+        "approvals": [audit_name(message.work_of, asked.digest)],
         "approvers": list(asked.approvers),
         "sender": message.sender,
         "agent": asked.agent or message.recipient,

@@ -54,10 +54,11 @@ class TooManyGates(Refused):
 def needed_of_people(run: Run, attempt: Attempt, error: ErrorRecord) -> dict[str, Asked]:
     """All that this attempt needs of people to continue, by the names of the gates that ask; nothing if it has failed.
 
-    Compensation and `finally` never wait for a person. Requests beyond the limits are left to a later attempt; if that is all
-    of them, raises `TooManyGates`.
+    Compensation and `finally` never wait for a person; a clean-up does. Requests beyond the limits are left to a later
+    attempt; if that is all of them, raises `TooManyGates`.
     """
-    if run.ending is not None or run.phase is not Role.WORK or attempt.task.is_lost:
+    may_wait = run.phase is Role.WORK or attempt.task.cleans is not None
+    if run.ending is not None or not may_wait or attempt.task.is_lost:
         return {}
     needed, count, limit = dict[str, Asked](), len(run.approvals), ""
     waiting = [one.asked for number, one in run.approvals.items() if not run.order[number].state.terminal]
@@ -117,6 +118,7 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
     assert found is not None
     correction, asking = correction_of(gate), run.approvals[run.tasks[name].number]
     task = run.order[asking.task]
+    work = task.cleans and task.cleans.attempt.rpartition(".")[0]
     record = {
         "run": run.id,
         "task": name,
@@ -128,7 +130,9 @@ def approval_record(run: Run, name: str) -> dict[str, Any]:
         "agent": found.agent,
         "capability": found.capability,
         "rule": found.rule,
-        "approvals": [audit_name(f"{run.id}/{task.name}/{asking.unit}/{task.generation}", found.digest)],
+        "approvals": [
+            audit_name(work or f"{run.id}/{task.name}/{asking.unit}/{task.generation}", found.digest)
+        ],
         **(correction.audited() if correction else {}),
     }
     return {key: value for key, value in record.items() if value}

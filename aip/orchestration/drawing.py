@@ -70,7 +70,9 @@ def _needs(tasks: Sequence[TaskRun]) -> dict[str, list[str]]:
     found = {}
     for task in tasks:
         needs = [need.name for need in task.needs]
-        if not needs and task.spec.role is Role.UNDO:
+        if task.is_clean_up:
+            needs = [task.cleans.task] if task.cleans else []
+        elif not needs and task.spec.role is Role.UNDO:
             needs = [task.name.removesuffix(COMPENSATION_SUFFIX)]
         elif not needs and task.spec.role is Role.CLOSE:
             needs = ends

@@ -63,13 +63,18 @@ fails is recorded, and the others continue. Then the tasks of `finally` run, wha
 neither. The run ends with the state of its cancellation or kill, if there was one; as FAILED with the error of the first task
 that failed; as CANCELLED if a task is; else as SUCCEEDED, the only state with outputs. Compensations do not change it; a failed
 task of `finally` turns a success into a failure.
+
+Clean-ups come before the compensations. If a cancellation, the plan's deadline or its budget has ended the work, each unit whose
+durable work had begun gets the task `TASK.clean-up`. It sends the unit's message again with the label `aip.cancel`, so that the
+work's `finally` blocks run, and succeeds when that ends in `Cancelled`. It may wait for people, a time, or the lift of a kill
+order on its agent. A service that is cancelled gets `messages.clean-up`, for the messages that wait for it.
 """
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Any
 
@@ -125,6 +130,11 @@ STEP_EFFORT_MAX = (
 )
 CANCEL_GRACE_S = 10.0  # Long enough for agents to clean up, short enough for a person to wait.
 PROGRESS_CHARS_MAX = 500  # One line on a screen.
+LIFT_LOOK_S = (5.0, 3_600.0)  # The shortest and the longest pause of a clean-up that a kill order holds.
+
+IsDurable = Callable[
+    [str | None, str], bool
+]  # By the plan's name of an agent, if it has one, and a capability.
 
 _STARTING = (RunState.RUNNING, RunState.HELD, RunState.COMPENSATING, RunState.CLOSING)
 
@@ -141,8 +151,14 @@ class RunMachine:
         limits: Limits = DEFAULT_LIMITS,
         weights: Mapping[str, float] | None = None,
         reputation: Mapping[str, int] = vote.NO_REPUTATION,
+        is_durable: IsDurable | None = None,
     ) -> None:
-        """`weights` has the expected seconds of tasks, for the order of starts; `reputation` the weights of voters."""
+        """`weights` has the expected seconds of tasks, for the order of starts; `reputation` the weights of voters.
+
+        Without `is_durable` no task gets a clean-up.
+        """
+        self._is_durable = is_durable
+        self._has_messages = False
         self.plan = plan
         self.run = Run(plan)
         self.progress: dict[str, msg.Progress] = {}  # The latest of each task, for people only.
@@ -242,9 +258,18 @@ class RunMachine:
         limits: Limits = DEFAULT_LIMITS,
         weights: Mapping[str, float] | None = None,
         reputation: Mapping[str, int] = vote.NO_REPUTATION,
+        is_durable: IsDurable | None = None,
     ) -> tuple[RunMachine, msg.Step]:
         """The machine of a journal, and the step by which the run continues."""
-        machine = cls(plan, load=load, rng=rng, limits=limits, weights=weights, reputation=reputation)
+        machine = cls(
+            plan,
+            load=load,
+            rng=rng,
+            limits=limits,
+            weights=weights,
+            reputation=reputation,
+            is_durable=is_durable,
+        )
         for event in events:
             machine.run.apply(event)
             machine._now_s = event.at_s
@@ -404,7 +429,11 @@ class RunMachine:
         self._changed.append(attempt.task)
 
     def _on_failed(self, report: msg.Failed) -> None:
-        if (attempt := self._attempt_of(report)) is not None:
+        if (attempt := self._attempt_of(report)) is None:
+            return
+        if attempt.task.cleans is not None and report.error.code == Cancelled.code:
+            self._on_succeeded(msg.Succeeded(report.attempt, report.lease, codec.encode(None), report.spent))
+        else:
             self._fail(attempt, report.error, report.spent)
 
     def _on_agent_found(self, report: msg.AgentFound) -> None:
@@ -432,6 +461,10 @@ class RunMachine:
     def _on_add_tasks(self, act: msg.AddTasks) -> None:
         attempt = next((one for one in self.run.in_flight.values() if one.id == act.attempt), None)
         if attempt is None:
+            cleaned = (one.task.cleans for one in self.run.in_flight.values())
+            work = next((one for one in cleaned if one and one.attempt == act.attempt), None)
+            if work is not None and not self.run.not_yet_added(self.run.tasks[work.task], act.source):
+                return  # A clean-up replays it.
             raise Fenced(f"{act.attempt} is no longer in flight, so it cannot add tasks to run {self.run.id}")
         if self.run.ending is not None or self.run.phase is not Role.WORK:
             raise UsageError(f"run {self.run.id} is ending, so no tasks can be added to it")
@@ -483,6 +516,11 @@ class RunMachine:
                 again, counted = self._now_s, False
             elif task.spec.plan is None and (again := wakes_at_s(error, self._now_s)) is not None:
                 counted = False  # A run of another plan sleeps by itself.
+            elif task.cleans is not None and error.code == Killed.code:
+                waited_s = self._now_s - (task.started_at_s or self._now_s)
+                again, counted = self._now_s + min(max(waited_s / 4, LIFT_LOOK_S[0]), LIFT_LOOK_S[1]), False
+                text = f"waits for the lift of a kill order: {error.message}"[:PROGRESS_CHARS_MAX]
+                self.progress[task.name] = msg.Progress(attempt.id, attempt.lease, text)
             else:
                 again = again_at_s(task.spec.retry, attempt.number, error, self._now_s, self._rng)
         if again is None:
@@ -535,6 +573,8 @@ class RunMachine:
         self._queue.budget_returned()
 
     def _on_cancel(self, act: msg.Cancel) -> None:
+        if self.run.open_clean_ups():
+            return
         if self.run.phase is not Role.WORK and not self.run.has_ended:
             raise UsageError(
                 f"run {self.run.id} is {self.run.state}: its work is over",
@@ -542,6 +582,7 @@ class RunMachine:
             )
         if self.run.ending is None and not self.run.has_ended:
             why = Cancelled(f"cancelled by {act.by}" + (f": {act.reason}" if act.reason else ""))
+            self._has_messages = act.has_messages
             self._end_run(RunState.CANCELLED, why, act.by, reach_running=True)
 
     def _on_kill(self, act: msg.Kill) -> None:
@@ -814,7 +855,9 @@ class RunMachine:
 
     def _expire_output(self, task: TaskRun) -> None:
         """Release the artifacts of the task's result if their time has come."""
-        at_s = self._expiry.at_s(task)
+        at_s, run = self._expiry.at_s(task), self.run
+        if run.unfinished and (run.ending or run.phase is not Role.WORK) and not run.has_ended:
+            return  # The arguments of a clean-up may need it. The end of the run looks again.
         if at_s is not None and at_s <= self._now_s:
             assert task.units is not None
             refs = {value for value in task.units.values if isinstance(value, ArtifactRef)}
@@ -961,7 +1004,8 @@ class RunMachine:
             self._alarms.set(task.deadline_at_s, task)
             if task.spec.vote is not None:
                 self._alarms.set(task.vote_closes_at_s, task)
-        self._command(_start_command(run, attempt, arguments, key, before.found if before else ""))
+        found = (task.cleans and task.cleans.found) or (before.found if before else "")
+        self._command(_start_command(run, attempt, arguments, key, found))
 
     def _fail_unit(self, task: TaskRun, unit: int, error: AIPError) -> None:
         """Fail a unit of which no attempt can be made."""
@@ -1071,7 +1115,9 @@ class RunMachine:
         run = self.run
         if run.ending is not None and run.ending.state is RunState.KILLED:
             self._finish()
-        elif run.phase is Role.WORK and self._has_last_phases:
+        elif run.phase is Role.WORK and (
+            (clean_ups := self._clean_ups()) or self._has_messages or self._has_last_phases
+        ):
             if run.state is RunState.PAUSED and run.ending is None:
                 return  # A paused run starts nothing, and so no compensation either: a person has to resume it.
             state, error = run.outcome()
@@ -1082,8 +1128,11 @@ class RunMachine:
                     # Without its outputs a run has failed, and is undone like any other.
                     state, error = RunState.FAILED, to_record(failed)
             undo = [] if state is RunState.SUCCEEDED else run.to_compensate()
-            if undo:
-                self._emit(ev.CompensationBegan(self._now_s, undo, state, error))
+            if undo or clean_ups or self._has_messages:
+                self._emit(
+                    ev.CompensationBegan(self._now_s, undo, state, error, clean_ups, self._has_messages)
+                )
+                self._has_messages = False
                 self._take_in_new_tasks()
             else:
                 self._begin_closing(state, error)
@@ -1092,6 +1141,18 @@ class RunMachine:
             self._begin_closing(*run.verdict)
         else:
             self._finish()
+
+    def _clean_ups(self) -> tuple[tuple[str, int], ...]:
+        """The units whose durable work the end of the run has cut off."""
+        run, is_durable = self.run, self._is_durable
+        if is_durable is None or run.ending is None:
+            return ()
+        cut = ((run.order[number], unit) for number, unit in sorted(run.unfinished))
+        return tuple(
+            (task.name, unit)
+            for task, unit in cut
+            if is_durable(task.agent_of(unit), task.spec.capability or "")
+        )
 
     @property
     def _has_last_phases(self) -> bool:
@@ -1185,6 +1246,7 @@ def _start_command(
         approved=label(run.grants(task, attempt.unit)) if run.approvals else "",
         answers=run.answers(task, attempt.unit) if run.approvals else {},
         found=found,
+        cancels=task.cleans and (task.cleans.task, task.cleans.attempt),
     )
 
 

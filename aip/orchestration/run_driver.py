@@ -31,7 +31,7 @@ from . import run_messages as msg
 from .artifact import ArtifactRef
 from .parse import parse
 from .plan import Plan
-from .run import RunMachine
+from .run import IsDurable, RunMachine
 from .vote import NO_REPUTATION
 
 SERVICE_RECORDS = 1_000  # At most twice as many are read when a service wakes, which takes some milliseconds.
@@ -114,19 +114,29 @@ class RunDriver:
         rng: random.Random,
         weights: Mapping[str, float] | None = None,
         reputation: Mapping[str, int] = NO_REPUTATION,
+        is_durable: IsDurable | None = None,
     ) -> msg.Step | None:
         """Make the machine from the journal. Returns the step to `apply` next; None for a run that is yet to be accepted."""
         found = ev.recorded(self.journal.journal) if self._history is None else self._history.events
         events = [event for _, event in found]
         if not events:
-            self.machine = RunMachine(self._plan, load=load, rng=rng, weights=weights, reputation=reputation)
+            self.machine = RunMachine(
+                self._plan, load=load, rng=rng, weights=weights, reputation=reputation, is_durable=is_durable
+            )
             return None
         self._on_events(events)
         plan = self._plan
         if plan.serves and (last := ev.last_plan(events)) and last.plan_digest != plan.digest:
             plan = parse(last.plan_source.encode(), "plan.yaml")  # Its update is yet to be journaled.
         self.machine, step = RunMachine.recover(
-            plan, events, self._clock(), load=load, rng=rng, weights=weights, reputation=reputation
+            plan,
+            events,
+            self._clock(),
+            load=load,
+            rng=rng,
+            weights=weights,
+            reputation=reputation,
+            is_durable=is_durable,
         )
         return step
 

@@ -81,6 +81,9 @@ class CompensationBegan(Event, frozen=True, array_like=True, tag="compensation_b
     tasks: list[str]
     state: RunState
     error: ErrorRecord | None
+    # Before those: the units whose durable work was cut off, by task and unit; and the messages to a service.
+    clean_ups: tuple[tuple[str, int], ...] = ()
+    has_messages: bool = False
 
 
 class ClosingBegan(Event, frozen=True, array_like=True, tag="closing_began"):
@@ -300,8 +303,8 @@ AnyEvent = (
 )
 
 # The format of the journal, by version. Version 2 has `CallsCharged`, version 3 `BudgetReserved` and version 4 `ServiceUpdated`,
-# unknown to an earlier AIP. In version 5 a unit may wait for several gates.
-FORM = Form((Lift(), Lift(), Lift(), Lift()))
+# unknown to an earlier AIP. In version 5 a unit may wait for several gates. Version 6 has clean-ups.
+FORM = Form((Lift(), Lift(), Lift(), Lift(), Lift()))
 RECORD = 1  # The kind of those journal records that are events.
 DAY_S = 86_400.0  # In UTC.
 

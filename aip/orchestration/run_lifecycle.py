@@ -7,7 +7,7 @@ A module of its own because clients and the command line need the states, and no
     RUNNING         tasks start                                        PAUSED, HELD, SERVING, COMPENSATING, CLOSING, or an end
     PAUSED          by a person, a spent budget or a kill order        RUNNING, COMPENSATING, CLOSING, or an end
     HELD            only decisions of people are awaited               RUNNING, PAUSED, COMPENSATING, CLOSING, or an end
-    SERVING         a plan without tasks: calls from outside are awaited   PAUSED, CLOSING, or an end
+    SERVING         a plan without tasks: calls from outside are awaited   PAUSED, COMPENSATING, CLOSING, or an end
     COMPENSATING    the run has failed or was cancelled: undoing work  CLOSING, FAILED, CANCELLED, KILLED
     CLOSING         the tasks of `finally` run                         SUCCEEDED, FAILED, CANCELLED, KILLED
     SUCCEEDED, FAILED, CANCELLED, KILLED                               terminal
@@ -56,7 +56,7 @@ RUN_TRANSITIONS: dict[RunState, frozenset[RunState]] = {
     _S.RUNNING: frozenset({_S.PAUSED, _S.HELD, _S.SERVING}) | _LAST_PHASES | ENDED,
     _S.PAUSED: frozenset({_S.RUNNING}) | _LAST_PHASES | ENDED,
     _S.HELD: frozenset({_S.RUNNING, _S.PAUSED}) | _LAST_PHASES | ENDED,
-    _S.SERVING: frozenset({_S.PAUSED, _S.CLOSING}) | ENDED,
+    _S.SERVING: frozenset({_S.PAUSED}) | _LAST_PHASES | ENDED,
     _S.COMPENSATING: frozenset({_S.CLOSING, _S.FAILED, _S.CANCELLED, _S.KILLED}),
     _S.CLOSING: ENDED,
     _S.SUCCEEDED: frozenset(),

@@ -91,6 +91,7 @@ class Decide(msgspec.Struct, frozen=True):
 class Cancel(msgspec.Struct, frozen=True):
     by: str
     reason: str = ""
+    has_messages: bool = False  # Durable work of messages to this service has begun, and has not ended.
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -189,6 +190,7 @@ class Dispatch(msgspec.Struct, frozen=True):
     )
     answers: Mapping[str, Any] = {}  # To questions of this attempt's agents (`runtime/guard/question.py`).
     found: str = ""  # The agent that the registry chose before this attempt's work began to wait.
+    cancels: tuple[str, str] | None = None  # Of a clean-up: the task and the attempt whose work it cancels.
 
 
 class StartRun(msgspec.Struct, frozen=True):

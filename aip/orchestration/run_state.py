@@ -61,11 +61,14 @@ from .run_tasks import (
     Attempt,
     GateState,
     TaskRun,
+    Unfinished,
     Units,
     Votes,
     approval_task,
+    clean_up_task,
     compensation_task,
     downstream,
+    messages_task,
     with_bids,
 )
 
@@ -137,6 +140,8 @@ class Run:
         self.label_loads = dict.fromkeys(plan.limits.concurrency_by_label, 0)  # Attempts in flight by label.
         self.repeats: dict[tuple[int, int], Repeat] = {}  # By task and unit.
         self.replicas_last: dict[tuple[int, int], int] = {}  # Of units whose last attempt has no result.
+        # By task and unit. Once the run is ending, these stay for their clean-ups.
+        self.unfinished: dict[tuple[int, int], Unfinished] = {}
         self.approvals: dict[int, Approval] = {}  # By the number of the gate that asks.
         self.added_count = 0  # Tasks that agents have added, including withdrawn ones.
         self.promised_credits = 0  # To the winners of auctions whose attempts are in flight.
@@ -190,7 +195,7 @@ class Run:
     def _with_failed_compensations(self, error: ErrorRecord | None) -> ErrorRecord | None:
         """The error, with the tasks in its details that could not be undone."""
         left = [
-            task.name.removesuffix(COMPENSATION_SUFFIX)
+            task.name.removesuffix(COMPENSATION_SUFFIX)  # A clean-up has its own name.
             for task in self.order
             if task.spec.role is Role.UNDO and task.state is not TaskState.SUCCEEDED
         ]
@@ -202,6 +207,16 @@ class Run:
         """The tasks that have succeeded and can be undone, the latest first."""
         tasks = [self.order[number] for number in reversed(self.successes)]
         return [task.name for task in tasks if task.spec.compensate is not None]
+
+    def open_clean_ups(self) -> list[TaskRun]:
+        if self.phase is not Role.UNDO:
+            return []
+        return [task for task in self.order if task.is_clean_up and not task.state.terminal]
+
+    def _units_of(self, task: TaskRun, unit: int) -> list[tuple[int, int]]:
+        """A unit, and for a clean-up the unit whose decisions it has too."""
+        cleaned = [] if task.cleans is None else [(self.tasks[task.cleans.task].number, task.cleans.unit)]
+        return [(task.number, unit), *cleaned]
 
     def missing_budget(self, task: TaskRun) -> str | None:
         """The budget's unit that is too low to start an attempt of the task. Compensations and `finally` always start."""
@@ -236,6 +251,8 @@ class Run:
         spec = self.plan.agents.get(agent or "")
         if spec is None or agent is None:
             return 0
+        if task.cleans is not None:
+            return task.cleans.replica
         before = self.repeats.get((task.number, unit))
         if before is not None:
             # The replica may still be working on it, and it alone has the record of effects that were begun.
@@ -253,6 +270,7 @@ class Run:
 
     def grants(self, task: TaskRun, unit: int) -> list[Grant]:
         """The approvals that an attempt of this unit may use: one for the person who decided, and one for that person's role."""
+        units = self._units_of(task, unit)
         return [
             grant
             for number, one in self.approvals.items()
@@ -260,17 +278,17 @@ class Run:
             and gate.decision == "approve"
             and one.asked.schema is None
             and not one.asked.is_doubt
-            and (one.asked.scope == "run" or (one.task, one.unit) == (task.number, unit))
+            and (one.asked.scope == "run" or (one.task, one.unit) in units)
             for grant in _grants(one.asked, gate)
         ]
 
     def answers(self, task: TaskRun, unit: int) -> dict[str, Any]:
         """The answers to questions of this unit's agents, by their ids, with None where a person declined; and the denials
         after which its work goes on."""
-        found: dict[str, Any] = {}
+        found, units = dict[str, Any](), self._units_of(task, unit)
         for number, one in self.approvals.items():
             gate = self.order[number].gate
-            if (one.task, one.unit) != (task.number, unit) or gate is None or gate.decision is None:
+            if (one.task, one.unit) not in units or gate is None or gate.decision is None:
                 continue
             if one.asked.schema is not None:
                 found[one.asked.digest] = None if gate.answer is None else codec.decode(gate.answer)
@@ -364,12 +382,16 @@ class Run:
     def _compensation_began(self, event: ev.CompensationBegan) -> None:
         self._begin_phase(Role.UNDO, event)
         self._move(RunState.COMPENSATING, event)
-        before: TaskRun | None = None
+        before = [self._append(messages_task(), 1, event)] if event.has_messages else []
+        for name, unit in event.clean_ups:
+            task = self.tasks[name]
+            before.append(self._append(clean_up_task(task, unit), task.generation, event))
+            before[-1].cleans = self.unfinished[task.number, unit]
         for name in event.tasks:
             undone = self.tasks[name]
-            spec = compensation_task(undone.spec, () if before is None else (before.name,))
-            before = self._append(spec, undone.generation, event)
-            self._link(before)
+            spec = compensation_task(undone.spec, tuple(one.name for one in before))
+            before = [self._append(spec, undone.generation, event)]
+            self._link(before[0])
 
     def _closing_began(self, event: ev.ClosingBegan) -> None:
         self._begin_phase(Role.CLOSE, event)
@@ -442,7 +464,7 @@ class Run:
         return [
             self.tasks[task.name.removesuffix(COMPENSATION_SUFFIX)]
             for task in self.order
-            if task.spec.role is Role.UNDO and task.started_at_s is not None
+            if task.spec.role is Role.UNDO and task.started_at_s is not None and not task.is_clean_up
         ]
 
     def _run_retried(self, event: ev.RunRetried) -> None:
@@ -456,6 +478,11 @@ class Run:
         self._remove_last_phases()
         self.generation += 1
         numbers = {task.number for task in again}
+        self.unfinished = {  # The others have had their clean-ups.
+            key: one
+            for key, one in self.unfinished.items()
+            if key[0] not in numbers and not self.order[key[0]].state.terminal
+        }
         for attempt in [one for one in self.in_flight.values() if one.task.number in numbers]:
             self._remove_attempt(attempt)
         for task in again:
@@ -482,8 +509,9 @@ class Run:
 
     def _remove_last_phases(self) -> None:
         """Remove the tasks of compensation and `finally`, which are the last ones in the order."""
-        while self.order and self.order[-1].spec.role in (Role.UNDO, Role.CLOSE):
+        while self.order and (self.order[-1].adder or self.order[-1]).spec.role in (Role.UNDO, Role.CLOSE):
             task = self.order.pop()
+            self.approvals.pop(task.number, None)  # Of a clean-up.
             del self.tasks[task.name]
             self._reset(task)
             self.open_count -= 1
@@ -619,6 +647,16 @@ class Run:
         )
         if event.wakes_at_s is not None:
             asking.units.delays[event.unit] = event.wakes_at_s
+        if (last := self.unfinished.get((asking.number, event.unit))) is not None:
+            if (
+                last.is_first
+                and not event.asked.goes_on
+                and event.asked.schema is None
+                and not event.wakes_at_s
+            ):
+                del self.unfinished[asking.number, event.unit]  # The call itself waits for its approval.
+            else:
+                self.unfinished[asking.number, event.unit] = last._replace(found=event.agent or last.found)
 
     # Tasks
 
@@ -689,6 +727,8 @@ class Run:
             self.waiting_count -= 1
         if units is not None and units.delays:
             self._drop_delays(task, units)
+            for unit in units.delays:
+                self._work_ended(task, unit)
             units.delays.clear()
         self._move_task(task, state, event)
         task.finished_at_s = event.at_s
@@ -726,9 +766,14 @@ class Run:
 
     # Units and attempts
 
+    def _work_ended(self, task: TaskRun, unit: int) -> None:
+        if self.ending is None:
+            self.unfinished.pop((task.number, unit), None)
+
     def _unit_failed(self, event: ev.UnitFailed) -> None:
         task = self.tasks[event.task]
         assert task.units is not None
+        self._work_ended(task, event.unit)
         was_delayed = event.unit in task.units.delays
         task.units.fail(event.unit, event.error)
         self.delayed_count -= was_delayed
@@ -752,6 +797,12 @@ class Run:
         units.start(event.unit)
         self.lease_last = event.lease
         attempt = self.in_flight[event.lease] = Attempt(self.id, task, event, self.expiry_s(task, event.at_s))
+        if task.spec.role is Role.WORK and task.spec.plan is None:
+            last = self.unfinished.get((task.number, event.unit))
+            self.unfinished[task.number, event.unit] = Unfinished(
+                task.name, event.unit, attempt.id, event.attempt, event.replica, event.arguments_sha256,
+                last is None, last.found if last else "",
+            )  # fmt: skip
         self.promised_credits += attempt.price
         agent = attempt.agent
         if agent is not None:
@@ -772,6 +823,7 @@ class Run:
         attempt = self._attempt_ended(event, event.spent)
         units = attempt.task.units
         assert units is not None
+        self.unfinished.pop((attempt.task.number, attempt.unit), None)
         units.finish(attempt.unit, event.value)
         attempt.task.unit_ended(attempt.unit)
         self._hold_ref(event.value)
@@ -781,7 +833,10 @@ class Run:
         attempt = self._attempt_ended(event, event.spent)
         units = attempt.task.units
         assert units is not None
+        if event.agent and (last := self.unfinished.get((attempt.task.number, attempt.unit))) is not None:
+            self.unfinished[attempt.task.number, attempt.unit] = last._replace(found=event.agent)
         if event.again_at_s is None:
+            self._work_ended(attempt.task, attempt.unit)
             units.fail(attempt.unit, event.error)
             attempt.task.unit_ended(attempt.unit)
         else:

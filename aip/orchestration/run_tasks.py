@@ -12,8 +12,9 @@ item.
     DONE, FAILED        final within a generation; a retry of only what failed takes finished units into the next one
 
 Besides the tasks that the plan has, a run has tasks that follow from them: the bids for a task with `assign: {mode: market}`, the
-compensation of a task that has succeeded, and a person's approval of one attempt. They are executed like any other task, with
-attempts, retries and records. Their names are the task's with a suffix that contains a dot, which no name in a plan can contain.
+compensation of a task that has succeeded, the clean-up of a unit that was cut off, and a person's approval of one attempt. They
+are executed like any other task, with attempts, retries and records. Their names are the task's with a suffix that contains a
+dot, which no name in a plan can contain.
 
 Memory. A unit takes one byte for its phase, four for its count of attempts, and one slot for its result; nothing else is kept for
 an item that is neither in flight nor waiting for a retry. A `for_each` over 100,000 items takes about 1.3 MB, and its results.
@@ -25,16 +26,34 @@ from array import array
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from ..errors import ErrorRecord
 from ..runtime.guard.approval import Asked
 from . import run_events as ev
 from .expression import Template
-from .plan import BID, CREDITS, Gate, Market, Method, Plan, Retry, Role, TaskSpec, Tolerance, Vote, When
+from .plan import (
+    BID,
+    CREDITS,
+    Gate,
+    Market,
+    Method,
+    Plan,
+    Position,
+    Retry,
+    Role,
+    TaskSpec,
+    Tolerance,
+    Vote,
+    When,
+)
 from .run_lifecycle import TaskState
 from .vote import Award, Tally, vote_key
 
 COMPENSATION_SUFFIX = ".compensate"
+CLEAN_UP_SUFFIX = ".clean-up"  # In a task with several units, the number of the unit follows.
+MESSAGES_CLEAN_UP = "messages" + CLEAN_UP_SUFFIX  # Of a service.
+CLEAN_UP_RETRY = Retry(attempts=5)  # Not the task's own: with one attempt, a crash would end its clean-up.
 BIDS_SUFFIX = ".bids"
 # Each is followed by a number, since one task may need several approvals and answers.
 APPROVAL_SUFFIX = ".approval"
@@ -211,6 +230,19 @@ class GateState:
     lease_last: int = 0  # At its decision, which attempts up to this one do not have.
 
 
+class Unfinished(NamedTuple):
+    """The last attempt of a unit whose work has begun and has not ended."""
+
+    task: str
+    unit: int
+    attempt: str
+    number: int
+    replica: int
+    arguments_sha256: bytes
+    is_first: bool
+    found: str = ""
+
+
 class TaskRun:
     """One task of one run, in its present generation."""
 
@@ -219,6 +251,7 @@ class TaskRun:
         "adder",
         "bids",
         "charged_ahead",
+        "cleans",
         "deadline_at_s",
         "dependants",
         "error",
@@ -258,6 +291,7 @@ class TaskRun:
         self.bids: TaskRun | None = None  # The task that collects the bids for it, if it is auctioned.
         self.adder: TaskRun | None = None  # The task whose attempt has added it to the run.
         self.added: list[TaskRun] = []  # Tasks that its own attempts have added.
+        self.cleans: Unfinished | None = None  # Of a clean-up: the work that it cancels.
         self.source = ""  # If it was added: its definition, in JSON.
         self.generation = generation - 1
         self.begin_generation()
@@ -354,6 +388,10 @@ class TaskRun:
         if rule is None or rule.deadline_s is None or self.started_at_s is None:
             return None
         return self.started_at_s + rule.deadline_s
+
+    @property
+    def is_clean_up(self) -> bool:
+        return self.cleans is not None or self.name == MESSAGES_CLEAN_UP
 
     @property
     def is_in_flight(self) -> bool:
@@ -546,6 +584,37 @@ def compensation_task(task: TaskSpec, after: tuple[str, ...]) -> TaskSpec:
         role=Role.UNDO,
         priority=task.priority,
         labels=task.labels,
+    )
+
+
+def clean_up_task(task: TaskRun, unit: int) -> TaskSpec:
+    """The task that sends a unit's message again, to cancel its durable work."""
+    spec, is_one = task.spec, task.spec.for_each is None and task.spec.vote is None
+    return TaskSpec(
+        name=task.name + CLEAN_UP_SUFFIX + ("" if is_one else f"-{unit}"),
+        agent=task.agent_of(unit),
+        capability=spec.capability,
+        arguments=Template({}),
+        when=When.ALWAYS,
+        retry=CLEAN_UP_RETRY,
+        timeout_s=spec.timeout_s,
+        position=spec.position,
+        role=Role.UNDO,
+        priority=spec.priority,
+        labels=spec.labels,
+        may=spec.may,
+    )
+
+
+def messages_task() -> TaskSpec:
+    """The task that has the broker end the messages to a service, and waits for their clean-ups."""
+    return TaskSpec(
+        name=MESSAGES_CLEAN_UP,
+        arguments=Template({}),
+        when=When.ALWAYS,
+        retry=CLEAN_UP_RETRY,
+        position=Position("plan.yaml", 1, 1),
+        role=Role.UNDO,
     )
 
 

@@ -168,6 +168,11 @@ class Scopes:
 
         After a crash the arguments must be the same as before it: other ones would mean that the journal does not fit the plan.
         """
+        if (work := task.cleans) is not None:
+            found = self.arguments(self._run.tasks[work.task], work.unit, work.number)
+            if found[2] != work.arguments_sha256:
+                raise Corrupt(f"{task.name} would get other arguments than the work that it cancels")
+            return found
         scope = self.unit(task, unit, attempt)
         arguments = task.spec.arguments.evaluate(scope)
         key = self.idempotency_key(task, unit, scope)

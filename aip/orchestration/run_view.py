@@ -76,6 +76,9 @@ def _overview(run: Run, tasks: dict[str, Any]) -> RunView:
         first = next(number for number, until_s in run.sleepers().items() if until_s == at_s)
         until = datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         shown |= {"wakes_at_s": at_s, "reason": f"{run.order[first].name} sleeps until {until}"}
+    if waited_for := run.open_clean_ups():
+        more = f" and {len(waited_for) - 1} more" if len(waited_for) > 1 else ""
+        shown["reason"] = f"waits for {waited_for[0].name}{more}; `aip kill run/{run.id}` gives up"
     return shown
 
 

@@ -21,6 +21,15 @@ class MessageRow(TypedDict):
     due_at: float | None
     timer: str
     every_s: float | None
+    clean_up_of: NotRequired[str]  # The message whose work this one cancels.
+
+
+class CleanUpView(TypedDict):
+    """The message that runs the `finally` blocks of stopped work. `code` is that of its error or its wait."""
+
+    message: str
+    state: str
+    code: str
 
 
 class MessageView(MessageRow):
@@ -32,6 +41,7 @@ class MessageView(MessageRow):
     error: dict[str, Any] | None
     approval: WaitingMessage | None
     waits: list[WaitingMessage]  # All that it needs of people. `approval` is the first that holds it.
+    clean_up: NotRequired[CleanUpView]
 
 
 class WatchedMessage(MessageView):

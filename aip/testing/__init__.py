@@ -17,6 +17,7 @@ cells call each other as functions, and checkpoints and recorded steps are kept 
     platform(Clerk, data_dir=tmp_path)                is `ctx.data_dir` of all agents; without it, a temporary folder
     platform(Clerk, skip_time=True)                   ends each `ctx.sleep` at once, by moving the clock
     p.check_replay("clerk/a", "pay", usd=5)           is `p.call`, after interrupting the work at every step
+    p.cancel("clerk/a")                               cancels a call that waits, so that its `finally` blocks run
     p.kill("greeter/ada"), p.lift("greeter/ada")      issues a kill order, and revokes it
 
 Effects go through the real effect gateway, so an idempotency key is performed once and a kill order stops it. The function stands
@@ -490,6 +491,7 @@ class TestPlatform:
         self.cells: dict[str, Cell] = {}
         self.clock = SkippingClock(self.cells)
         self.skip_time = skip_time
+        self._waiting: dict[tuple[str, str, str], Work] = {}  # By target, capability and idempotency key.
         self._options = checks, budget, effects, policy
         self._grants: dict[str, list[Grant]] = {}  # By the idempotency key of the call.
         self.policy: LocalPolicy | None = None
@@ -647,6 +649,24 @@ class TestPlatform:
             self, CREDENTIALS, target, capability, arguments, timeout_s, dict(fields or {}), self.skip_time
         )
         return await work.finish()
+
+    async def cancel(self, target: str) -> Any:
+        """Cancel the latest call of this agent that has raised a wait, such as `Sleeping`, as `aip messages cancel` does.
+
+        It returns when the work's `finally` blocks have run: None, or the answer if the code gives one all the same. If they
+        fail or wait, it raises as `call` does; a further `cancel` continues after a wait.
+
+        Raises:
+            NotFound: No call of this agent waits.
+        """
+        work = next((one for one in reversed(self._waiting.values()) if one.target == target), None)
+        if work is None:
+            raise NotFound(
+                f"no call of {target} waits",
+                hint="cancel after `call` has raised `Sleeping`, `InputNeeded` or `ApprovalNeeded`",
+            )
+        work.skips_time = self.skip_time
+        return await work.cancel()
 
     async def _attempt(self, cell: Cell, envelope: Envelope) -> bytes | None:
         return await cell.dispatch(envelope)

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Sleeping, UsageError
+from ..errors import AIPError, ApprovalDenied, ApprovalNeeded, Cancelled, Sleeping, UsageError
 from ..runtime import codec
 from ..runtime.envelope import Envelope, Kind
 from ..runtime.guard.approval import APPROVED, Asked, Grant, denial, label
 from ..runtime.guard.correction import correct
 from ..runtime.guard.credential import Credentials, end_after
 from ..runtime.guard.question import encode_answers
-from ..runtime.waits import WAITS, each
+from ..runtime.waits import CANCEL, WAITS, each
 
 if TYPE_CHECKING:
     from . import TestPlatform
@@ -38,6 +38,7 @@ class Work:
     denials: dict[str, Any] = field(default_factory=dict)
     decided: set[str] = field(default_factory=set)
     skips: int = 0
+    is_cancelled: bool = False
 
     async def finish(self) -> Any:
         """The answer. Raises the error that ends the work, or a wait that nothing in this test ends."""
@@ -46,16 +47,29 @@ class Work:
                 self.target, self.capability, self.arguments, Kind.CALL, self.timeout_s, self._fields()
             )
             self.fields["idempotency_key"] = envelope.idempotency_key or envelope.id
+            work = self.target, self.capability, self.fields["idempotency_key"]
+            self.platform._waiting.pop(work, None)
             try:
                 return codec.decode(await self.platform._attempt(cell, envelope) or b"\xc0")
             except WAITS as error:
                 waits = error
             if not self._decide(waits) and not await self._sleep(waits, envelope):
+                self.platform._waiting[work] = self
                 raise waits
+
+    async def cancel(self) -> Any:
+        """Send the clean-up. Returns None if the work ends in `Cancelled`, else as `finish`."""
+        self.is_cancelled = True
+        try:
+            return await self.finish()
+        except Cancelled:
+            return None
 
     def _fields(self) -> dict[str, Any]:
         given = self.fields.get("labels", ())
         labels, fields = list(given.items() if isinstance(given, Mapping) else given), dict(self.fields)
+        if self.is_cancelled:
+            labels.append((CANCEL, "1"))
         if self.decided:
             if self.platform.policy:
                 labels.append(("message", fields["idempotency_key"]))

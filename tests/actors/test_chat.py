@@ -80,6 +80,14 @@ class Desk(aip.LLMAgent):
     async def close(self) -> str:
         return "closed"
 
+    @aip.capability(durable=True)
+    async def reserve(self, pause_s: int, ctx: aip.Context) -> None:
+        try:
+            await ctx.question("Sure?")
+        finally:
+            await ctx.sleep(pause_s)
+            await ctx.effect("release", lambda: self.paid.append(len(Model.requests)))
+
     @aip.capability
     async def colour(self, ctx: aip.Context) -> str:
         return await ctx.question("Which colour?")
@@ -257,6 +265,21 @@ async def test_an_answer_to_a_question_is_safe_to_repeat(scene: Scene) -> None:
             )
         rest = [one async for one in events]
     assert (told(rest), rest[0]["result"]) == ("[tool_result call_0]Red it is.[end done]", "red")
+
+
+@pytest.mark.parametrize("pause_s", [0, 3_600])
+async def test_a_stopped_turn_is_cleaned_up_before_the_next_unless_that_waits(
+    scene: Scene, pause_s: int
+) -> None:
+    first = await scene.talk("Hello", "Hi.")
+    Model.script += [[("reserve", {"pause_s": pause_s})], ["Fine."]]
+    stopped, following = await scene.send("Reserve", first), await scene.send("Never mind", first)
+    await scene.read(stopped, wait=False)
+    await scene.restart()
+    await scene.chat.stop(first["conversation"], stopped["turn"])
+    assert (await scene.read(following))[-1]["answer"] == "Fine."
+    clean_up = (await scene.sender.ask("message", id=stopped["turn"]))["clean_up"]
+    assert (clean_up["state"], Desk.paid) == (("scheduled", []) if pause_s else ("done", [2]))
 
 
 async def test_a_reader_who_leaves_cancels_nothing_and_a_stop_does(scene: Scene) -> None:

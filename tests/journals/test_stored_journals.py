@@ -93,7 +93,10 @@ def test_a_run(folder: Path) -> None:
     shown = view(machine)
     assert msgspec.convert(short_view(machine.run), ShortView) == msgspec.convert(shown, ShortView)
     assert (shown["state"], shown["spend"]["limits"]) == ("cancelled", {"tokens": 200})
-    assert {name: task["state"] for name, task in shown["tasks"].items()} == {
+    states = {name: task["state"] for name, task in shown["tasks"].items()}
+    if int(folder.name.partition("-")[2]) >= 6:
+        assert states.pop("send.clean-up") == "failed"
+    assert states == {
         "fetch": "succeeded",
         "read": "succeeded",
         "judge": "succeeded",
@@ -283,6 +286,10 @@ def test_messages_that_were_accepted(folder: Path) -> None:
         assert [states.pop(id) for id in ("m-6", "m-7", "m-8")] == ["held", "accepted", "scheduled"]
         assert [grant.by for grant in held.get("m-7")[1].approved] == ["user:ada", "role:editor"]
         assert held.next_due() == (87_422.0, "m-8")
+    if states.pop("m-10", None):
+        clean_up = held.clean_up_of("m-10")
+        assert clean_up is not None
+        assert (states.pop(clean_up[0].id), clean_up[0].work) == ("accepted", "m-10")
     if states.pop("m-9", None):
         (chat,) = (held.chats.get(one.sender, one.id) for one in held.chats.of("client/eve"))
         assert (chat.title, chat.turns[1].output.usage) == ("Stories", {"tokens": 3})

@@ -104,7 +104,7 @@ finally:
 
 def run(journal: Journal) -> None:
     """A run to which everything happens that can: it is in its journal when each event has been."""
-    world = World(parse(PLAN.encode(), "plan.yaml"), start=False)
+    world = World(parse(PLAN.encode(), "plan.yaml"), start=False, durable=("send",))
     world.take(world.machine.accept("r-01jd5x0000abcdefgh", PLAN, encode({}), "user:ada", world.now_s))
     fetched = world.open.pop(world.asked("fetch").lease)
     world.tell(inp.Succeeded(fetched.attempt, fetched.lease, ArtifactRef("b" * 64, 5_000), {}))
@@ -362,6 +362,10 @@ def letters(journal: Journal) -> None:
     keep(held.chats.say("m-9", Output((Event("text", "Once"),), {"tokens": 3})))
     keep(*held.cancel("m-9", 1_024.0))
     keep(held.chats.rename(chat, "Stories"))
+    held.may_be_durable = lambda _: True
+    keep(*held.accept(Message("m-10", "client/eve", to, "book", b"\x80", 1_025.0)))
+    keep(held.begin("m-10", 1_026.0))
+    keep(*held.cancel("m-10", 1_027.0))
 
 
 def strangers(journal: Journal) -> None:

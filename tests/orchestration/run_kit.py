@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,7 +26,7 @@ from aip.orchestration.plan import (
     TaskSpec,
     When,
 )
-from aip.orchestration.run import RunMachine
+from aip.orchestration.run import IsDurable, RunMachine
 from aip.runtime import codec
 from aip.runtime.backoff import Backoff
 
@@ -121,7 +121,10 @@ Answer = Callable[[Any], Any]
 class World:
     """A shell without a platform: keeps the journal, remembers what was asked, answers when told to."""
 
-    def __init__(self, a_plan: Plan, *, inputs: Any = None, start: bool = True) -> None:
+    def __init__(
+        self, a_plan: Plan, *, inputs: Any = None, start: bool = True, durable: Container[str] = ()
+    ) -> None:
+        self.is_durable: IsDurable = lambda _, capability: capability in durable
         self.plan = a_plan
         self.now_s = 100.0
         self.journal: list[bytes] = []
@@ -135,7 +138,7 @@ class World:
             self.take(self.machine.accept("r-1", "text", codec.encode(inputs or {}), "ada", self.now_s))
 
     def new_machine(self) -> RunMachine:
-        return RunMachine(self.plan, load=self.load, rng=random.Random(7))
+        return RunMachine(self.plan, load=self.load, rng=random.Random(7), is_durable=self.is_durable)
 
     def load(self, ref: Any) -> Any:
         return self.artifacts[ref.sha256]
@@ -187,7 +190,12 @@ class World:
             del self.journal[events:]
         self.open.clear()
         machine, step = RunMachine.recover(
-            self.plan, map(ev.decode, self.journal), self.now_s, load=self.load, rng=random.Random(8)
+            self.plan,
+            map(ev.decode, self.journal),
+            self.now_s,
+            load=self.load,
+            rng=random.Random(8),
+            is_durable=self.is_durable,
         )
         self.machine = machine
         self.take(step)

@@ -50,7 +50,11 @@ def _act(address: RunAddress, action: Callable[[PlatformAPI, str], str]) -> None
 @click.argument("address", metavar="RUN", type=RUN)
 @click.option("--reason", default="", metavar="TEXT", help="The reason, for the record.")
 def cancel(address: RunAddress, reason: str) -> None:
-    """Cancel a run and stop its agents."""
+    """Cancel a run and stop its agents.
+
+    Durable work that has begun runs its `finally` blocks first; then come the plan's compensations and `finally`. The run is
+    `compensating` meanwhile, and `aip run show` says what it waits for. `aip kill run/RUN` ends it without any of these.
+    """
 
     def action(platform: PlatformAPI, run_id: str) -> str:
         platform.cancel(run_id, reason or f"cancelled by {person()}")

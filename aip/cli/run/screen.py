@@ -100,7 +100,8 @@ def frame(view: RunView, now_s: float, width: int, height: int, ascii_only: bool
         yield Text(text.line(line))
     if view.slots:
         yield Text(text.line(view.slots))
-    if view.reason and view.state in STATES_WITH_REASON and not view.gates:
+    cleans_up = any(".clean-up" in task.name and not task.terminal for task in view.tasks)
+    if view.reason and (cleans_up or (view.state in STATES_WITH_REASON and not view.gates)):
         yield Text(text.line(view.reason), STATE_STYLES[view.state])
 
 
