@@ -117,6 +117,14 @@ async def by_position(ctx):
     await wait(ctx)
 
 
+async def through_the_agent(ctx):
+    agent, usd = Desk(), 10
+    for invoice in unpaid()[:1]:
+        agent.current = invoice
+        await ctx.effect("pay", lambda: note(agent.current) and usd)
+    await wait(ctx)
+
+
 async def the_next_one(ctx):
     invoice = unpaid()[0]
     receipt = await ctx.effect("pay", lambda: note(invoice))
@@ -146,7 +154,17 @@ async def with_arguments(ctx):
 
 @pytest.mark.parametrize(
     "program",
-    [by_request, by_message, by_task, by_position, the_next_one, nothing_left, all_skipped, with_arguments],
+    [
+        by_request,
+        by_message,
+        by_task,
+        by_position,
+        through_the_agent,
+        the_next_one,
+        nothing_left,
+        all_skipped,
+        with_arguments,
+    ],
 )
 async def test_work_that_reads_other_items_stops_instead_of_answering(p, program) -> None:
     with pytest.raises(StepsDiverged, match=r"test_effect_identity.py:\d+"):
@@ -423,6 +441,17 @@ async def retry_for(ctx):
     return None
 
 
+async def retry_with_backoff(ctx):
+    customer = "ada"
+    for delay_s in (0, 0.001):
+        try:
+            await ctx.effect("charge", lambda: ctx.agent and customer and charge())
+            return await ctx.effect("ship", once)
+        except LookupError:
+            await asyncio.sleep(delay_s)
+    return None
+
+
 async def retry_while(ctx):
     is_done = False
     while not is_done:
@@ -496,6 +525,7 @@ async def retry_of_own_code(ctx):
             (one, 1)
             for one in (
                 retry_for,
+                retry_with_backoff,
                 retry_while,
                 retry_after_the_charge,
                 retry_by_result,

@@ -274,9 +274,8 @@ class Recorder:
         state = "succeeded" if error is None else state_after(error)
         record = to_record(error) if isinstance(error, Exception) else None
         again = self._again(error) if isinstance(error, AIPError) else ()
-        if (
-            self._cancel_place and not self._has_cleaned_up and state != "waiting"
-        ):  # A retry may go on with the work.
+        # A retry may go on with the work.
+        if self._cancel_place and not self._has_cleaned_up and state != "waiting":
             again = (*again, self._cancel_place, *range(int(self._cancel_place), self._count))
         self._has_succeeded = error is None
         with contextlib.suppress(AIPError):
@@ -541,9 +540,8 @@ class Recorder:
                 _note_act(slot)
                 await asyncio.shield(self._write_begun(slot, asked))
             elif slot.asked.family == "step aip.checkpoint" and self._noted is not None:
-                await asyncio.shield(
-                    self._noted
-                )  # A state must not be saved without the notes of its changes.
+                # A state must not be saved without the notes of its changes.
+                await asyncio.shield(self._noted)
         except AIPError as error:
             await self._park(slot, error)
         return begun, None

@@ -67,9 +67,8 @@ class Records:
     _families: defaultdict[str, dict[int, Step]] = field(default_factory=lambda: defaultdict(dict))
     _acts: dict[int, Step] = field(default_factory=dict)
     _lent: dict[tuple[str, bytes, bytes], Step] = field(default_factory=dict)  # Used by rule 3.
-    _unsure: list[Step] = field(
-        default_factory=list
-    )  # Of these, those that edited code has used, or that may mislead.
+    # Of these, those that edited code has used, or that may mislead.
+    _unsure: list[Step] = field(default_factory=list)
     _latest: float = 0  # The place of the latest used outcome.
     _reached: dict[Path, float] = field(
         default_factory=dict

@@ -28,9 +28,8 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     at: Position
     values: dict[str, bytes]
     changed: tuple[str, ...] = ()
-    unrecorded: tuple[
-        str, ...
-    ] = ()  # These have got objects that are no data, which a replay must put there again.
+    # These have got objects that are no data, which a replay must put there again.
+    unrecorded: tuple[str, ...] = ()
     is_saving: bool = False  # It ends in a checkpoint.
 
 

@@ -52,12 +52,10 @@ from .state_values import (
 )
 from .values import SECRET, Line, has_methods
 
-SMALL_BYTES = (
-    16 * 2**10
-)  # A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
-NOTES_BYTES_MAX = (
-    6 * 2**20
-)  # Of the values of one piece of work, compressed. They reach a sandbox in one frame.
+# A larger value is recorded only before a wait, a failure, or a checkpoint that changes it.
+SMALL_BYTES = 16 * 2**10
+# Of the values of one piece of work, compressed. They reach a sandbox in one frame.
+NOTES_BYTES_MAX = 6 * 2**20
 CHANGES_MAX = 32  # The latest ones, which a retry can take back.
 LARGE_CHANGES_MAX = 2
 
@@ -114,9 +112,8 @@ class StateView:
         self._changed: set[str] = set()
         self._changes: deque[tuple[int, bytes, Position, str, Snapshot, Snapshot]] = deque(maxlen=CHANGES_MAX)
         self._readers: defaultdict[str, set[CodeType]] = defaultdict(set)  # Of copies.
-        self._sets: dict[
-            str, set[tuple[CodeType, int]]
-        ] = {}  # The assignments to copies in the open stretch.
+        # The assignments to copies in the open stretch.
+        self._sets: dict[str, set[tuple[CodeType, int]]] = {}
         self._own: set[int] = set()
         self._unsure: list[tuple[str, Any, Snapshot]] = []
         self._has_saved = bool(history.saved)
@@ -157,9 +154,12 @@ class StateView:
     # Attributes -----------------------------------------------------------------------------------------------------
 
     def covers(self, name: str) -> bool:
-        return _may_be_state(self._kind, name) and (
-            name in self._attributes or name in self._copies or _has_default(self._kind, name)
-        )
+        is_known = name in self._attributes or name in self._copies or _has_default(self._kind, name)
+        return is_known and self.may_cover(name)
+
+    def may_cover(self, name: str) -> bool:
+        is_secret = SECRET.search(name) and not are_numbers(self._of_agent(name))
+        return _may_be_state(self._kind, name) and not is_secret
 
     def values_for(self, name: str, is_set: bool = False) -> dict[str, Any]:
         """The map in which the caller of a hook finds this attribute."""
@@ -176,7 +176,7 @@ class StateView:
     def whole(self) -> dict[str, Any]:
         """`vars(self)`."""
         for name in [*self._attributes, *self._copies]:
-            if _may_be_state(self._kind, name):
+            if self.may_cover(name):
                 self.values_for(name)
         if not self._copies:
             return self._attributes
@@ -533,7 +533,7 @@ class StateView:
 @functools.lru_cache(4_096)
 def _may_be_state(kind: type, name: str) -> bool:
     is_descriptor = hasattr(type(_of_class(kind, name)), "__get__")
-    return not (is_descriptor or name.startswith("__") or name == "config" or SECRET.search(name))
+    return not (is_descriptor or name.startswith("__") or name == "config")
 
 
 def _of_class(kind: type, name: str) -> Any:
@@ -556,7 +556,7 @@ def _view_for(agent: object, name: str, is_set: bool = False) -> StateView | Non
         return None
     view = views.current()
     if view in views.all and view is not None:
-        is_state = _may_be_state(view._kind, name) if is_set else name == "__dict__" or view.covers(name)
+        is_state = view.may_cover(name) if is_set else name == "__dict__" or view.covers(name)
         return view if is_state else None
     if views.open is not None and asyncio._get_running_loop() is not None:
         with contextlib.suppress(AIPError):  # Its own next step meets that.

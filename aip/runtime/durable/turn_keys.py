@@ -59,9 +59,8 @@ class _Effect:
     state: str = "begun"  # Or done, failed, doubt.
     callers: Callers | None = None  # When it was last asked for.
     failures: int = 0  # Of the turn, until then.
-    numbers: dict[FrameType, dict[str, int]] = field(
-        default_factory=dict
-    )  # The counters of its callers then.
+    # The counters of its callers then.
+    numbers: dict[FrameType, dict[str, int]] = field(default_factory=dict)
     repeated_in: FrameType | None = None  # The frame that has made it the repetition of an equal one.
 
 
@@ -321,7 +320,8 @@ class TurnKeys:
         from .values import values_of
 
         own, values = fingerprint(action), values_of(action, self._callers().lines)
-        mark = {BY: own, ITEM: [values.items, values.held]} if values.is_in_loop else {BY: own}
+        told = values.held.replace(values.items, b"")  # A retry loop has other items too, and equal values.
+        mark = {BY: own, ITEM: [values.items, told]} if values.is_in_loop else {BY: own}
 
         def begin() -> Any:
             if self._lent[name, own] > 0:
@@ -340,7 +340,7 @@ class TurnKeys:
 
         result = await perform(on_loop if inspect.iscoroutinefunction(action) else begin)
         items, held = result.get(ITEM, (values.items, b"")) if type(result) is dict else (values.items, b"")
-        if items != values.items and values.held not in (held, values.items):
+        if items != values.items and held != told:
             self.refusal = StepsDiverged(
                 f"{values.where}: an earlier attempt has done effect {name!r} for another item at this place of the loop",
                 hint="give each effect its own key=, or mark the capability durable=True and read the items in `ctx.step`",

@@ -103,7 +103,10 @@ def values_of(
         return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     given = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
-    held = sorted({digest(one, HELD_WORDS_MAX) for one in given if _tells(one)}) or [items]
+    told = {digest(one, HELD_WORDS_MAX) for one in given if _tells(one)}
+    # It may take the loop's item from its agent, or from nowhere that shows.
+    is_blind = not told or (any(map(_is_of_turn, given)) and any(site.items for _, site in sites))
+    held = sorted(told | {items} if is_blind else told)
     if len(held) > HELD_MAX:
         held[HELD_MAX - 1 :] = [digest(held[HELD_MAX - 1 :], None)]
     stable, is_fresh_used = _stable(sites) if all(is_there[:1]) and sites else (b"", False)
