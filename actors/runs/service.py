@@ -53,7 +53,6 @@ from ..records.run_spec import PoolUse, RunSpec
 
 # Versions that a call follows. Updates may come faster than an agent starts, while a person saves a file again and again.
 MOVES_MAX = 100
-PASSES_CANCEL = "aip.passes_cancel"  # In place of `CANCEL`, until the call is passed on.
 
 
 def service_pool(spec: RunSpec) -> PoolUse | None:
@@ -108,8 +107,6 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
     labels = {**given, **of_plan, "task": agent}
     if given.get(PLAN_SETTING) == "deny":  # The stricter of both plans holds.
         labels[PLAN_SETTING] = "deny"
-    if labels.pop(PASSES_CANCEL, None):
-        labels[CANCEL] = "1"
     labels.pop("attempt", None)
     labels.pop(APPROVED, None)
     is_of_broker = envelope.origin.startswith(BROKER) or (envelope.chain and "attempt" not in given)
@@ -120,7 +117,7 @@ def passed_labels(envelope: Envelope, of_plan: Mapping[str, str], agent: str) ->
 
 def is_clean_up(envelope: Envelope) -> bool:
     """Whether the broker has sent this call to cancel the work of a message."""
-    return envelope.origin.startswith(BROKER) and PASSES_CANCEL in dict(envelope.labels)
+    return envelope.origin.startswith(BROKER) and CANCEL in dict(envelope.labels)
 
 
 def refuse_begun_before(envelope: Envelope, spec: RunSpec) -> None:
@@ -150,17 +147,8 @@ class ServiceAgent(Agent):
 
     reentrant: ClassVar[bool] = True
     open_ended: ClassVar[bool] = True
+    _passes_cancel = True  # The label of a clean-up is for the agent behind it (`turns/handling.py`).
     run: ClassVar[ServedRun]
-
-    async def _before_terms(self, ctx: Context) -> None:
-        """Hide the label of a clean-up from this cell, which would answer it itself: this agent records no steps."""
-        turn = CURRENT.get()
-        assert turn is not None
-        if any(name == CANCEL for name, _ in turn.envelope.labels):
-            labels = tuple(
-                (PASSES_CANCEL if name == CANCEL else name, value) for name, value in turn.envelope.labels
-            )
-            turn.envelope = msgspec.structs.replace(turn.envelope, labels=labels)
 
     async def handle(self, capability: str, arguments: dict[str, Any], ctx: Context) -> Any:
         run, agent, cause = self.run, self.config["agent"], _message()

@@ -27,7 +27,7 @@ import msgspec
 from ..errors import AgentLost, AIPError
 from ..ids import type_of
 from ..runtime import codec
-from ..runtime.durable.recorder import Asked, Recorder, kind_of
+from ..runtime.durable.recorder import Asked, kind_of
 from ..runtime.envelope import Envelope
 from ..runtime.hosting.cell import Cell
 from ..runtime.new_message import NewMessage
@@ -81,7 +81,6 @@ class Trial(TestPlatform):
         self, of: TestPlatform, data_dir: Path, steps: Steps, interruption: Interruption | None
     ) -> None:
         """`steps` gets the results of the first run, and gives them to all others."""
-        _watch_recorders()
         kinds = [copy.copy(kind) for kind in of._kinds]
         for kind in kinds:
             kind.data_dir = lambda: data_dir
@@ -106,7 +105,7 @@ class Trial(TestPlatform):
         self._sent: dict[str, str] = {}  # The ids of messages, by their keys.
         (self._cell,) = self.cells.values()
         cell: Any = self._cell
-        cell.steps = _Port(self.steps, trial=self, open=self._open, append=self._append)
+        cell.steps = _Port(self.steps, watch=self.make, open=self._open, append=self._append)
         cell.checkpoints = _Port(
             self.checkpoints,
             save=self._save,
@@ -270,17 +269,3 @@ def _lost() -> asyncio.Future[None]:
     lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     lost.cancel()
     return lost
-
-
-@functools.cache
-def _watch_recorders() -> None:
-    """Pass the new steps of a trial through `Trial.make`. No port of a cell sees a result before the agent does."""
-    step: Any = Recorder.step
-
-    def watched(recorder: Recorder, asked: Asked, make: Any, *more: Any) -> Any:
-        steps: object = recorder._steps
-        if isinstance(steps, _Port):
-            make = functools.partial(steps.trial.make, asked, make)
-        return step(recorder, asked, make, *more)
-
-    Recorder.step = watched  # type: ignore[method-assign,assignment]

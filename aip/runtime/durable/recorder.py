@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
@@ -326,6 +327,8 @@ class Recorder:
         if self._has_succeeded:  # In a task that has outlived its turn. No attempt would ask for its record.
             return await make(asked.target, asked.key)
         began_s = self._clock()
+        if watch := vars(self._steps).get("watch"):  # `check_replay` sees each result before the agent does.
+            make = functools.partial(watch, asked, make)
         with self._slot(asked) as slot:
             try:
                 begun, ended = await self._begin(slot, asked, check)

@@ -73,7 +73,7 @@ async def _answer(turn: CellTurn) -> bytes:
     if spec is None and (before := getattr(type(instance), "_before_terms", None)):
         await before(instance, context_of(turn))  # A tool server's terms may depend on the person.
     terms = instance.terms_of(envelope.capability) if spec is None else spec.terms
-    if envelope.labels and _cancels(turn):
+    if envelope.labels and _cancels(turn) and not hasattr(type(instance), "_passes_cancel"):
         return await _cancel(turn, instance, spec, terms)
     if instance.keeps_conversation:
         cell.services.restore_labels(turn.as_call(turn.agent, ""))
