@@ -224,6 +224,13 @@ async def through_functions(ctx):
     await wait(ctx)
 
 
+async def editing_its_item(ctx):
+    for order in ({"id": "a"}, {"id": "b"}):
+        await ctx.effect("price", lambda: order.update(usd=next(chance)))  # noqa: B023
+        await ctx.effect("pay", lambda: note(order["id"]))  # noqa: B023
+    await wait(ctx)
+
+
 async def filling_a_list(ctx):
     paid = book
     for invoice in "ab":
@@ -266,6 +273,7 @@ async def in_another_order(ctx):
         with_both_in_a_loop,
         with_the_time_in_requests,
         through_functions,
+        editing_its_item,
         filling_a_list,
         with_a_client,
         unless_paid,

@@ -443,6 +443,22 @@ async def test_a_large_value_that_is_only_read_is_not_recorded_without_a_wait(ba
     assert sum(map(len, bank.entries())) - before < 2_000
 
 
+@pytest.mark.parametrize("rounds", [10, 100])
+async def test_a_change_and_its_checkpoint_write_four_small_entries_and_their_replay_none(
+    bank, rounds
+) -> None:
+    async def program(self, ctx):
+        for _ in range(rounds):
+            self.balance -= 1
+            await ctx.checkpoint({"balance": self.balance, "rows": {}, "log": []})
+        await wait(ctx)
+
+    await bank.waits(program)
+    await bank.waits(program)
+    assert len(bank.entries()) == 4 * rounds + 8
+    assert sum(map(len, bank.entries())) < 350 * rounds + 2_500
+
+
 trees = st.recursive(
     st.integers(-5, 5) | st.text("ab", max_size=1) | st.frozensets(st.integers(0, 3)).map(set),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc"), inner),

@@ -33,7 +33,7 @@ from .turn_keys import Action, Callers, Send, TurnKeys
 
 if TYPE_CHECKING:  # The loops of models need neither.
     from .state_view import StateView, Stop
-    from .values import Line
+    from .values import Edits, Line
 
 # The end of a task reaches its parent in three iterations of the loop, and in one more for each nested `gather`.
 QUIET_TICKS = 5
@@ -98,6 +98,7 @@ class Branches:
         self._state: StateView | None = None
         self._places: dict[int, float] = {}  # Of outcomes on their way to the code, by serial.
         self._refusals: dict[str | None, AIPError] = {}
+        self._edits: Edits | None = None
         self._classes: set[str] = set()  # Of the results of steps.
         self.is_cancelled = False
         self.has_begun = not getattr(agent, "_is_sandboxed", False)
@@ -163,10 +164,21 @@ class Branches:
             not tree.others,
             hash(tuple((id(one.f_code), one.f_lineno) for one in frames)),
             tuple(path for task, path in tree.failed if getattr(task, "_log_traceback", False)),
-            None if is_timer else _values(branch, lines, action),
+            None if is_timer else self._values(branch, lines, action),
             getattr(action, "shown", b"\xc0") if isinstance(action, functools.partial) else b"\xc0",
             (refusal.message, refusal.hint) if refusal else (),
         )
+
+    def _values(self, branch: _Branch, lines: Sequence[Line], action: Any) -> Values | None:
+        if not lines and not branch.lines:
+            return None
+        from .values import Edits, is_in_loop, values_of
+
+        self._edits = self._edits or Edits()
+        if str(getattr(action, "__module__", "")).startswith("aip."):
+            action = None
+        is_branch = bool(lines and branch.lines)
+        return values_of(action, lines or branch.lines, is_in_loop(branch.lines), is_branch, self._edits)
 
     def callers(self, lines: Sequence[Line]) -> Callers:
         branch = self._current()
@@ -254,13 +266,16 @@ class Branches:
     async def ask(self, origin: Origin, send: Send, action: Action | None = None, kind: str = "") -> Any:
         """Wait for a step. The result of its `action` keeps its types if `kind` is `step` or `effect`."""
         branch, tree = self._current(), None
+        is_watched = action and origin.values and origin.values.held
+        edits = self._edits.by(action) if self._edits and is_watched else contextlib.nullcontext()
         if action is not None:
             tree = _Tree(self, origin.serial, origin.handles, branch.tree.is_effect or kind == "effect")
             self._trees[tree.serial] = tree
             action = self._wrapped(tree, action, kind)
         was_in_step, branch.is_in_step = branch.is_in_step, True
         try:
-            result = await send(origin, action)
+            with edits:
+                result = await send(origin, action)
         finally:
             branch.is_in_step = was_in_step
             self.activity += 1
@@ -371,20 +386,6 @@ def _handles(branch: _Branch, frames: list[FrameType]) -> tuple[str, ...]:
 
 def _lines(frames: list[FrameType]) -> list[Line]:
     return [(one, one.f_lasti) for one in frames if not module_of(one).startswith("aip.")]
-
-
-def _values(branch: _Branch, lines: Sequence[Line], action: Any) -> Values | None:
-    if not lines and not branch.lines:
-        return None
-    from .values import is_in_loop, values_of
-
-    is_authors = action is not None and not str(getattr(action, "__module__", "")).startswith("aip.")
-    return values_of(
-        action if is_authors else None,
-        lines or branch.lines,
-        is_in_loop(branch.lines),
-        bool(lines and branch.lines),
-    )
 
 
 def _own_state() -> StateView | None:

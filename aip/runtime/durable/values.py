@@ -84,8 +84,36 @@ def with_arguments(
     return bound
 
 
+class Edits:
+    """The objects that the functions of steps have changed. A replay runs none of these, so each counts as it was before."""
+
+    def __init__(self) -> None:
+        self._before: dict[tuple[int, bytes], bytes] = {}  # By the id and the later digest of an object.
+
+    def digest(self, value: Any) -> bytes:
+        now = digest(value, HELD_WORDS_MAX)
+        return self._before.get((id(value), now), now)
+
+    @contextlib.contextmanager
+    def by(self, function: Any) -> Iterator[None]:
+        held = (
+            one for one in parts_of(function)[1] if _tells(one) and not isinstance(one, str | bytes | Number)
+        )
+        before = [(one, self.digest(one)) for one in held]
+        try:
+            yield
+        finally:
+            for one, then in before:
+                if (now := digest(one, HELD_WORDS_MAX)) != then:
+                    self._before[id(one), now] = then
+
+
 def values_of(
-    action: Any, lines: Sequence[Line], is_repeated: bool = False, is_branch: bool = False
+    action: Any,
+    lines: Sequence[Line],
+    is_repeated: bool = False,
+    is_branch: bool = False,
+    edits: Edits | None = None,
 ) -> Values:
     """Describe a step with this function or request. `lines` are the author's that ask for it, the innermost first."""
     sites = [(frame, site_of(frame.f_code, frame.f_code.co_filename, offset)) for frame, offset in lines]
@@ -103,7 +131,7 @@ def values_of(
         return Values(where(lines), code, live=live, is_in_loop=is_repeated)
     given = [*parts_of(action)[1]]
     items = _of([(frame, site.items) for frame, site in sites])
-    told = {digest(one, HELD_WORDS_MAX) for one in given if _tells(one)}
+    told = {(edits or Edits()).digest(one) for one in given if _tells(one)}
     # It may take the loop's item from its agent, or from nowhere that shows.
     is_blind = not told or (any(map(_is_of_turn, given)) and any(site.items for _, site in sites))
     held = sorted(told | {items} if is_blind else told)
