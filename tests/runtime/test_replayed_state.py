@@ -459,6 +459,19 @@ async def test_a_change_and_its_checkpoint_write_four_small_entries_and_their_re
     assert sum(map(len, bank.entries())) < 350 * rounds + 2_500
 
 
+async def test_a_large_value_is_recorded_before_a_wait(bank) -> None:
+    async def program(self, ctx):
+        await ctx.step("fill", lambda: self.log.extend(f"line number {n:9}" for n in range(2_000)))
+        count = len(self.log)
+        await wait(ctx)
+        return count, len(self.log)
+
+    await bank.waits(program)
+    await bank.call("deposit")
+    bank.p.answers["go"] = True
+    assert await bank.work(program) == [2_000, 2_001]
+
+
 trees = st.recursive(
     st.integers(-5, 5) | st.text("ab", max_size=1) | st.frozensets(st.integers(0, 3)).map(set),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc"), inner),

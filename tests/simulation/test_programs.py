@@ -70,3 +70,11 @@ def test_a_planted_fault_is_found_and_shrunk(fault: str, monkeypatch: pytest.Mon
     shrunk = simulate(found.seed, family="branches")
     assert shrunk.violations[0].row == found.violations[0].row
     assert len(shrunk.tail[0][1]) < len(found.tail[0][1])
+
+
+@pytest.mark.parametrize(
+    ("family", "seed"),
+    [("careless", 101093), ("state", 103219), ("state", 109537), ("state", 311), ("items", 644)],
+)
+def test_programs_that_once_went_wrong(family: str, seed: int) -> None:
+    assert simulate(seed, family=family, shrinks=False).violations == []

@@ -664,7 +664,10 @@ class Recorder:
         has_branch = slot.record is not None and slot.record.begun.lane is not None
         branch = slot.record.begun.branch if slot.record and has_branch else asked.origin.branch
         identity, slot.is_written, values = slot.asked, False, asked.origin.values
-        if values is not None and slot.lane.records.unreached() is not None:
+        if slot.record and slot.record.may_have_acted and identity.is_loose and not asked.has_code:
+            # A message or a request that may have left is repeated as it was: with a fresh id it would be another.
+            asked.payload, values = slot.record.begun.request, slot.record.begun.values
+        elif values is not None and slot.lane.records.unreached() is not None:
             values = msgspec.structs.replace(values, live=b"")  # No later attempt may pass that act by it.
         slot.begun = StepBegun(
             number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,

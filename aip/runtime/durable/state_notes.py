@@ -4,7 +4,7 @@ A *stretch* is the code between two steps. It is known by its *position*: the pl
 and the number of steps asked for since.
 
     Seen      a stretch has read these attributes, and changed some
-    Saved     a checkpoint of this work includes the changes up to that note
+    Saved     the checkpoint at the end of a stretch is made, and includes the changes up to that note
     Failed    an attempt has failed or was cut off; its last changes are to be taken back if a retry makes them again
     Reset     an attempt has found changes lost with a restart, or has taken those of a `Failed` back
 """
@@ -20,7 +20,7 @@ Position = tuple[float, int]
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
-    """A value is b"" if it is as the work has left it, or is not recorded. A later note of the attempt may bring it."""
+    """A value is b"" if it is as the work has left it, or is not recorded."""
 
     number: int
     memory: bytes
@@ -31,11 +31,13 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="v"):
     # These have got objects that are no data, which a replay must put there again.
     unrecorded: tuple[str, ...] = ()
     is_saving: bool = False  # It ends in a checkpoint.
+    is_late: bool = False  # It brings a large value that an earlier note has left out.
 
 
 class Saved(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     number: int
     upto: int
+    at: Position | None = None
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
@@ -89,6 +91,7 @@ class History:
         self.reads: dict[str, dict[Position, Read]] = {}
         self.unrecorded: set[str] = set()
         self.number = self.saved = 0
+        self.saved_at: set[Position | None] = set()
         self.failures: list[Failed] = []
         self.tested: tuple[str, ...] = ()
         self._resets: list[Reset] = []
@@ -107,12 +110,14 @@ class History:
                     # A replay may end within a stretch, whose change then stands.
                     stands = read and read.number and (read.number, name) not in self._gone
                     if read is None or (read.attempt != note.attempt and not stands):
-                        read = reads[note.at] = Read(note.attempt)
-                    read.value, read.is_saving = read.value or value, note.is_saving or read.is_saving
+                        read = reads[note.at] = Read(note.attempt, value)
+                    read.value = read.value or (value if note.is_late else b"")
+                    read.is_saving |= note.is_saving
                     if name in note.changed:
                         read.number, read.memory = note.number, note.memory
             case Saved():
                 self.saved = max(self.saved, note.upto)
+                self.saved_at.add(note.at)
             case Failed():
                 self.failures.append(note)
                 self.tested = note.tested

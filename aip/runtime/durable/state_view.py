@@ -197,8 +197,9 @@ class StateView:
             return False
         is_last = self._at[0] >= self._last_place
         if read is None:
-            is_new = is_last and self._at > self._last_noted
-        elif is_last and read.is_saving:  # Its checkpoint is still to be made.
+            # An update may have added a step, which shifts the positions after it.
+            is_new = self._at > self._last_noted and (is_last or not self._records.is_edited)
+        elif read.is_saving and self._at not in self._history.saved_at:  # Its checkpoint is still to be made.
             is_new = (
                 read.is_void
                 or read.is_lost
@@ -411,7 +412,9 @@ class StateView:
             if only_changed and name not in self._changed:
                 self._unwritten.append((at, name, snapshot))
             elif data := self._recorded(snapshot):
-                self._write(Seen(self._number, self._memory.id, self._attempt, at, {name: data}))
+                self._write(
+                    Seen(self._number, self._memory.id, self._attempt, at, {name: data}, is_late=True)
+                )
 
     def _check_unsure(self) -> None:
         for name, one, snapshot in self._unsure:
@@ -442,16 +445,14 @@ class StateView:
         encoded = msgspec.Raw(codec.encode(state))
         self.flush(is_saving=True)
         self._write_large(only_changed=True)
-        # Made of copies, after a crash between a checkpoint and its record.
-        is_outdated = any(
-            not Snapshot.of(one).equals(Snapshot.of(self._of_agent(name)))
-            for name, one in self._copies.items()
-            if self._is_kept(name) and self._at[0] >= self._last_place
+        at, kept = self._at, [one for one in self._copies if self._is_kept(one)]
+        # A state that is made of copies must not replace a newer one.
+        is_outdated = (at in self._history.saved_at and at[0] < self._last_place) or any(
+            not self._snapshot(one).equals(Snapshot.of(self._of_agent(one))) for one in kept
         )
         memory, work = self._memory, self._records.work
         mark, value = memory.mark_of(work), state_marks.marked(self._agent, encoded, work)
         count, is_saved = memory.saves, False
-        is_outdated |= any(map(self._is_kept, self._copies)) and self._at[0] < self._last_place
 
         async def once() -> None:
             nonlocal is_saved
@@ -459,8 +460,7 @@ class StateView:
                 memory.saved = count
                 await save(value)
                 self._has_saved = is_saved = True
-                if mark.number:
-                    self._write(Saved(self._number, mark.number))
+            self._write(Saved(self._number, mark.number if is_saved else 0, at))
 
         await (once() if self._stopped() else step(once))
         if is_saved and memory.mark_of(work) == mark:
@@ -469,13 +469,14 @@ class StateView:
     def _undo_older(self) -> None:
         """Take back the changes before a checkpoint that an earlier release has made without notes."""
         self.flush()
+        at = self._at
         while self._changes:
             _, _, _, name, before, after = self._changes.pop()
             if name not in self._copies and self._is_kept(name):
                 self._change(name, after.value(), before.value())
         self._at = self._at[0], self._at[1] + 1
         self._on_record.clear()
-        self._write(Saved(self._number, self._number))
+        self._write(Saved(self._number, self._number, at))
 
     # The end --------------------------------------------------------------------------------------------------------
 

@@ -300,10 +300,12 @@ class DurableTurn:
     async def ask_effect(self, connector: str, request: Any, key: str | None, timeout_s: float | None) -> Any:
         asked = self._effect(connector, request, key, {"": request})
         _known_by(asked, hashlib.sha256(asked.payload).digest())
-        request = codec.decode(asked.payload)  # The agent may change its own while the step waits.
-        return await self._step(
-            asked, lambda _, given, __: self._actions.ask_effect(connector, request, given, timeout_s)
-        )
+
+        def make(_: str, given: str, __: None) -> Awaitable[Any]:
+            # The agent may change its own request while the step waits.
+            return self._actions.ask_effect(connector, codec.decode(asked.payload), given, timeout_s)
+
+        return await self._step(asked, make)
 
     def _effect_key(self, given: str, key: str | None) -> str:
         """The key of the turn is written as "", also in the digest of an approval."""
