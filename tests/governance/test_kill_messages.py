@@ -146,9 +146,8 @@ async def test_a_throttle_lets_its_rate_through():
 @pytest.mark.parametrize("level", [Level.QUARANTINE, Level.DRAIN])
 async def test_a_turn_under_quarantine_or_drain_goes_on_and_begins_no_effect(level):
     async with governed() as (board, platform):
+        assert await platform.call("worker/b", "act") == "acted"
         running = asyncio.ensure_future(platform.call("worker/a", "linger", seconds=0.3))
-        acting = asyncio.ensure_future(platform.call("worker/b", "act"))
-        assert await acting == "acted"
         await until(lambda: any(cell.host.turns for cell in platform.cells.values()))
         board.write(order("worker", level))
         assert await running == "done"

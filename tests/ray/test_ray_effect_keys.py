@@ -73,7 +73,9 @@ def test_old_keys_hold_across_a_kill_an_upgrade_its_rollback_a_backup_and_a_lost
             pay(old, range(first, min(first + 100, COUNT)))
         shard = old.home.state / "checkpoint-0"
         until(lambda: len(list(shard.glob("page-*.page"))) > LARGE // 2)
-        kill9(pids(platform)["checkpoint-0"])
+        kill9(killed := pids(platform)["checkpoint-0"])
+        # A request that still reaches the dying process ends in `PlatformUnavailable`.
+        until(lambda: pids(platform).get("checkpoint-0") not in (None, 0, killed))
     pay_again(old)
     (folder / "code/agents.py").write_text(AGENTS + "# The next version.\n")
     old("upgrade", "agents:Till", "--drain")
