@@ -41,6 +41,7 @@ from ...runtime.terms import Approval, Function
 from ...runtime.transcripts.transcript import Origin
 from ...runtime.turns.agent_type import AgentType
 from ...runtime.turns.context_propagation import OutputStream, catch_programs, contain, inherit
+from ...runtime.turns.frameworks import TURNS
 from ...runtime.unknown_outcome import UNKNOWN, leaves_unknown
 from ...runtime.waits import cancelled
 from . import wire
@@ -59,6 +60,7 @@ Stream = Literal["stdout", "stderr"]
 NESTING = ("call_own", "step")  # Host calls during which code of the agent runs, and makes further ones.
 STEPS = (*NESTING, "call", "tell", "send", "sleep", "ask_caller", "effect", "ask_effect")  # Of durable work.
 _CURRENT: ContextVar[GuestTurn | None] = ContextVar("aip_guest_turn", default=None)
+TURNS.append(_CURRENT)
 
 
 def run(descriptor: int) -> None:

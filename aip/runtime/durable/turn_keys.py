@@ -147,6 +147,7 @@ class TurnKeys:
         "_effects",
         "_key",
         "_lent",
+        "adapter",
         "branches",
         "code",
         "failures",
@@ -168,6 +169,7 @@ class TurnKeys:
         self._lent: Counter[tuple[str, bytes]] = Counter()  # Effects whose results others have got.
         self.made: set[str | None] = set()  # The keys that were numbered here.
         self.code: Code | None = None  # Of durable work.
+        self.adapter: Any = None  # `aip.adapters.TurnLimits`, once a framework works in this turn.
 
     @property
     def seed(self) -> int:

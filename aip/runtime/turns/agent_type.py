@@ -12,6 +12,7 @@ from typing import Any
 
 from ...agent import Agent, agent_of, configuration
 from ...errors import UserError
+from .frameworks import watch_imports
 
 # In the configuration of code that was deployed before steps kept their types. It takes this way to reach sandboxes too.
 PLAIN_RESULTS = "aip:plain_results"
@@ -42,6 +43,7 @@ class AgentType:
 
     def load(self) -> type[Agent]:
         """Import the class. Raises `UserError` that says why it cannot be imported."""
+        watch_imports()
         if self.cls is None:
             module, _, attribute = self.entry.partition(":")
             _add_src(self.code_root, module.partition(".")[0])

@@ -27,6 +27,7 @@ from ..guard.question import Question
 from ..guard.sessions import agent_session
 from ..ports import Audit
 from .activation import Activation
+from .frameworks import TURNS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from .services import TurnServices
 
 CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # Whose log lines these are.
+TURNS.append(CURRENT)
 
 DIVERGED = "aip.diverged"  # The label of a call that is not on record, while a recorded act is missing (W2).
 

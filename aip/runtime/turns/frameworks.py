@@ -1,0 +1,75 @@
+"""Installs the hooks of `aip.adapters` in agent frameworks and vendors' SDKs, as an author's code imports them.
+
+A process pays only for what its agents import. A hook changes nothing outside of a turn. If one cannot be installed, the import
+fails: the framework would run past the guard.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Sequence
+from contextvars import ContextVar
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from ...errors import UsageError
+
+# By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
+HOOKS: dict[str, str] = {}
+
+# Where a process keeps the turn at work: a cell and a sandbox each have a variable.
+TURNS: list[ContextVar[Any]] = []
+
+
+def current_turn() -> Any:
+    """The turn that the calling code works for, with its `context` and `keys`; None outside of turns."""
+    return next((turn for variable in TURNS if (turn := variable.get()) is not None), None)
+
+
+def watch_imports() -> None:
+    """Hook the modules that are imported already, and each further one at its import."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+        for name in [name for name in HOOKS if name in sys.modules]:
+            _hook(name, sys.modules[name])
+
+
+def _hook(name: str, module: ModuleType) -> None:
+    place, _, function = HOOKS[name].partition(":")
+    try:
+        getattr(importlib.import_module(f"aip.adapters.{place}"), function)(module)
+    except (AttributeError, KeyError) as error:
+        raise UsageError(
+            f"AIP cannot guard this version of {name.partition('.')[0]}: {error}",
+            hint="install a version that docs/guides/adapters.md names",
+        ) from error
+
+
+class _Finder:
+    @classmethod
+    def find_spec(
+        cls, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in HOOKS:
+            return None
+        others = (one for one in sys.meta_path if one is not cls and hasattr(one, "find_spec"))
+        spec = next(filter(None, (one.find_spec(name, path, target) for one in others)), None)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _Loader(spec.loader)  # type: ignore[assignment]
+        return spec
+
+
+class _Loader:
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _hook(module.__spec__.name, module)
