@@ -97,7 +97,7 @@ class RehearsalPlayer(Player):
         is_question = asked.name.rpartition("/")[2].startswith("aip.question")
         if asked.is_exact and not is_question:
             return codec.encode(0)  # The end of a sleep.
-        if asked.is_own and OWN_STEP.match(asked.name):
+        if asked.runs_framework or (asked.is_own and OWN_STEP.match(asked.name)):
             return None
         found = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
         if found is None:

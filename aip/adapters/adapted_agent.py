@@ -16,6 +16,7 @@ such an agent is refused where money is limited, like a model without prices (do
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from abc import abstractmethod
@@ -123,6 +124,7 @@ class AdaptedAgent(Agent):
     steps_max: ClassVar[int] = STEPS
     own_model: ClassVar[OwnModel | None] = None
     approval: ClassVar[Approval] = APPROVAL
+    context: ClassVar[Callable[[Context], Any] | None] = None
     is_one_loop: ClassVar[bool] = True  # Whether it asks its model in turn, never twice at once.
     made_at: ClassVar[str] = ""  # file:line of the author's `agent_of`.
 
@@ -208,6 +210,9 @@ class AdaptedAgent(Agent):
         turn.approval, turn.views.room = self.approval, self._room
         turn.activate()
         try:
+            if (make := type(self).context) is not None:
+                made = make(ctx)
+                turn.context = await made if inspect.isawaitable(made) else made
             if self.own_model is None or self._model:
                 yield turn, Report()
             else:
@@ -220,7 +225,7 @@ class AdaptedAgent(Agent):
                 raise
             raise known from error
         finally:
-            turn.close()
+            turn.loop.close()
         turn.check()
 
 
@@ -313,6 +318,11 @@ def _check(options: dict[str, Any]) -> None:
         raise UsageError(
             "agent_of(model=None): an agent with a model client of its own says what one run may use",
             hint="own_model=OwnModel(tokens=50_000, input_price=…, output_price=…)",
+        )
+    if options["context"] is not None and not callable(options["context"]):
+        raise UsageError(
+            "agent_of(context=…) takes a function that makes the context of a turn",
+            hint="context=lambda ctx: Shopper(ctx.principal.id)",
         )
     if not 1 <= options["steps_max"] <= STEPS_MAX:
         raise UsageError(f"agent_of(steps_max={options['steps_max']}): give 1 to {STEPS_MAX}")

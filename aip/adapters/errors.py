@@ -71,9 +71,8 @@ def translated(
     error: Exception, framework: str, packages: tuple[str, ...], table: Table, made_at: str
 ) -> Exception:
     """The error that the caller of an adapted agent gets for `error`."""
-    for inner in _causes(error):
-        if isinstance(inner, AIPError):
-            return inner
+    if (own := aip_error_in(error)) is not None:
+        return own
     if not _is_of(error, packages):
         return error
     kind = next((table[base] for base in type(error).__mro__ if base in table), None)
@@ -87,6 +86,11 @@ def translated(
     if not root or details["location"].startswith("/"):  # No line of the author's own is in the traceback.
         details["location"] = made_at
     return (kind or AdapterFailed)(f"{type(error).__name__}: {error}", framework=framework, **details)
+
+
+def aip_error_in(error: BaseException) -> AIPError | None:
+    """The error of AIP that a framework has wrapped in `error`."""
+    return next((one for one in _causes(error) if isinstance(one, AIPError)), None)
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:

@@ -7,8 +7,9 @@
 
     researcher = langgraph.agent_of(build, tools=["library.book.find"])
 
-The graph's threads live in the agent's checkpoint (`langgraph_checkpointer.py`). A task that is retried under the same
-idempotency key continues its thread: steps that are in the journal are not repeated.
+`ask` runs the graph with its nodes as steps (`langgraph_hooks.py`). A run that another call may go on with has a thread instead,
+which lives in the agent's checkpoint (`langgraph_checkpointer.py`) or in the author's checkpointer. A retry continues after the
+finished nodes in both cases.
 
 A graph that waits for a person (`interrupt`) ends its turn: `invoke` returns its question, for a gate to show, and `resume`
 continues it. Between the two nothing runs and nothing is paid for. In a chat, a message or a task, `ask` puts that question
@@ -22,7 +23,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from ..agent import Approval, Context, capability, turn_of
+from ..agent import Approval, Context, capability
 from ..errors import UsageError
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.transcripts.transcript import REHEARSAL
@@ -43,18 +44,6 @@ class LangGraphAgent(AdaptedAgent):
     packages = ("langgraph", "langchain_core")
     is_one_loop = False
     keeps_conversation = True  # Its threads.
-
-    @classmethod
-    def check_framework_agent(cls) -> None:
-        if (
-            not inspect.isroutine(graph := cls.framework_agent)
-            and _needs_all_checkpoints(graph)
-            and not _has_checkpointer(graph)
-        ):
-            raise UsageError(
-                "a DeltaChannel needs all checkpoints of its thread, and AIP keeps the latest",
-                hint="compile the graph with a checkpointer of its own, or use a plain reducer",
-            )
 
     async def on_start(self, ctx: Context) -> None:
         from .langgraph_checkpointer import Threads
@@ -114,17 +103,28 @@ class LangGraphAgent(AdaptedAgent):
         built = await self._built(turn)
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         graph = built
-        if not _has_checkpointer(built) or (asks and _forgets(built)) or REHEARSAL in ctx.labels:
+        is_volatile = not _has_checkpointer(built) or _forgets(built)
+        has_no_thread = asks or _needs_all_checkpoints(built) or turn.context is not ctx
+        turn.keeps_threads = not (turn.is_recorded and is_volatile and has_no_thread)
+        if not turn.keeps_threads and (asks or not _has_checkpointer(built)):
+            graph, asks = _in_memory(built, turn), True
+            turn.asks_caller = True
+        elif (
+            not _has_checkpointer(built)
+            or (asks and is_volatile and not _needs_all_checkpoints(built))
+            or REHEARSAL in ctx.labels
+        ):
             graph = self._saved(built, turn, name, state.earlier)
         thread = ctx.agent if graph is not built and turn.is_chat and conversation_owner(ctx.agent) else name
         graph = resumable(graph)
         with self._configured(turn, report, thread, [stream] if streamed else []) as config:
             now = await graph.aget_state(config, subgraphs=True)
             given: Any = None
-            if not state.has_begun(now) or now.metadata.get(CALLS_APART):
+            has_begun = turn.keeps_threads and state.has_begun(now)
+            if not has_begun or now.metadata.get(CALLS_APART):
                 set_calls_apart(built)
                 config["metadata"] = {CALLS_APART: True}
-            if state.has_begun(now):
+            if has_begun:
                 turn.spent.update(usage_in(now.values))
                 for part in stream.retold(now):
                     yield part
@@ -135,7 +135,9 @@ class LangGraphAgent(AdaptedAgent):
                 if given is None:
                     await approve_breakpoints(graph, now, turn)
                     given = await answered(now, turn)
-                running = graph.astream(given, config, stream_mode=modes, subgraphs=True, durability="sync")
+                running = graph.astream(
+                    given, config, stream_mode=modes, subgraphs=True, durability="sync", **_context(turn)
+                )
                 async with aclosing(running) as events:
                     async for namespace, mode, event in events:
                         if mode == "updates" and not namespace:
@@ -176,7 +178,7 @@ class LangGraphAgent(AdaptedAgent):
         from .langgraph_model import stream_parts
 
         ctx, graph = turn.ctx, await self._built(turn)
-        name = thread or ctx.idempotency_key
+        name, turn.keeps_threads = thread or ctx.idempotency_key, True
         graph = graph if _has_checkpointer(graph) else self._saved(graph, turn)
         with self._configured(turn, report, name) as config:
             before = await graph.aget_state(config)
@@ -189,7 +191,7 @@ class LangGraphAgent(AdaptedAgent):
             if not begun or (before.tasks and not before.interrupts):
                 modes = ["updates", "messages", "custom"] if streamed else ["updates"]
                 running = graph.astream(
-                    None if begun else given, config, stream_mode=modes, durability="sync"
+                    None if begun else given, config, stream_mode=modes, durability="sync", **_context(turn)
                 )
                 async with aclosing(running) as events:
                     async for mode, event in events:
@@ -206,21 +208,21 @@ class LangGraphAgent(AdaptedAgent):
     def _configured(
         self, turn: TurnLimits, report: Report, thread: str, callbacks: Sequence[Any] = ()
     ) -> Iterator[Any]:
-        """The configuration of a run, whose tools pass the guard and whose usage is reported."""
+        """The configuration of a run, whose usage is reported."""
         from langchain_core.callbacks import UsageMetadataCallbackHandler
 
-        from .langgraph_tools import ToolGuard, task_name
+        from .langgraph_tools import task_name
 
-        usage, guard = UsageMetadataCallbackHandler(), ToolGuard(turn)
-        turn_of(turn.ctx).keys.follow(task_name)
+        usage = UsageMetadataCallbackHandler()
+        if turn.keeps_threads:
+            turn.keys.follow(task_name)
         try:
             yield {
                 "configurable": {"thread_id": thread},
                 "recursion_limit": self._steps_max,
-                "callbacks": [usage, guard, *callbacks],
+                "callbacks": [usage, *callbacks],
             }
         finally:
-            guard.close()
             if spent := usage.usage_metadata.values():
                 report.tokens = (
                     sum(used["input_tokens"] for used in spent),
@@ -253,9 +255,35 @@ class LangGraphAgent(AdaptedAgent):
         """The graph with its threads in the agent's checkpoint."""
         from .langgraph_checkpointer import ThreadSaver
 
+        if _needs_all_checkpoints(graph):
+            raise UsageError(
+                "a DeltaChannel needs all checkpoints of its thread, and AIP keeps the latest",
+                hint="call `ask`, compile the graph with a checkpointer of its own, or use a plain reducer",
+            )
         ctx = turn.ctx
         saver = ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint, turn.check, thread, earlier)
         return graph.copy({"checkpointer": saver})
+
+
+def _in_memory(graph: Any, turn: TurnLimits) -> Any:
+    """The graph with a thread that ends with this attempt."""
+    from langgraph.checkpoint.memory import InMemorySaver
+
+    from .langgraph_checkpointer import Threads, ThreadSaver
+    from .langgraph_hooks import FRESH
+
+    async def unsaved(_: Any) -> None:
+        pass
+
+    saver = (
+        InMemorySaver() if _needs_all_checkpoints(graph) else ThreadSaver(Threads(), "", unsaved, turn.check)
+    )
+    setattr(saver, FRESH, True)
+    return graph.copy({"checkpointer": saver})
+
+
+def _context(turn: TurnLimits) -> dict[str, Any]:
+    return {} if turn.context is turn.ctx else {"context": turn.context}
 
 
 def _outcome_of(graph: Any, snapshot: Any, thread: str) -> dict[str, Any]:
@@ -270,14 +298,18 @@ def _has_checkpointer(graph: Any) -> bool:
 
 
 def _needs_all_checkpoints(graph: Any) -> bool:
-    return any(type(one).__name__ == "DeltaChannel" for one in graph.channels.values())
+    graphs = graph, *dict(graph.get_subgraphs(recurse=True)).values()
+    kinds = (type(channel) for one in graphs for channel in getattr(one, "channels", {}).values())
+    return any(
+        base.__name__ in ("DeltaChannel", "TranscriptChannel") for kind in kinds for base in kind.__mro__
+    )
 
 
 def _forgets(graph: Any) -> bool:
-    """Whether the graph's checkpointer would lose a waiting thread with its process, and the agent's can replace it."""
+    """Whether the graph's checkpointer would lose a waiting thread with its process."""
     from langgraph.checkpoint.memory import InMemorySaver
 
-    return type(graph.checkpointer) is InMemorySaver and not _needs_all_checkpoints(graph)
+    return type(graph.checkpointer) is InMemorySaver
 
 
 def agent_of(
@@ -286,14 +318,16 @@ def agent_of(
     model: str | None = "writer",
     tools: Sequence[str | Callable[..., Any]] = (),
     steps_max: int = STEPS,
+    context: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
     name: str = "",
     approval: Approval = APPROVAL,
 ) -> type[LangGraphAgent]:
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
-    `graph` is compiled, with `plan_model()` in its nodes; or a function of `model` and `tools` that returns one. `model` is
-    one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run.
+    `graph` is compiled, or a function of `model` and `tools` that returns one. `model` is
+    one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run. `context` makes the value of
+    the graph's `context_schema` from the turn's `aip.Context`.
     `approval` names those who decide what the framework wants approved.
     """
     try:
@@ -312,6 +346,7 @@ def agent_of(
         model=model,
         tools=tuple(tools),
         steps_max=steps_max,
+        context=context,
         own_model=own_model,
         approval=approval,
     )

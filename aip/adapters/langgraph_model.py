@@ -20,14 +20,17 @@ from langchain_core.output_parsers import JsonOutputParser, PydanticOutputParser
 from langchain_core.output_parsers.openai_tools import make_invalid_tool_call, parse_tool_call
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
 from langchain_core.runnables import Runnable
+from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tools import BaseTool, StructuredTool
 from langchain_core.utils.function_calling import convert_to_json_schema, convert_to_openai_tool
+from pydantic import Field
 
 from ..errors import UsageError
 from ..llm.model_tools import Tool
 from .chat_completions import arguments_of
 from .errors import Interrupted
-from .langgraph_tools import OF_AN_AGENT
+from .langchain_hooks import OF_AN_AGENT
+from .langgraph_hooks import graph_run
 from .turn_limits import current_turn_limits
 
 # In a message's `additional_kwargs`, which a checkpoint keeps: the fields that the endpoint wants back with the next question.
@@ -35,7 +38,13 @@ AS_IT_CAME = "aip_message"
 
 
 class PlanModel(BaseChatModel):
-    """The model that the agent of this graph is configured with."""
+    """A model of the plan: by default the one that the agent of this graph is configured with."""
+
+    plan_name: str = ""
+    # As the stand-in for a vendor's model (`langchain_requests.py`):
+    settings: dict[str, Any] = Field(default_factory=dict)
+    has_parsed: bool = False  # The parser wants the value of the answer beside its text.
+    gives_output: bool = False  # Its tool call is structured output, which nothing carries out.
 
     @property
     def _llm_type(self) -> str:
@@ -57,7 +66,9 @@ class PlanModel(BaseChatModel):
         run_manager: AsyncCallbackManagerForLLMRun | None = None,
         **kwargs: Any,
     ) -> ChatResult:
-        answer = await current_turn_limits().chat(_arguments(messages, stop, kwargs))
+        turn = current_turn_limits()
+        answer = await turn.chat(_arguments(messages, stop, self.settings | kwargs), self.plan_name)
+        await self._admit(answer)
         good, bad = [], []
         for call in _raw_calls(answer):
             try:
@@ -67,12 +78,12 @@ class PlanModel(BaseChatModel):
             ) as error:  # Arguments that are no JSON: the graph decides what it tells the model.
                 bad.append(make_invalid_tool_call(call, str(error)))
         message = AIMessage(
-            additional_kwargs=_kept(answer),
+            additional_kwargs=self._beside(answer),
             content=answer["text"],
             tool_calls=good,
             invalid_tool_calls=bad,
             usage_metadata=_usage(answer),
-            response_metadata={"finish_reason": answer["finish"], "model_name": current_turn_limits().model},
+            response_metadata={"finish_reason": answer["finish"], "model_name": self.plan_name or turn.model},
         )
         return ChatResult(generations=[ChatGeneration(message=message)])
 
@@ -83,12 +94,25 @@ class PlanModel(BaseChatModel):
         run_manager: AsyncCallbackManagerForLLMRun | None = None,
         **kwargs: Any,
     ) -> AsyncIterator[ChatGenerationChunk]:
-        async with aclosing(current_turn_limits().chat_stream(_arguments(messages, stop, kwargs))) as parts:
+        arguments = _arguments(messages, stop, self.settings | kwargs)
+        async with aclosing(current_turn_limits().chat_stream(arguments, self.plan_name)) as parts:
             async for part in parts:
                 chunk = ChatGenerationChunk(message=_chunk(part))
+                if "delta" not in part:
+                    await self._admit(part)
+                    chunk.message.additional_kwargs = self._beside(part)
                 if run_manager is not None:
                     await run_manager.on_llm_new_token(part.get("delta", ""), chunk=chunk)
                 yield chunk
+
+    async def _admit(self, answer: Mapping[str, Any]) -> None:
+        """A node may carry out a call by itself, unless a `ToolNode` of its graph has that tool."""
+        if answer["tool_calls"] and not self.gives_output:
+            graph = graph_run(var_child_runnable_config.get())
+            await current_turn_limits().admit(answer, graph.tools if graph else ())
+
+    def _beside(self, answer: Mapping[str, Any]) -> dict[str, Any]:
+        return _kept(answer) | ({"parsed": answer["parsed"]} if self.has_parsed else {})
 
     def bind_tools(
         self,
@@ -98,7 +122,7 @@ class PlanModel(BaseChatModel):
         **kwargs: Any,
     ) -> Runnable[Any, AIMessage]:
         wanted = [convert_to_openai_tool(tool) for tool in tools]
-        return self.bind(tools=wanted, tool_choice=_choice(tool_choice), **kwargs)
+        return self.bind(tools=wanted, tool_choice=tool_choice_of(tool_choice), **kwargs)
 
     def with_structured_output(
         self, schema: dict[str, Any] | type, *, include_raw: bool = False, **kwargs: Any
@@ -139,7 +163,7 @@ def _tool(tool: Tool) -> BaseTool:
     )
 
 
-def _choice(choice: Any) -> Any:
+def tool_choice_of(choice: Any) -> Any:
     """The choice in the endpoints' form: LangChain writes `any` or True for "some tool", and a tool's bare name for that one."""
     if choice in ("any", True):
         return "required"
@@ -156,7 +180,9 @@ def _arguments(messages: list[BaseMessage], stop: list[str] | None, more: dict[s
     for message in messages:
         if (kept := message.additional_kwargs.get(AS_IT_CAME)) is not None:
             current_turn_limits().extra_fields.add(kept)
-    return arguments_of({"messages": convert_to_openai_messages(messages), "stop": stop, **known})
+    return arguments_of(
+        {"messages": convert_to_openai_messages(messages), **known, "stop": stop or known.get("stop")}
+    )
 
 
 def _kept(answer: Mapping[str, Any]) -> dict[str, Any]:
@@ -181,7 +207,6 @@ def _chunk(part: Mapping[str, Any]) -> AIMessageChunk:
         for index, call in enumerate(part["tool_calls"])
     ]
     return AIMessageChunk(
-        additional_kwargs=_kept(part),
         content="",
         tool_call_chunks=calls,
         usage_metadata=_usage(part),

@@ -21,18 +21,14 @@ import functools
 import importlib
 import importlib.metadata
 import inspect
-import json
 import types
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ..agent import Approval, turn_of
+from ..agent import Approval, Context
 from ..errors import UsageError
-from ..llm.model_tools import digest
-from ..runtime.terms import Function
 from .adapted_agent import STEPS, AdaptedAgent, OwnModel, Report, adapted_class, call_part
-from .chat_completions import openai_client
 from .errors import (
     GuardrailTripped,
     Misbehaved,
@@ -43,7 +39,8 @@ from .errors import (
     missing,
     not_a_function,
 )
-from .turn_limits import APPROVAL, NotRun, TurnLimits
+from .openai_agents_hooks import FIRST
+from .turn_limits import APPROVAL, TurnLimits
 
 DISTRIBUTION = "openai-agents"
 
@@ -57,7 +54,7 @@ class OpenAIAgentsAgent(AdaptedAgent):
     @classmethod
     def check_framework_agent(cls) -> None:
         for tool in (tool for agent in _reachable(cls.framework_agent) for tool in agent.tools):
-            if cls.model and not isinstance(tool, sdk().FunctionTool):
+            if cls.model and not isinstance(tool, sdk().FunctionTool | sdk().WebSearchTool):
                 raise not_a_function(tool)
             if not cls.model and isinstance(tool, sdk().FunctionTool) and tool.needs_approval:
                 raise cannot_wait(tool.name)
@@ -137,7 +134,8 @@ class OpenAIAgentsAgent(AdaptedAgent):
         """The agent that holds the conversation, behind the input guardrails of the first one."""
         first = self.framework_agent
         holder = await _holder(first, turn)
-        made = _guarded(holder, turn, first)
+        made = holder.clone()
+        setattr(made, FIRST, (first, made) if holder is first else (first,))
         more = [one for one in holder.input_guardrails if one not in first.input_guardrails]
         made.input_guardrails = [copy.copy(one) for one in (*first.input_guardrails, *more)]
         for guardrail in made.input_guardrails:  # Else text and effects would get out before its verdict.
@@ -145,11 +143,9 @@ class OpenAIAgentsAgent(AdaptedAgent):
         return made
 
     def _run_options(self, turn: TurnLimits) -> dict[str, Any]:
-        agents = sdk()
-        config = agents.RunConfig(tracing_disabled=True)
-        if turn.model:
-            config.model = agents.OpenAIChatCompletionsModel(turn.model, openai_client(turn))
-        return {"context": turn.ctx, "max_turns": self._steps_max, "run_config": config}
+        turn.expect_first_run()
+        config = sdk().RunConfig(tracing_disabled=True)
+        return {"context": turn.context, "max_turns": self._steps_max, "run_config": config}
 
 
 def agent_of(
@@ -158,13 +154,14 @@ def agent_of(
     model: str | None = "writer",
     tools: Sequence[str | Callable[..., Any]] = (),
     steps_max: int = STEPS,
+    context: Callable[[Context], Any] | None = None,
     own_model: OwnModel | None = None,
     approval: Approval = APPROVAL,
 ) -> type[OpenAIAgentsAgent]:
     """The class of AIP agents that answer with an `agents.Agent`; a plan names it as `use: "module:name"`.
 
     `model` is one of the plan's; None for an agent with a model of its own, with an `own_model` that limits a run. `tools`
-    are capabilities of other agents. The author's own tools have the turn's `aip.Context` as `wrapper.context`.
+    are capabilities of other agents. `context` makes `wrapper.context` from the turn's `aip.Context`, which is the default.
     `approval` names those who decide what the framework wants approved.
     """
     expected(agent, sdk().Agent, "an agents.Agent")
@@ -176,6 +173,7 @@ def agent_of(
         model=model,
         tools=tuple(tools),
         steps_max=steps_max,
+        context=context,
         own_model=own_model,
         approval=approval,
     )
@@ -253,145 +251,11 @@ async def _holder(first: Any, turn: TurnLimits) -> Any:
             return agent
         for handoff in agent.handoffs:
             other, enabled = _behind(handoff), getattr(handoff, "is_enabled", True)
-            enabled = enabled(sdk().RunContextWrapper(turn.ctx), agent) if callable(enabled) else enabled
+            enabled = enabled(sdk().RunContextWrapper(turn.context), agent) if callable(enabled) else enabled
             enabled = await enabled if inspect.isawaitable(enabled) else enabled
             if enabled and other is not None and all(other is not one for one in found):
                 found.append(other)
     return first
-
-
-def _guarded(agent: Any, turn: TurnLimits, first: Any = None) -> Any:
-    """A copy of an agent whose function tools pass the guard: its own, its MCP servers', and those behind its handoffs."""
-    agents = sdk()
-
-    def guarded(tools: Sequence[Any]) -> list[Any]:
-        return [_guarded_tool(one, turn) if isinstance(one, agents.FunctionTool) else one for one in tools]
-
-    async def get_mcp_tools(context: Any) -> list[Any]:
-        return guarded(await agent.get_mcp_tools(context))
-
-    def handed_to(target: Any) -> Any:
-        handoff = copy.copy(target) if isinstance(target, agents.Handoff) else agents.handoff(target)
-        invoke = handoff.on_invoke_handoff
-
-        async def on_invoke_handoff(*arguments: Any) -> Any:
-            return _guarded(await invoke(*arguments), turn, first)
-
-        handoff.on_invoke_handoff = on_invoke_handoff
-        return handoff
-
-    more = [_tool(turn, name) for name in turn.tools] if agent is first else []
-    made = agent.clone(tools=[*guarded(agent.tools), *more], handoffs=list(map(handed_to, agent.handoffs)))
-    made.get_mcp_tools = get_mcp_tools
-    # The SDK takes changed settings for the author's, and would send its defaults for GPT-5 to the plan's model.
-    if not turn.has_tools and (made.model_settings.tool_choice or (made.tools and not turn.model)):
-        made.model_settings = made.model_settings.resolve(agents.ModelSettings(tool_choice="none"))
-    return made
-
-
-def _guarded_tool(tool: Any, turn: TurnLimits) -> Any:
-    made = copy.copy(tool)
-    # Within the SDK's handler of errors, which would tell the model of a needed approval or an effect in doubt.
-    is_handled = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
-    holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if is_handled else (made, "on_invoke_tool")
-    invoke = getattr(holder, name)
-    made.needs_approval = False  # The SDK would end its run; `use` waits instead.
-    if (inner := _behind(tool)) is not None and any(map(_has_approvals, _reachable(inner))):
-        invoke = _with_guarded(invoke, inner, turn)
-
-    @functools.wraps(invoke)
-    async def use(context: Any, arguments: str) -> Any:
-        given = _object(arguments)
-        shown = {"arguments": arguments} if given is None else given
-        needs = await _needs_approval(tool, context, arguments, turn)
-        correction, note = turn.correction(tool.name, shown)
-        if correction:
-            arguments = context.tool_arguments = json.dumps(correction.applied(shown))
-        schema = None if given is None else tool.params_json_schema
-        function = Function(schema, correction.digest if correction else "")
-        try:
-            result = await turn.own_tool(
-                tool.name, shown, lambda: invoke(context, arguments), _as_read, needs, function
-            )
-        except NotRun as refused:
-            return str(refused)
-        if note and _as_read(result) is NotImplemented:
-            return [
-                *(result if isinstance(result, list | tuple) else [result]),
-                {"type": "text", "text": note},
-            ]
-        return f"{result}{note}" if note else result
-
-    setattr(holder, name, use)
-    return made
-
-
-def _has_approvals(agent: Any) -> bool:
-    return bool(agent.mcp_servers) or any(getattr(one, "needs_approval", False) for one in agent.tools)
-
-
-def _with_guarded(invoke: Any, inner: Any, turn: TurnLimits) -> Any:
-    """The function of `inner.as_tool(…)`, with a guarded copy of that agent. Only its closure has the author's options."""
-
-    async def run(context: Any, arguments: str) -> Any:
-        cells = dict(zip(invoke.__code__.co_freevars, invoke.__closure__, strict=True))
-        cells["self"] = types.CellType(_guarded(inner, turn))
-        return await types.FunctionType(invoke.__code__, invoke.__globals__, closure=tuple(cells.values()))(
-            context, arguments
-        )
-
-    return run
-
-
-async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLimits) -> bool:
-    """The SDK's verdict. That of a function is recorded: a denial must hold even if the function has changed its mind."""
-    if not callable(tool.needs_approval):
-        return bool(tool.needs_approval)
-    evaluate = importlib.import_module("agents.util._approvals").evaluate_function_tool_approval
-
-    async def verdict() -> bool:
-        return bool((await evaluate(tool, context, arguments, context.tool_call_id)).outcome != "invoke")
-
-    name = f"needs_approval.{digest(tool.name, {'': arguments})}"
-    return bool(await (turn.ctx.step(name, verdict) if turn_of(turn.ctx).is_durable else verdict()))
-
-
-def _as_read(result: Any) -> Any:
-    """The result of a tool if it is plain JSON, else the text that the SDK sends; `NotImplemented` for the SDK's own parts."""
-    parts = result if isinstance(result, list | tuple) else [result]
-    if any(type(one).__module__.partition(".")[0] == "agents" for one in parts):
-        return NotImplemented
-    try:
-        return result if str(json.loads(json.dumps(result))) == str(result) else str(result)
-    except (TypeError, ValueError):
-        return str(result)
-
-
-def _object(arguments: str) -> dict[str, Any] | None:
-    try:
-        given = json.loads(arguments or "{}")
-    except ValueError:
-        return None
-    return given if isinstance(given, dict) else None
-
-
-def _tool(turn: TurnLimits, name: str) -> Any:
-    tool = turn.tools[name]
-
-    async def use(context: Any, arguments: str) -> str:
-        given = _object(arguments)
-        if given is None:
-            return "error: the arguments must be one JSON object"
-        return await turn.call_tool(name, given)
-
-    # Not strict: strict mode would make every optional parameter of the capability required.
-    return sdk().FunctionTool(
-        name=tool.name,
-        description=tool.doc,
-        params_json_schema=dict(tool.schema),
-        on_invoke_tool=use,
-        strict_json_schema=False,
-    )
 
 
 def _report_usage(report: Report, result: Any) -> None:

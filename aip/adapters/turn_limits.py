@@ -1,8 +1,11 @@
 """Limits of one turn: what a framework may do while it works for an AIP agent, and what ends it.
 
-Everything that leaves a framework passes through `TurnLimits`: its questions to the plan's model (`chat`, `chat_stream`), its
+Everything that leaves a framework passes through `TurnLimits`: its questions to the plan's models (`chat`, `chat_stream`), its
 calls of other agents (`call_tool`), and those of the author's own tools (`own_tool`). Each is a message of this agent, so the
-guard, the budget, the deadline, the audit log and a kill order apply to it.
+guard, the budget, the deadline, the audit log and a kill order apply to it. Nodes and callbacks are steps (`once`).
+
+The hooks in each framework (`runtime/turns/frameworks.py`) find these limits by the turn that their caller works for, at any
+depth. `agent_of` only makes them beforehand, with the model, the tools and the budget of its agent.
 
     a call of another agent                                     its model reads
     is answered                                                 the answer
@@ -11,7 +14,8 @@ guard, the budget, the deadline, the audit log and a kill order apply to it.
     ends in a budget, a kill, a cancellation, a doubt           nothing: the turn ends with that error
 
 Frameworks catch exceptions: to retry, to fall back, to let their model explain them away. So an error that ends the turn is kept:
-every later call raises it again, and the caller gets it, whatever the framework answers after it.
+every later call raises it again, and the caller gets it, whatever the framework answers after it. In a capability of the
+author's own, it ends the outermost `Run`, and the code around that may catch it.
 
 Frameworks keep only the fields of OpenAI's format. The fields that an endpoint wants back beside its answers (`ExtraFields`) and
 the pictures of tools are kept here and put into the next question.
@@ -20,57 +24,116 @@ the pictures of tools are kept here and put into the next question.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import aclosing
+import re
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
 from typing import Any, NoReturn, TypeVar
 
+import msgspec
+
 from ..agent import Context, turn_of
-from ..errors import AIPError, Denied, InvalidPayload, UsageError
+from ..errors import AIPError, Denied, UsageError
 from ..ids import capability_name
 from ..llm.chat_history import Exchange, History, model_messages
 from ..llm.model_tools import KEPT_CHARS_MAX, RESULT_CHARS_MAX, Pictures, Tool, digest, error_text
 from ..llm.tool_list import ends_the_ask
-from ..runtime import codec
-from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
+from ..runtime.durable.asked import CALLBACK, LIKE
+from ..runtime.durable.recorder import ENDS_THE_ATTEMPT, StepsDiverged
 from ..runtime.durable.turn_keys import Scope
 from ..runtime.guard.correction import Correction, in_force, note_for_model
 from ..runtime.terms import Approval, Function
-from ..runtime.turns.turn import CURRENT
+from ..runtime.turns.frameworks import current_turn
+from .context_changes import ContextChanges
 from .errors import cannot_wait
 from .extra_fields import ExtraFields, distinct, has_extra
+from .recorded_call import TYPED, RecordedCall, running_call
 from .request_view import Views
+from .turn_loop import LoopBlocked as LoopBlocked
+from .turn_loop import TurnLoop
 
 CALL_S_MAX = 86_400.0  # The time limit of a model call, unless its turn ends earlier.
 APPROVAL = Approval("role:operator")  # As for a rule that names no approvers.
 NO_TOOLS = "no tool may be used for this answer"
+USAGE = ("tokens", "usd_micro", "requests", "input_tokens", "output_tokens")
 
 T = TypeVar("T")
-_LIMITS: ContextVar[TurnLimits | None] = ContextVar("aip_turn_limits", default=None)
+_RUN: ContextVar[Run | None] = ContextVar("aip_framework_run", default=None)
 
 
 def current_context() -> Context:
     """The context of the current turn: for the author's own tools and nodes, in threads of a framework too."""
-    turn = CURRENT.get()
+    turn = current_turn()
     if turn is None:
         raise UsageError(
             "current_context() was called while no agent is answering",
             hint="call it from a tool or a node of an agent",
         )
-    return turn.context
+    context: Context = turn.context
+    return context
+
+
+def governed_turn() -> TurnLimits | None:
+    """The limits of the turn that the calling code works for; None outside of turns."""
+    turn = current_turn()
+    if turn is None or turn.keys.task is None:
+        return None
+    if turn.keys.adapter is None:
+        turn.keys.adapter = TurnLimits(turn.context, "", {})
+    limits: TurnLimits = turn.keys.adapter
+    return limits
 
 
 def current_turn_limits() -> TurnLimits:
-    """The limits of the current turn: for models and tools that were made before there was a turn."""
-    limits = _LIMITS.get()
+    """The same for models and tools that were made before there was a turn, and work only within one."""
+    limits = governed_turn()
     if limits is None:
         raise UsageError(
             "the plan's model was called outside an agent",
             hint="give the graph to agent_of, and call that agent",
         )
     return limits
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """One run of a framework's agent or graph. `roots` has its context and those of the runs around it."""
+
+    turn: TurnLimits
+    outer: Run | None
+    roots: Sequence[Any]
+    is_first: bool  # It is the agent that `agent_of` was given.
+    ended: AIPError | None = None
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Let the code within, and the tasks that it starts, belong to this run."""
+        token = _RUN.set(self)
+        try:
+            yield
+        finally:
+            _RUN.reset(token)
+
+    def check(self) -> None:
+        with self.entered():
+            self.turn.check()
+
+
+@dataclass(frozen=True, slots=True)
+class RunModel:
+    """A model of the plan as one run asks it: what `openai_client` needs of a turn."""
+
+    run: Run
+    model: str
+
+    async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        return await self.run.turn.chat(arguments, self.model, self.run)
+
+    def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+        return self.run.turn.chat_stream(arguments, self.model, self.run)
 
 
 class NotRun(Exception):
@@ -81,6 +144,25 @@ class NotRun(Exception):
         self.error = error
 
 
+def timeless_digest(value: Any) -> str:
+    """A digest of an input without the ids of its messages and without today's times, which differ in each attempt."""
+    from pydantic_core import to_jsonable_python
+
+    def bare(one: Any) -> Any:
+        if isinstance(one, dict):
+            is_message = "content" in one and not one.keys().isdisjoint(("role", "type"))
+            return {name: bare(item) for name, item in one.items() if name != "id" or not is_message}
+        return [bare(item) for item in one] if isinstance(one, list) else one
+
+    try:
+        plain = to_jsonable_python(value, bytes_mode="base64", fallback=lambda one: type(one).__name__)
+        text = msgspec.json.encode(bare(plain), order="deterministic").decode()
+    except (ValueError, TypeError, RecursionError):
+        text = type(value).__name__
+    today = f"{date.today()}|{datetime.now(UTC).date()}"
+    return digest(re.sub(rf"({today})[T ]\d\d:\d\d:\d\d\.\d+", "now", text), {})[:12]
+
+
 def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments of a tool as values of a message, for the guard; other objects as their text."""
     from pydantic_core import to_jsonable_python
@@ -89,17 +171,8 @@ def _plain(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return plain
 
 
-def _as_record(result: Any) -> list[Any] | None:
-    """The result of a tool as its call's answer: in a list, or None if it cannot be one."""
-    try:
-        codec.encode(result)
-    except InvalidPayload:
-        return None
-    return [result]
-
-
 class TurnLimits:
-    """One turn of an adapted agent. `model` is "" where the framework brings its own model."""
+    """One turn in which a framework works. `model` is that of `agent_of`; "" in other turns, and with a client of its own."""
 
     def __init__(
         self,
@@ -110,31 +183,88 @@ class TurnLimits:
         is_one_loop: bool = False,
         tool_failed: Callable[[str | None, AIPError], None] = lambda *_: None,
     ) -> None:
+        turn = turn_of(ctx)
         self._tool_failed = tool_failed
         self._is_one_loop = is_one_loop
         self.ctx = ctx
+        self.context: Any = ctx  # The application's, in the turn of an `agent_of`.
         self.model = model
         self.tools = tools
         self.ended: AIPError | None = None
         self.extra_fields = ExtraFields()
         self.views = Views(ctx, tools)
         self.pictures = Pictures()
-        self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's model.
+        self.used: Counter[str] = Counter(tokens=0, usd_micro=0, requests=0)  # Usage of the plan's models.
         # For a chat: in more detail, and with the answers that the framework has from earlier attempts.
         self.spent: Counter[str] = Counter()
+        self.is_adapted = False  # The turn is that of an `agent_of`.
         self.is_chat = False
         self.earlier: list[Exchange] = []  # The turns of a chat before this one.
         self.state: dict[str, Any] = {}  # What the agent has kept at the end of those.
         self.has_tools = True  # False under `tool_choice: none`.
         self.approval = APPROVAL  # For what the framework wants approved.
+        # An earlier release has begun this work, and its records have only the calls that were governed then.
+        self.is_older: bool = getattr(turn, "is_older", False)
+        self.is_recorded = turn.is_durable and not self.is_older
+        self.keeps_threads = (
+            False  # A checkpointer resumes the graph of `agent_of`, whose nodes are no steps.
+        )
+        self.asks_caller = False  # The interrupts of a graph are questions to the caller.
+        self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, that this attempt has read.
+        self.keys = turn.keys
+        assert self.keys.task is not None
+        self.loop = TurnLoop(self.keys.task.get_loop())
         self._budget = dict(budget or {})
-        self._keys = turn_of(ctx).keys
-        self._loop = asyncio.get_running_loop()
-        self._from_threads: set[concurrent.futures.Future[Any]] = set()
+        self._changes = ContextChanges()
+        self._other_views: dict[str, Views] = {}
+        self._admitted: defaultdict[str, list[Scope]] = defaultdict(list)  # By the digest of a call.
+        self._is_first_due = False
+
+    @property
+    def has_own_model(self) -> bool:
+        return self.is_adapted and not self.model
 
     def activate(self) -> None:
-        """Apply these limits from here on, in this task and in each that it starts."""
-        _LIMITS.set(self)
+        """Make these the limits of the turn of an `agent_of`."""
+        self.keys.adapter, self.is_adapted = self, True
+
+    def run(self, *contexts: Any) -> Run:
+        """Begin a run of a framework with these objects of the application."""
+        outer = self._run()
+        is_first, self._is_first_due = self._is_first_due, False
+        return Run(self, outer, [*(outer.roots if outer else ()), *contexts], is_first)
+
+    def expect_first_run(self) -> None:
+        """Take the next run for that of the agent of `agent_of`."""
+        self._is_first_due = True
+
+    def _run(self) -> Run | None:
+        run = _RUN.get()
+        return run if run is not None and run.turn is self else None
+
+    def branch(self) -> tuple[object, ...]:
+        """The path of the author's task that runs now, the same in each attempt."""
+        branches = self.keys.branches
+        return branches.callers(()).tasks if branches is not None and asyncio._get_running_loop() else ()
+
+    @contextmanager
+    def unchanged_context(self) -> Iterator[None]:
+        """Stop at a change of the context by a node that a checkpointer would skip."""
+        is_watched = self.keeps_threads and self.context is not self.ctx
+        call = self._changes.begin("", [self.context], None) if is_watched else None
+        yield
+        if call is not None and self._changes.end(call):
+            self.stop(
+                UsageError(
+                    "a node has changed the context, and a graph that goes on from its thread would lose that",
+                    hint="keep what changes in the graph's state, or compile the graph without a checkpointer and `ask` it",
+                )
+            )
+
+    @property
+    def running(self) -> RecordedCall | None:
+        """The tool, node or callback within which the calling code runs."""
+        return running_call(self._changes)
 
     def go_on_from(self, earlier: list[Exchange]) -> None:
         """Make this the turn of a chat, after these."""
@@ -164,57 +294,53 @@ class TurnLimits:
         kept = self.extra_fields.of({"text": answer, "tool_calls": []}) if isinstance(answer, str) else None
         return {name: value for name, value in (kept or {}).items() if name not in ("role", "content")}
 
-    def close(self) -> None:
-        """End the turn: cancel what threads still wait for. The threads themselves cannot be cancelled."""
-        for waiting in list(self._from_threads):
-            waiting.cancel()
+    def on_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return self.loop.run(work)
 
     def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run on the loop what a synchronous tool or node asks for from its thread, and wait for it."""
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            waiting = asyncio.run_coroutine_threadsafe(work, self._loop)
-        else:
-            work.close()
-            raise UsageError(
-                "a synchronous call of the plan's model would block its cell",
-                hint="await `ainvoke`, or make the node a plain `def`: it runs in a thread",
-            )
-        self._from_threads.add(waiting)
-        try:
-            return waiting.result()
-        finally:
-            self._from_threads.discard(waiting)
+        return self.loop.from_thread(work)
 
-    async def chat(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Ask the plan's model. Takes and returns what `ModelAgent.chat` does."""
-        (answer,) = [part async for part in self._asked(arguments, streamed=False)]
-        return answer
+    def soon(self, work: Coroutine[Any, Any, Any]) -> None:
+        self.loop.soon(work)
 
-    def chat_stream(self, arguments: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    async def chat(
+        self, arguments: Mapping[str, Any], model: str = "", run: Run | None = None
+    ) -> dict[str, Any]:
+        """Ask a model of the plan. Takes and returns what `ModelAgent.chat` does."""
+
+        async def answered() -> dict[str, Any]:
+            (answer,) = [part async for part in self._asked(arguments, model, run, streamed=False)]
+            return answer
+
+        return await self.loop.run(answered())
+
+    def chat_stream(
+        self, arguments: Mapping[str, Any], model: str = "", run: Run | None = None
+    ) -> AsyncGenerator[dict[str, Any], None]:
         """Ask it for a stream: `{"delta"}` again and again, and the answer last."""
-        return self._asked(arguments, streamed=True)
+        parts = self._asked(arguments, model, run, streamed=True)
+        return parts if self.loop.is_here else self.loop.parts(parts)
 
     async def _asked(
-        self, arguments: Mapping[str, Any], *, streamed: bool
+        self, arguments: Mapping[str, Any], model: str, run: Run | None, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        self.check()
-        scope = self._scope()
-        view = await self.views.of(
+        self.check(run)
+        address, scope = self._address(model or self.model), self._scope(arguments, run)
+        views = self.views
+        if model and model != self.model:
+            views = self._other_views.setdefault(model, Views(self.ctx, self.tools, views.prompt))
+        view = await views.of(
             {**arguments, "messages": self.extra_fields.restored(arguments["messages"])}, scope
         )
         while True:
-            self.check()
+            self.check(run)
             begun, request, answer = False, self._request(view.request()), {}
             try:
-                with self._keys.within(scope):
+                with self.keys.within(scope):
                     if streamed:
-                        parts: Any = self.ctx.stream(
-                            self._address(), "chat_stream", request, timeout_s=CALL_S_MAX
-                        )
+                        parts: Any = self.ctx.stream(address, "chat_stream", request, timeout_s=CALL_S_MAX)
                     else:
-                        answer = await self.ctx.call(self._address(), "chat", request, timeout_s=CALL_S_MAX)
+                        answer = await self.ctx.call(address, "chat", request, timeout_s=CALL_S_MAX)
                 if streamed:
                     async with aclosing(parts):
                         async for answer in parts:
@@ -225,7 +351,7 @@ class TurnLimits:
                 if not begun and (self.pictures.refused(error) or view.shortened(error)):
                     continue
                 if isinstance(error, ENDS_THE_ATTEMPT):
-                    self._end(error)
+                    self._end(error, run)
                 raise
             answer = self._answered(answer, view.messages)
             if not view.reads_on(answer, request["messages"]):
@@ -236,14 +362,17 @@ class TurnLimits:
                 )
                 return
 
-    async def call_tool(self, name: str, arguments: Mapping[str, Any]) -> str:
+    def call_tool(self, name: str, arguments: Mapping[str, Any]) -> Awaitable[str]:
         """Call the capability behind an offered name, and return what the model reads of it."""
+        return self.loop.run(self._call_tool(name, arguments))
+
+    async def _call_tool(self, name: str, arguments: Mapping[str, Any]) -> str:
         self.check()
         if not self.has_tools:
             return error_text(Denied(NO_TOOLS))
         tool = self.tools[name]
         # Equal for the same call of the same task, so that a retry does not repeat effects.
-        key = f"{self.ctx.idempotency_key}:{self._keys.numbered(digest(name, arguments))}"
+        key = f"{self.ctx.idempotency_key}:{self.keys.numbered(digest(name, arguments))}"
         try:
             if tool.agent == "":
                 result = await self.ctx.call_own(tool.capability, arguments, idempotency_key=key)
@@ -264,7 +393,8 @@ class TurnLimits:
         """An approver's correction of the call that `own_tool` gets next, and the note for the end of its result."""
         if not (known := in_force(self.ctx.labels)):
             return None, ""
-        key = f"{self.ctx.idempotency_key}:{self._keys.upcoming(digest(name, _plain(arguments)))}"
+        admitted = self._admitted.get(call := digest(name, _plain(arguments)))
+        key = f"{self.ctx.idempotency_key}:{admitted[0].name if admitted else self.keys.upcoming(call)}"
         return next((one for one in known if one.key == key), None), note_for_model(self.ctx.labels, key)
 
     async def own_tool(
@@ -275,66 +405,170 @@ class TurnLimits:
         as_read: Callable[[Any], Any],
         needs_approval: bool = False,
         function: Function | None = None,
+        roots: Sequence[Any] = (),
     ) -> Any:
         """Run a tool of the author as a call of this agent, and return its result or raise its exception.
 
-        A repeated attempt gets `as_read(result)`, of which the model must read the same; if that is `NotImplemented`, the tool
-        runs again. Raises `NotRun` if the guard or an approver refuses it.
+        A repeated attempt gets `as_read(result)`, of which the model must read the same (`recorded_call.py` has two exceptions),
+        and the changes to `roots` and to the context. Raises `NotRun` if the guard or an approver refuses it.
         """
+        given = _plain(arguments)
+        admitted = self._admitted.get(digest(name, given))
+        scope = admitted.pop(0) if admitted else Scope(self.keys.numbered(digest(name, given)))
+        call = self._call(scope, f"tool {name}", roots, run, as_read, is_tool=True)
+        return await self.loop.run(self._guarded(name, given, scope, call, needs_approval, function))
+
+    async def _guarded(
+        self,
+        name: str,
+        given: dict[str, Any],
+        scope: Scope,
+        call: RecordedCall,
+        needs_approval: bool,
+        function: Function | None,
+    ) -> Any:
         self.check()
         if needs_approval:
             self.check_can_wait(name)
         if not self.has_tools:
             raise NotRun(Denied(NO_TOOLS))
-        given, needs = _plain(arguments), self.approval if needs_approval else None
-        scope = Scope(self._keys.numbered(digest(name, given)))
-        results: list[Any] = []
-        failures: list[Exception] = []
-
-        async def action() -> list[Any] | None:
+        key, needs = f"{self.ctx.idempotency_key}:{scope.name}", self.approval if needs_approval else None
+        with self._stopping():
             try:
-                with self._keys.within(scope):
-                    results.append(await run())
-            except Exception as error:
-                failures.append(error)
-                raise
-            return _as_record(as_read(results[0]))
+                recorded = await turn_of(self.ctx).call_own(
+                    capability_name(name), given, key, call.action, needs, function
+                )
+            except ENDS_THE_ATTEMPT as error:
+                self._end(error)
+            except AIPError as error:
+                if call.failure is not None:
+                    raise call.failure from call.failure.__cause__
+                if not call.results and error.__cause__ is not None:  # Its exception in an earlier attempt.
+                    call.replayed(error.__cause__, self._count)
+                    raise error.__cause__ from None
+                raise NotRun(error) from None
+            return call.outcome(recorded, self._count)
 
-        key = f"{self.ctx.idempotency_key}:{scope.name}"
-        try:
-            recorded = await turn_of(self.ctx).call_own(
-                capability_name(name), given, key, action, needs, function
+    async def approve(
+        self,
+        name: str,
+        arguments: Mapping[str, Any],
+        needs_approval: bool = False,
+        function: Function | None = None,
+    ) -> None:
+        """Take a call through the guard that the author's code is about to make. Raises `NotRun`.
+
+        If it is then made by a framework's tool, that has the same key, and so the same approval.
+        """
+        given = _plain(arguments)
+        scope = Scope(self.keys.numbered(digest(name, given)))
+        call = self._call(scope, f"tool {name}", (), _admitted, str, is_tool=True)
+        await self.loop.run(self._guarded(name, given, scope, call, needs_approval, function))
+        if not (function and function.correction):
+            self._admitted[digest(name, given)].append(scope)
+
+    async def admit(self, answer: Mapping[str, Any], but: Sequence[str] = ()) -> None:
+        """Apply the rules to the tool calls of an answer that the author's code will carry out by itself."""
+        calls = [one for one in answer["tool_calls"] if one["name"] not in (*but, *self.tools)]
+        if calls and not self.is_older:
+            outcomes = await asyncio.gather(
+                *(self.approve(one["name"], _arguments_of(one)) for one in calls), return_exceptions=True
             )
-        except ENDS_THE_ATTEMPT as error:
-            self._end(error)
-        except AIPError as error:
-            if failures:
-                raise failures[0] from failures[0].__cause__
-            if not results and error.__cause__ is not None:  # Its exception in an earlier attempt.
-                raise error.__cause__ from None
-            raise NotRun(error) from None
-        return (results or recorded)[0]
+            for outcome in filter(None, outcomes):
+                raise outcome.error if isinstance(outcome, NotRun) else outcome
+
+    async def once(
+        self,
+        name: str,
+        what: str,
+        run: Callable[[], Awaitable[Any]],
+        as_read: Callable[[Any], Any] = lambda _: TYPED,
+        roots: Sequence[Any] = (),
+        scope: str = "",
+        kind: str = CALLBACK,
+    ) -> Any:
+        """Run a node or a callback as a step, which a replay knows by `name` and its order. `scope` names its effects."""
+        if not self.is_recorded:
+            return await run()
+        step = self.keys.numbered(kind + re.sub(r"[^\w.]", "_", name))
+        call = self._call(Scope(scope or step), what, roots, run, as_read, is_tool=False)
+
+        async def recorded() -> Any:
+            with self._stopping():
+                try:
+                    with self.keys.within(Scope(step)):
+                        record = await turn_of(self.ctx).step(step, call.action)
+                except Exception as error:
+                    call.replayed(error, self._count)
+                    raise
+                return call.outcome(record, self._count)
+
+        return await self.loop.run(recorded())
+
+    def _call(
+        self,
+        scope: Scope,
+        what: str,
+        roots: Sequence[Any],
+        run: Callable[[], Awaitable[Any]],
+        as_read: Callable[[Any], Any],
+        *,
+        is_tool: bool,
+    ) -> RecordedCall:
+        around, here = self._run(), self.loop.back_here(run)
+
+        async def scoped() -> Any:
+            with self.keys.within(scope):
+                return await here()
+
+        watched = [*(around.roots if around else ()), *roots]
+        is_recorded = turn_of(self.ctx).is_durable
+        return RecordedCall(scope.name, what, self._changes, watched, scoped, as_read, is_recorded, is_tool)
+
+    @contextmanager
+    def _stopping(self) -> Iterator[None]:
+        try:
+            yield
+        except StepsDiverged as error:
+            self.stop(error)
+
+    def stop(self, error: AIPError) -> NoReturn:
+        """End the work with this error, whatever its code catches."""
+        self.keys.refusal = self.keys.refusal or error
+        raise error
 
     def check_can_wait(self, tool: str) -> None:
         """End the turn if it could not go on after a wait for a person. A graph has its thread for that."""
         if self._is_one_loop and not self.model:
             self._end(cannot_wait(tool))
 
-    def check(self) -> None:
+    def check(self, run: Run | None = None) -> None:
         """Raise the error that ended the turn, if there was one."""
-        if self.ended is not None:
-            raise self.ended
+        holder = self._ending(run)
+        if ended := (holder and holder.ended) or self.keys.refusal:
+            raise ended
 
-    def _end(self, error: AIPError) -> NoReturn:
-        self.ended = self.ended or error
-        raise self.ended
+    def _end(self, error: AIPError, run: Run | None = None) -> NoReturn:
+        if (holder := self._ending(run)) is not None:
+            error = holder.ended = holder.ended or error
+        raise error
 
-    def _scope(self) -> Scope:
-        """The requests of the agent's loop are known by their numbers, so that instructions may have the time in them."""
-        here = self._keys.scope()
-        return (
-            Scope(self._keys.numbered("model"), single=True) if self._is_one_loop and not here.name else here
-        )
+    def _ending(self, run: Run | None) -> TurnLimits | Run | None:
+        run = run or self._run()
+        while run is not None and run.outer is not None:
+            run = run.outer
+        return self if self.is_adapted else run
+
+    def _scope(self, arguments: Mapping[str, Any], run: Run | None) -> Scope:
+        """Name a request so that a replay finds its answer, though its instructions may have the time in them."""
+        here = self.keys.scope()
+        if self._is_one_loop and not here.name and (self.is_older or (run is not None and run.is_first)):
+            return Scope(self.keys.numbered("model"), single=True)
+        if not self.is_recorded or (self.keeps_threads and self.running is None):
+            return here
+        said = [one for one in arguments["messages"] if one.get("role") not in ("system", "developer")]
+        name = f"{LIKE}{timeless_digest([len(said), said[:1], said[-1:]])}"
+        return Scope(f"{here.name}/{name}" if here.name else name, single=True)
 
     def _request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         messages = self.pictures.shown(arguments["messages"])
@@ -346,18 +580,31 @@ class TurnLimits:
         return request
 
     def _answered(self, answer: dict[str, Any], messages: History) -> dict[str, Any]:
-        for unit in self.used:
-            self.used[unit] += answer["usage"][unit]
-        for unit in (*self.used, "input_tokens", "output_tokens"):
-            self.spent[unit] += answer["usage"].get(unit, 0)
+        self._count({unit: answer["usage"].get(unit, 0) for unit in USAGE})
         answer = distinct(answer, messages)
         self.extra_fields.keep(answer)
         return answer
 
-    def _address(self) -> str:
-        if not self.model:
+    def _count(self, usage: Mapping[str, int]) -> None:
+        self.used.update({unit: usage.get(unit, 0) for unit in self.used})
+        self.spent.update(usage)
+        for call in self.running.lineage() if self.running else ():
+            call.used.update(usage)
+
+    def _address(self, model: str) -> str:
+        if not model and self.is_adapted:
             raise UsageError(
                 "this agent has no model of the plan", hint="name one of the plan's models: `model: writer`"
             )
-        whole = "/" in self.model or self.model.startswith("models.")
-        return self.model if whole else f"models.{self.model}"
+        return model if "/" in model or model.startswith("models.") else f"models.{model or 'writer'}"
+
+
+async def _admitted() -> str:
+    return "admitted"
+
+
+def _arguments_of(call: Mapping[str, Any]) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(call["arguments"] or "{}", type=dict)
+    except (msgspec.DecodeError, UnicodeEncodeError, RecursionError):
+        return {"arguments": call["arguments"]}

@@ -450,7 +450,7 @@ class GuestTurn:
         self.run = about.run
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key)
-        self.is_durable = about.is_durable
+        self.is_durable, self.is_older = about.is_durable, about.is_older
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
         self.context = Context(self)

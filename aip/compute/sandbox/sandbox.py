@@ -356,6 +356,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         turn_of(ctx).is_durable,
         getattr(turn_of(ctx), "state_records", None),
         turn_of(ctx).now_s(),
+        getattr(turn_of(ctx), "is_older", False),
     )
 
 

@@ -67,6 +67,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     is_durable: bool = False
     state: StateRecords | None = None
     now_s: float = 0.0  # The platform's time.
+    is_older: bool = False  # As `Recorder.is_older`.
 
 
 class Begin(Frame, frozen=True):

@@ -12,6 +12,10 @@ from .replay import Identity
 from .turn_keys import Scope, Unsettled
 
 DIGEST_BYTES = 16
+# The names of the steps that run a framework's nodes and callbacks begin so. A playback runs their code.
+NODE, CALLBACK = "aip.node.", "aip.callback."
+# Begins the name of a single scope whose request is matched by rule 3 of `replay.py`: its instructions may have changed.
+LIKE = "like."
 MODEL_CAPABILITIES = ("chat", "chat_stream", EMBED)
 READ_IN_STEPS = (
     "the code has not changed, so it reads something that has: read the clock, random values, sets and databases in "
@@ -44,6 +48,11 @@ class Asked:
     )
     is_own: bool = False  # The function of this `ctx.step` is AIP's.
 
+    @property
+    def runs_framework(self) -> bool:
+        """Whether this step runs a node or a callback of a framework."""
+        return self.kind == "step" and self.name.rpartition("/")[2].startswith((NODE, CALLBACK))
+
 
 def kind_of(target: str, capability: str) -> StepKind:
     """The kind of step that a call is."""
@@ -71,9 +80,10 @@ def identity_of(asked: Asked) -> Identity:
         if kind == "step"
         else digest
     )
-    return Identity(
-        kind, family, known_by, origin, is_loose, scope.single and kind not in ACTS, (name, digest)
-    )
+    is_single = scope.single and kind not in ACTS
+    if is_single and family.startswith(LIKE):
+        return Identity(kind, family, known_by, origin, True, False, (name, digest))
+    return Identity(kind, family, known_by, origin, is_loose, is_single, (name, digest))
 
 
 def difference(step: Step, asked: Asked) -> str:

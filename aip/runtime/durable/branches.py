@@ -375,6 +375,11 @@ class Branches:
         return {serial for serial, tree in self._trees.items() if _is_working(tree)} if inspects else set()
 
 
+def owner_of(task: asyncio.Task[Any]) -> Branches | None:
+    branch = _TASKS.get(task)
+    return branch and branch.tree.owner
+
+
 def is_authors_capability(agent: Any, capability: str) -> bool:
     spec = type(agent).capabilities.get(capability)
     return not getattr(type(agent), spec.method if spec else "handle").__module__.startswith("aip.")

@@ -32,6 +32,7 @@ T = TypeVar("T")
 TEXT_MODULES = ("datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid")
 _ASYNCIO = ("asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues")
 _JOINS = (*_ASYNCIO, "langgraph._internal._queue")
+_GRAPH_TASK = "langgraph._internal._future"  # Chains the future of a `@task` to its task.
 _ANYIO = "anyio._backends._asyncio"
 
 
@@ -210,10 +211,11 @@ def waits_for_tasks(task: asyncio.Task[Any]) -> bool:
     caller = next((one for one in reversed(places) if one[0] not in _JOINS), ("", ""))
     if is_platforms(caller[0]) or caller in ((_ANYIO, "receive"), (_ANYIO, "send")):
         return False
-    is_shield = any("shield." in getattr(one, "__qualname__", "") for one, _ in waiter._callbacks or ())
-    if (
-        is_shield or isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children")
-    ):  # The last is a `gather`.
+    callbacks = [one for one, _ in waiter._callbacks or ()]
+    is_shield = any("shield." in getattr(one, "__qualname__", "") for one in callbacks)
+    is_of_graph = any(getattr(one, "__module__", "") == _GRAPH_TASK for one in callbacks)
+    is_gather = hasattr(waiter, "_children")
+    if is_shield or is_of_graph or is_gather or isinstance(waiter, asyncio.Task):
         return True
     module, name = places[-1] if places else caller
     return (module in _JOINS and name != "sleep") or (module, name) == (_ANYIO, "__aexit__")

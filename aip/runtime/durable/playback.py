@@ -56,6 +56,7 @@ class Player:
     """Answers the steps of one attempt. `differences` says where the agent did otherwise than on record."""
 
     takes_messages = False
+    is_older = False  # As `Recorder.is_older`.
 
     def __init__(self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool]) -> None:
         self.differences: list[str] = []
@@ -118,6 +119,8 @@ class Player:
 
     def _take(self, asked: Asked) -> Mapping[str, Any] | None:
         """The record of a step; None if it is to be run."""
+        if asked.runs_framework:
+            return None
         request = codec.as_json(codec.decode(asked.payload))
         alike = [one for one in self._unused if _is_alike(one, asked)]
         is_exact = asked.kind in ("call", "tell") or asked.capability == EMBED

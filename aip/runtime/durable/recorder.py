@@ -149,6 +149,7 @@ class Recorder:
         self._cancel_place = 0.0  # Once the code is cancelled.
         self._has_cleaned_up = False  # An act has followed that.
         self.has_records = False
+        self.is_older = False  # A release that governed only the top agent of a framework has begun the work.
         self.answer: bytes | None = None  # Of an earlier attempt, whose caller may have missed it.
         self.state = StateRecords(id, [], [], 0)
         self._failure: BaseException | None = None  # Of the first entry that was not written.
@@ -203,12 +204,12 @@ class Recorder:
         if not before.attempts or before.attempts[0].arguments == arguments:
             recorder._refs = refs
         begun = Attempt(
-            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True, True
+            clock(), turn.agent, envelope.id, name, None if entries else arguments, is_retry, True, True, True
         )
         before.apply(begun)
         recorder._number, recorder._timers = max(before.steps, default=0), len(before.timers)
         recorder._records = lanes_of(before, turn.agent.partition("/")[0])
-        recorder._is_effect = is_effect
+        recorder._is_effect, recorder.is_older = is_effect, not before.attempts[0].has_frameworks
         for step in before.steps.values():
             if step.begun.lane is not None and not step.is_dropped:
                 recorder._keys.reserve(step.begun.capability, step.begun.key)
@@ -460,7 +461,9 @@ class Recorder:
             # A sandbox waits for an answer. Other code must not get an error that a retry loop would catch.
             raise Cancelled("the attempt has ended") if self._is_remote else asyncio.CancelledError
         identity = identity_of(asked)
-        slot = Slot(self._lane(asked), identity, Event(identity), has_code=asked.has_code)
+        slot = Slot(
+            self._lane(asked), identity, Event(identity), has_code=asked.has_code, is_older=self.is_older
+        )
         if asked.has_code:
             self._parents[asked.origin.serial] = slot
         self._sequencer.enter(slot)
@@ -716,10 +719,11 @@ class Recorder:
         assert slot.begun is not None
         raised = asked.raised or error
         if error is None:
-            replays = asked.is_exact or asked.kind != "call" or result != b"\xc0"
+            is_tool = asked.kind == "call" and not asked.is_exact
+            replays = result != b"\xc0" or not (is_tool or asked.runs_framework)
         elif isinstance(error, AIPError) and self._ends_attempt(error):
             replays = _is_named(asked.origin, error)
-        else:  # The callback of a LangChain tool cannot raise in its place.
+        else:  # A graph that goes on from its thread runs a failed tool again.
             replays = asked.raised is None or not slot.lane.name.startswith("/")
         try:
             is_foreign = replays and (asked.raised is not None or not isinstance(raised, AIPError))

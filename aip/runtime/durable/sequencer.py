@@ -119,6 +119,7 @@ class Slot:
     # For a step whose record is a cancellation: the seconds after which that came.
     cancelled_s: float | None = None
     has_code: bool = False
+    is_older: bool = False  # As `Recorder.is_older`.
     inner: Lane | None = None
     error: AIPError | None = None
     written: asyncio.Future[None] | None = None
@@ -541,8 +542,8 @@ def _is_cut_short(slot: Slot) -> bool:
 
 
 def _is_graph_tool(slot: Slot) -> bool:
-    """Whether this is a tool of LangChain, whose code and steps are beside it, in the lane of its task."""
-    return slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
+    """Whether this is a tool of LangChain in older work, whose code and steps are beside it, in the lane of its task."""
+    return slot.is_older and slot.has_code and slot.asked.kind == "call" and slot.lane.name.startswith("/")
 
 
 def _is_at_work(slot: Slot, working: set[int], is_patient: bool) -> bool:

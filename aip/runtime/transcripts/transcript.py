@@ -200,6 +200,9 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     is_retry: bool = False  # The attempt before it failed, or its answer was rejected.
     is_ordered: bool = False  # False in attempts from before lanes and `Outcome.again`.
     has_notes: bool = False  # False in attempts from before `StateNoted`.
+    has_frameworks: bool = (
+        False  # False in attempts from before nodes, handoffs and nested agents were steps.
+    )
 
 
 class StepBegun(msgspec.Struct, frozen=True, array_like=True, tag="b"):

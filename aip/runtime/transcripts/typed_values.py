@@ -94,9 +94,15 @@ def _tree(value: Any, is_plain: IsPlain | None) -> Any:
     if kind is dict and all(type(key) is str and key != TYPE for key in value):
         return {key: _tree(item, is_plain) for key, item in value.items()}
     is_object = is_plain is not None and is_plain(kind) and field_names(kind) is None
-    content, more = (vars(value), None) if is_object else _content(value)
+    content, more = (_attributes(value), None) if is_object else _content(value)
     told = {"more": _tree(more, is_plain)} if more else {}
     return {TYPE: _name(kind), "value": _tree(content, is_plain), **told}
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    if hasattr(value, "__dict__"):
+        return dict(vars(value))
+    return {name: getattr(value, name) for name in type(value).__slots__ if hasattr(value, name)}
 
 
 def _content(value: Any) -> tuple[Any, Any]:
@@ -161,7 +167,11 @@ def _value(tree: Any, is_plain: IsPlain | None) -> Any:
     if is_plain is None or not is_plain(kind):
         return _made(kind, content, _value(tree.get("more"), is_plain))
     made: Any = kind.__new__(kind)  # type: ignore[call-overload]
-    vars(made).update(content)
+    for name, item in content.items():
+        if name in getattr(kind, "__slots__", ()):
+            object.__setattr__(made, name, item)
+        else:
+            vars(made)[name] = item
     return made
 
 

@@ -148,6 +148,10 @@ class DurableTurn:
         return code
 
     @property
+    def is_older(self) -> bool:
+        return self._recorder.is_older
+
+    @property
     def state_records(self) -> StateRecords | None:
         """For a sandbox, with `note_state`."""
         return self._recorder.state if isinstance(self._recorder, Recorder) else None

@@ -17,7 +17,14 @@ from typing import Any
 from ...errors import UsageError
 
 # By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
-HOOKS: dict[str, str] = {}
+HOOKS = {
+    "agents": "openai_agents_hooks:install",
+    "pydantic_ai.agent": "pydantic_ai_hooks:install",
+    "langchain_core.language_models.chat_models": "langchain_hooks:install_models",
+    "langchain_core.tools.base": "langchain_hooks:install_tools",
+    "langgraph.pregel._loop": "langgraph_hooks:install_loops",
+    "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
+}
 
 # Where a process keeps the turn at work: a cell and a sandbox each have a variable.
 TURNS: list[ContextVar[Any]] = []

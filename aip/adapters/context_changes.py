@@ -1,0 +1,417 @@
+"""Records what tools, nodes and callbacks change in the application's context, and makes those changes again in a replay.
+
+A repeated attempt builds the context (`context`, `deps`) anew, and skips the calls that are on record. So the record of a call has
+the difference between the context at its start and at its end: the place of each changed value, and the new value.
+
+    the changed object                     a replay
+    was built anew                         sets the value, also if a later call was replayed first
+    has outlived the earlier attempt       leaves it: it has the change, and perhaps later ones of other work
+    got a value that cannot be recorded    stops
+
+Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has set,
+the change may have been made twice, and the work stops too.
+
+Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the state
+of a client or a connection is not the application's.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from types import CellType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+from ..agent import Agent, Context
+from ..errors import InvalidPayload
+from ..runtime.durable.introspection import TEXT_MODULES, by_class
+from ..runtime.transcripts import typed_values
+from ..runtime.transcripts.transcript import StepsDiverged
+
+CHANGED_MAX = 16_384  # Objects that a process recognises as changed already.
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_ARRAYS = ("numpy", "pandas", "polars", "array", "_io")  # Changed in place, and compared by their pickles.
+_HINT = (
+    "keep data in the context, and make clients and connections where it is built. "
+    "`aip messages retry --fresh` or `aip retry --fresh` starts the work anew, and repeats its tools"
+)
+
+Place = tuple[int, Any]  # The id of a container, and a key in it; WHOLE for all of its items.
+WHOLE = ...
+
+
+@dataclass(slots=True)
+class _Node:
+    """A value as it was at one moment. `items` has its parts, `mark` what else can change in place."""
+
+    value: Any
+    items: dict[Any, Any] | None = None
+    mark: Any = None
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """A call that runs now. `seen` has the places that overlapping calls have recorded, `restored` those that replays have set."""
+
+    name: str
+    parent: Call | None
+    roots: Sequence[Any]
+    before: list[Any]
+    seen: set[Place] = field(default_factory=set)
+    restored: set[Place] = field(default_factory=set)
+
+    def lineage(self) -> Iterator[Call]:
+        call: Call | None = self
+        while call is not None:
+            yield call
+            call = call.parent
+
+
+class ContextChanges:
+    """The changes of one attempt."""
+
+    def __init__(self) -> None:
+        self._open: set[Call] = set()
+        self._number = 0  # Of the latest record.
+        self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
+        self._disputed: dict[str, set[Place]] = {}  # By the name of a call that may have made the change.
+
+    def begin(self, name: str, roots: Sequence[Any], parent: Call | None) -> Call:
+        for outer in parent.lineage() if parent else ():
+            if outer.name in self._disputed:
+                self._check(outer, list(_differences(outer)))
+        memo: dict[int, Any] = {}
+        self._open.add(call := Call(name, parent, roots, [_snapshot(one, memo) for one in roots]))
+        return call
+
+    def drop(self, call: Call) -> None:
+        self._open.discard(call)
+
+    def end(self, call: Call) -> dict[str, Any] | None:
+        """The record of a call's changes; None if it has made none."""
+        self.drop(call)
+        found = list(_differences(call))
+        if not found:
+            return None
+        self._check(call, found)
+        self._number += 1
+        for other in self._open:
+            other.seen.update((id(owner), key) for _, owner, key, _ in found)
+        known = _paths(call.before)
+        return {
+            "number": self._number,
+            "beside": sorted({one.name for one in self._open.difference(call.lineage())}),
+            "changes": [_recorded(*one, known) for one in found],
+        }
+
+    def restore(self, record: dict[str, Any], roots: Sequence[Any], what: str) -> None:
+        """Make the recorded changes of a call again. Raises `StepsDiverged` for one that cannot be made."""
+        number = record["number"]
+        self._number = max(self._number, number)
+        planned = [_planned(one, roots, what) for one in record["changes"]]
+        for owner, key, change, value in filter(None, planned):
+            place = id(owner), key
+            if self._latest.get(place, (0,))[0] > number:
+                continue
+            self._latest[place] = number, owner
+            try:
+                _apply(owner, key, value, "gone" in change)
+            except (AttributeError, LookupError, TypeError, ValueError) as error:
+                raise _lost(what, change["shown"], f"it does not fit this context: {error}") from None
+            _CHANGED.add(change["object"], owner)
+            for name in record["beside"]:
+                self._disputed.setdefault(name, set()).add(place)
+            for call in self._open:
+                call.restored.add(place)
+
+    def _check(self, call: Call, found: list[Any]) -> None:
+        disputed = self._disputed.get(call.name, set()) - call.restored - call.seen
+        for path, owner, key, _ in found:
+            if (id(owner), key) in disputed:
+                why = "it was cut off beside another call, and may have made this change twice"
+                raise _lost(call.name.rpartition("/")[2], _shown(path, key), why)
+
+
+def closure_of(function: Any) -> list[Any]:
+    """The variables that a function of the author shares with the code around it."""
+    function = getattr(function, "__func__", function)
+    if not isinstance(function, FunctionType) or not _is_authors(function.__module__):
+        return []
+    return list(function.__closure__ or ())
+
+
+def is_plain(kind: type) -> bool:
+    """Whether objects of this class are recorded by their attributes."""
+    if (kind.__module__, kind.__name__) in _SLOTTED or kind is SimpleNamespace:
+        return True
+    is_special = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
+    return (
+        not is_special
+        and all(_is_authors(one.__module__) for one in kind.__mro__[:-1])
+        and kind is not object
+    )
+
+
+_SLOTTED = (("langgraph.types", "Send"), ("langgraph.store.base", "Item"))
+
+
+def _is_authors(module: str) -> bool:
+    top = (module or "").partition(".")[0]
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    return top != "aip" and top not in sys.stdlib_module_names and "-packages/" not in file
+
+
+# Snapshots --------------------------------------------------------------------------------------------------------------
+
+
+@by_class
+def _form(kind: type) -> str:
+    top = kind.__module__.partition(".")[0]
+    if kind in _SCALARS or issubclass(kind, Enum | str | int | frozenset) or top in TEXT_MODULES:
+        return "scalar"
+    for base, form in (
+        (dict, "map"),
+        (list | deque | tuple, "list"),
+        (set | bytearray, "set"),
+        (CellType, "cell"),
+    ):
+        if issubclass(kind, base):
+            return form
+    if top in _ARRAYS:
+        return "array"
+    if issubclass(kind, type | ModuleType | FunctionType | Agent | Context):
+        return "opaque"
+    if kind is SimpleNamespace or _is_authors(kind.__module__):
+        return "object"
+    if top in _FRAMEWORKS or top in sys.stdlib_module_names or top == "aip":
+        return "opaque"
+    return "data" if hasattr(kind, "model_fields") or typed_values.field_names(kind) else "library"
+
+
+_FRAMEWORKS = ("agents", "pydantic_ai", "langchain_core", "langgraph", "openai", "anthropic")
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    slots = (name for one in type(value).__mro__ for name in _slots(one) if not name.startswith("__"))
+    found = {name: getattr(value, name) for name in slots if hasattr(value, name)}
+    found |= getattr(value, "__dict__", {})
+    for more in ("__pydantic_extra__", "__pydantic_private__"):
+        found |= getattr(value, more, None) or {}
+    return found
+
+
+def _slots(kind: type) -> Sequence[str]:
+    names = vars(kind).get("__slots__", ())
+    return (names,) if isinstance(names, str) else names
+
+
+def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
+    form = _form(type(value))
+    if form == "scalar":
+        return value
+    if id(value) in memo:
+        return memo[id(value)]
+    node = memo[id(value)] = _Node(value)
+    items: Any = None
+    match form:
+        case "map":
+            items = list(value.items())
+        case "list":
+            items = list(enumerate(list(value)))
+        case "cell":
+            items = [("cell_contents", value.cell_contents)] if value != CellType() else []
+        case "set":
+            node.mark = value.copy()
+        case "array":
+            node.mark = _pickled(value)
+        case "object":
+            items = _attributes(value).items()
+        case "data" | "library":
+            public = ((name, one) for name, one in _attributes(value).items() if not name.startswith("_"))
+            items = [(name, one) for name, one in public if _form(type(one)) not in ("library", "opaque")]
+    if items is not None:
+        node.items = {key: _snapshot(one, memo) for key, one in items}
+    return node
+
+
+def _pickled(value: Any) -> int | None:
+    try:
+        return hash(pickle.dumps(value))
+    except (pickle.PickleError, TypeError, AttributeError):
+        return None
+
+
+def _is_same(old: Any, new: Any) -> bool:
+    if isinstance(old, _Node) or isinstance(new, _Node):
+        return type(old) is type(new) and old.value is new.value
+    return old is new or (type(old) is type(new) and bool(old == new))
+
+
+_GONE = object()
+
+
+def _differences(call: Call) -> Iterator[tuple[list[Any], Any, Any, Any]]:
+    """Each changed place: the path of its container, the container, the key, and the new value."""
+    memo: dict[int, Any] = {}
+    after = [_snapshot(one, memo) for one in call.roots]
+    waiting = deque(([at], old, new) for at, (old, new) in enumerate(zip(call.before, after, strict=True)))
+    visited: set[int] = set()
+    while waiting:
+        path, old, new = waiting.popleft()
+        if not isinstance(new, _Node) or id(owner := new.value) in visited:
+            continue
+        visited.add(id(owner))
+        before, now = old.items or {}, new.items or {}
+        changed = [key for key in now if key not in before or not _is_same(before[key], now[key])]
+        gone = [key for key in before if key not in now]
+        is_whole = _form(type(owner)) in ("list", "set", "array")
+        if is_whole and (changed or gone or old.mark != new.mark or (id(owner), WHOLE) in call.seen):
+            yield path, owner, WHOLE, owner
+            continue
+        if call.seen:
+            changed += [key for at, key in call.seen if at == id(owner) and key in now and key not in changed]
+            gone += [key for at, key in call.seen if at == id(owner) and key not in now and key not in gone]
+        yield from (
+            (path, owner, key, getattr(now[key], "value", None) if isinstance(now[key], _Node) else now[key])
+            for key in changed
+        )
+        yield from ((path, owner, key, _GONE) for key in gone)
+        replaced = set(changed)
+        waiting += (
+            ([*path, key], before[key], one)
+            for key, one in now.items()
+            if key not in replaced and isinstance(one, _Node)
+        )
+
+
+def _paths(roots: list[Any]) -> dict[int, list[Any]]:
+    """The path of each object in a snapshot, by its id."""
+    found: dict[int, list[Any]] = {}
+    waiting = deque(([at], one) for at, one in enumerate(roots))
+    while waiting:
+        path, node = waiting.popleft()
+        if isinstance(node, _Node) and id(node.value) not in found:
+            found[id(node.value)] = path
+            waiting += (
+                ([*path, key], one) for key, one in (node.items or {}).items() if isinstance(one, _Node)
+            )
+    return found
+
+
+# Records ----------------------------------------------------------------------------------------------------------------
+
+
+def tree_of(value: Any) -> Any:
+    """A value with its types, as plain values. Raises `InvalidPayload`."""
+    return typed_values.tree_of(packed := typed_values.pack(value, is_plain)) or packed
+
+
+def is_recordable(value: Any) -> bool:
+    try:
+        tree_of(value)
+    except InvalidPayload:
+        return False
+    return True
+
+
+def value_of(tree: Any) -> Any:
+    """The value that `tree_of` was given. Raises `StepsDiverged`."""
+    return typed_values.unpack({typed_values.TYPED: [tree]}, is_plain)[0]
+
+
+def _recorded(
+    path: list[Any], owner: Any, key: Any, value: Any, known: dict[int, list[Any]]
+) -> dict[str, Any]:
+    change: dict[str, Any] = {"object": _CHANGED.token(owner), "shown": _shown(path, key)}
+    try:
+        change["path"] = tree_of(path)
+        change |= {} if key is WHOLE else {"key": tree_of([key])}
+        if value is _GONE:
+            change["gone"] = True
+        elif key is not WHOLE and id(value) in known:  # It stays one object under two names.
+            change["same"] = tree_of(known[id(value)])
+        else:
+            change["value"] = tree_of([list(value) if key is WHOLE and isinstance(value, list) else value])
+    except InvalidPayload as error:
+        change["lost"] = f"its value {error.message}"
+    return change
+
+
+def _planned(change: dict[str, Any], roots: Sequence[Any], what: str) -> tuple[Any, Any, Any, Any] | None:
+    try:
+        owner = _at(roots, value_of(change["path"]))
+        if _CHANGED.has(change["object"], owner):
+            return None
+        if "lost" in change:
+            raise _lost(what, change["shown"], change["lost"])
+        key = value_of(change["key"])[0] if "key" in change else WHOLE
+        if "same" in change:
+            return owner, key, change, _at(roots, value_of(change["same"]))
+        return owner, key, change, value_of(change["value"])[0] if "value" in change else None
+    except (AttributeError, LookupError, TypeError, ValueError):
+        raise _lost(what, change["shown"], change.get("lost", "the new context has no such place")) from None
+
+
+def _at(value: Any, path: list[Any]) -> Any:
+    for key in path:
+        value = value[key] if _form(type(value)) in ("map", "list") else getattr(value, key)
+    return value
+
+
+def _apply(owner: Any, key: Any, value: Any, is_gone: bool) -> None:
+    if key is WHOLE:
+        owner.clear()
+        (owner.update if isinstance(owner, set) else owner.extend)(value)
+    elif isinstance(owner, dict):
+        owner.pop(key, None) if is_gone else owner.__setitem__(key, value)
+    elif is_gone:
+        if hasattr(owner, key):
+            delattr(owner, key)
+    elif hasattr(owner, "model_construct") or isinstance(owner, CellType):
+        setattr(owner, key, value)
+    else:
+        object.__setattr__(owner, key, value)
+
+
+def _shown(path: list[Any], key: Any) -> str:
+    names = [
+        str(one)[:40] for one in (*path[1:], *(() if key is WHOLE else (key,))) if one != "cell_contents"
+    ]
+    return ".".join(names) or "a variable around it"
+
+
+def _lost(what: str, place: str, why: str) -> StepsDiverged:
+    return StepsDiverged(f"the context cannot be restored: {what} has changed {place}, and {why}", hint=_HINT)
+
+
+class _Changed:
+    """The objects that calls in this process have changed, each under the names that records have for it."""
+
+    def __init__(self) -> None:
+        self._objects: OrderedDict[int, tuple[Any, list[str]]] = OrderedDict()
+        self._swept_at = 0
+
+    def token(self, owner: Any) -> str:
+        if id(owner) not in self._objects:
+            self.add(os.urandom(8).hex(), owner)
+        self._objects.move_to_end(id(owner))
+        return self._objects[id(owner)][1][0]
+
+    def add(self, token: str, owner: Any) -> None:
+        if len(self._objects) > 2 * self._swept_at:
+            unused = [at for at, one in self._objects.items() if sys.getrefcount(one[0]) <= 2]
+            for at in (*unused, *list(self._objects)[:-CHANGED_MAX]):
+                self._objects.pop(at, None)
+            self._swept_at = len(self._objects)
+        self._objects.setdefault(id(owner), (owner, [os.urandom(8).hex()]))
+
+    def has(self, token: str, owner: Any) -> bool:
+        return id(owner) in self._objects and token in self._objects[id(owner)][1]
+
+
+_CHANGED = _Changed()

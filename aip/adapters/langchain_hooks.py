@@ -1,0 +1,256 @@
+"""Governs LangChain's chat models and tools within a turn, wherever they are called: in a node, a middleware, a chain.
+
+A vendor's model is replaced at the moment of its request, so that what the code has bound to it stays (`langchain_requests.py`).
+LangChain's callbacks are no place for a guard: they cannot give a recorded result, and a tool can be run without them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any
+
+from ..errors import ApprovalDenied, Denied
+from ..runtime.durable.playback import NotReplayed
+from ..runtime.terms import Function
+from .context_changes import closure_of
+from .model_choice import plan_model_for
+from .recorded_call import AGAIN, TYPED
+from .turn_limits import NotRun, TurnLimits, governed_turn
+from .ungoverned import ungoverned
+
+OF_AN_AGENT = "aip_tool"  # In the metadata of a tool whose call is a message to another agent anyway.
+BLOCKS = "it is called synchronously on the event loop"
+
+
+# Models -----------------------------------------------------------------------------------------------------------------
+
+
+def install_models(module: ModuleType) -> None:
+    kind = module.BaseChatModel
+    generate, agenerate = kind._generate_with_cache, kind._agenerate_with_cache
+    stream, astream = kind.stream, kind.astream
+
+    def _generate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
+        return generate(_answering_in_thread(self, options), *given, **options)
+
+    async def _agenerate_with_cache(self: Any, *given: Any, **options: Any) -> Any:
+        return await agenerate(await _answering(self, options), *given, **options)
+
+    def governed_stream(self: Any, *given: Any, **options: Any) -> Iterator[Any]:
+        yield from stream(_answering_in_thread(self, options), *given, **options)
+
+    async def governed_astream(self: Any, *given: Any, **options: Any) -> AsyncIterator[Any]:
+        async with contextlib.aclosing(astream(await _answering(self, options), *given, **options)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    kind._generate_with_cache = functools.wraps(generate)(_generate_with_cache)
+    kind._agenerate_with_cache = functools.wraps(agenerate)(_agenerate_with_cache)
+    kind.stream = functools.wraps(stream)(governed_stream)
+    kind.astream = functools.wraps(astream)(governed_astream)
+
+
+def _turn_of(model: Any) -> TurnLimits | None:
+    """The turn whose guard a model would pass. The plan's own and LangChain's fakes pass none."""
+    return None if type(model).__module__.startswith(("aip.", "langchain_core.")) else governed_turn()
+
+
+async def _answering(model: Any, options: dict[str, Any]) -> Any:
+    """The model that is to answer in place of `model`."""
+    if (turn := _turn_of(model)) is None:
+        return model
+    from .langchain_requests import address_of, hosted_tool, name_of, stand_in
+
+    name, why = name_of(model), "no model of the plan serves it"
+    if hosted := hosted_tool(options):
+        why = f"it needs the vendor's {hosted}"
+    elif not turn.is_older and (
+        found := await turn.on_loop(plan_model_for(turn, name, address_of(model), of_framework=True))
+    ):
+        return stand_in(model, found, options)
+    ungoverned(turn, f"model {name}", why)
+    return model
+
+
+def _answering_in_thread(model: Any, options: dict[str, Any]) -> Any:
+    if (turn := _turn_of(model)) is None:
+        return model
+    if not turn.loop.is_blocked():
+        return turn.from_thread(_answering(model, options))
+    from .langchain_requests import name_of
+
+    ungoverned(turn, f"model {name_of(model)}", BLOCKS)
+    return model
+
+
+# Tools ------------------------------------------------------------------------------------------------------------------
+
+
+def install_tools(module: ModuleType) -> None:
+    kind = module.BaseTool
+    run, arun = kind.run, kind.arun
+
+    def governed_run(self: Any, tool_input: Any, *given: Any, **options: Any) -> Any:
+        turn = None if (self.metadata or {}).get(OF_AN_AGENT) else governed_turn()
+        if turn is not None and not turn.is_adapted and turn.loop.is_blocked():
+            ungoverned(turn, f"tool {self.name}", BLOCKS)
+            turn = None
+        if turn is None:
+            return run(self, tool_input, *given, **options)
+        call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        if turn.is_older and turn.keeps_threads:
+            turn.from_thread(call.admit())
+            with call.ending(turn.from_thread):
+                return call.noted(run(self, call.input, *given, **options))
+        return turn.loop.around(lambda: run(self, call.input, *given, **options), call.guarded)
+
+    async def governed_arun(self: Any, tool_input: Any, *given: Any, **options: Any) -> Any:
+        turn = None if (self.metadata or {}).get(OF_AN_AGENT) else governed_turn()
+        if turn is None:
+            return await arun(self, tool_input, *given, **options)
+        call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
+        if turn.is_older and turn.keeps_threads:
+            await call.admit()
+            ends: list[Any] = []
+            try:
+                with call.ending(ends.append):
+                    return call.noted(await arun(self, call.input, *given, **options))
+            finally:
+                await ends[0]
+        return await call.guarded(lambda: arun(self, call.input, *given, **options))
+
+    kind.run, kind.arun = functools.wraps(run)(governed_run), functools.wraps(arun)(governed_arun)
+
+
+@dataclass(frozen=True, slots=True)
+class _Bubbling:
+    """An interrupt or a command on its way through a tool, which has neither failed nor finished."""
+
+    error: Exception
+
+
+class _ToolCall:
+    """One call of a tool. `input` has an approver's correction."""
+
+    def __init__(self, turn: TurnLimits, tool: Any, given: Any, id: str | None) -> None:
+        self._turn, self._tool, self._id, self.input = turn, tool, id, given
+        shown = tool._filter_injected_args(given) if isinstance(given, dict) else None
+        self._arguments = {"input": str(given if shown is None else shown)}
+        if shown or (shown is not None and not turn.is_older):
+            self._arguments = shown
+        correction, self._note = turn.correction(tool.name, self._arguments)
+        if correction and shown is not None:
+            self.input = {**{k: v for k, v in given.items() if k not in shown}, **correction.applied(shown)}
+        self._function = Function(
+            None if shown is None else _schema(tool), correction.digest if correction else ""
+        )
+
+    async def guarded(self, run: Callable[[], Awaitable[Any]]) -> Any:
+        from langchain_core.messages import ToolMessage
+
+        async def finished() -> Any:
+            try:
+                return await run()
+            except Exception as error:
+                if any(one.__name__ == "GraphBubbleUp" for one in type(error).__mro__):
+                    return _Bubbling(error)
+                raise
+
+        tool = self._tool
+        shared = closure_of(getattr(tool, "coroutine", None) or getattr(tool, "func", None))
+        try:
+            result = await self._turn.own_tool(
+                tool.name, self._arguments, finished, self._as_read, function=self._function, roots=shared
+            )
+        except NotRun as refused:
+            if self._id is None or not isinstance(refused.error, Denied | ApprovalDenied | NotReplayed):
+                raise refused.error from None
+            return ToolMessage(str(refused), name=tool.name, tool_call_id=self._id, status="error")
+        if isinstance(result, _Bubbling):
+            raise result.error
+        if self._id is not None and isinstance(result, str | list) and not _are_commands(result):
+            result = ToolMessage(result, name=tool.name, tool_call_id=self._id)
+        return self.noted(self._for_this_call(result))
+
+    def _as_read(self, result: Any) -> Any:
+        from langchain_core.messages import ToolMessage
+
+        if isinstance(result, _Bubbling):
+            return AGAIN
+        if type(result) is ToolMessage and isinstance(result.content, str):
+            plain = ToolMessage(result.content, name=self._tool.name, tool_call_id=self._id or "")
+            return result.content if result == plain else TYPED
+        return result if type(result) is str else TYPED
+
+    def _for_this_call(self, result: Any) -> Any:
+        """A rehearsal gives the result of another model's call."""
+        if self._id is not None and getattr(result, "tool_call_id", self._id) != self._id:
+            return result.model_copy(update={"tool_call_id": self._id})
+        return result
+
+    def noted(self, result: Any) -> Any:
+        from langchain_core.messages import ToolMessage, merge_content
+
+        if self._note and isinstance(result, ToolMessage):
+            result.content = merge_content(result.content, self._note)
+        return result
+
+    # In the records of earlier releases, the steps of a tool are beside its call, in the lane of its task.
+
+    async def admit(self) -> None:
+        loop = asyncio.get_running_loop()
+        admitted: asyncio.Future[None] = loop.create_future()
+        self._ended: asyncio.Future[BaseException | None] = loop.create_future()
+
+        async def run() -> None:
+            admitted.set_result(None)
+            if isinstance(failure := await self._ended, Exception):
+                raise failure
+
+        self._call = loop.create_task(
+            self._turn.own_tool(
+                self._tool.name, self._arguments, run, lambda _: AGAIN, function=self._function
+            )
+        )
+        await asyncio.wait([self._call, admitted], return_when=asyncio.FIRST_COMPLETED)
+        if not admitted.done():
+            await self._end(None)
+            raise NotReplayed(f"{self._tool.name} has no result on record")
+
+    @contextlib.contextmanager
+    def ending(self, wait: Callable[[Any], Any]) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            wait(self._end(error))
+            raise
+        wait(self._end(None))
+
+    async def _end(self, failure: BaseException | None) -> None:
+        if failure is not None and not isinstance(failure, Exception):
+            self._call.cancel()
+            return
+        if not self._ended.done():
+            self._ended.set_result(failure)
+        try:
+            await self._call
+        except NotRun as refused:
+            raise refused.error from None
+
+
+def _are_commands(result: Any) -> bool:
+    return isinstance(result, list) and any(not isinstance(one, str | dict) for one in result)
+
+
+def _schema(tool: Any) -> Any:
+    from langchain_core.utils.function_calling import convert_to_openai_tool
+
+    try:
+        return convert_to_openai_tool(tool)["function"].get("parameters")
+    except Exception:  # noqa: BLE001 - a tool that no model calls needs no JSON Schema, and then takes no correction
+        return None

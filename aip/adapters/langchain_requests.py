@@ -1,0 +1,114 @@
+"""Turns a request to a vendor's chat model of LangChain into one to a model of the plan.
+
+Each vendor's class has put tools, their choice and the schema of the answer into its own format by then.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from langchain_core.utils.function_calling import convert_to_json_schema, convert_to_openai_tool
+
+from .langgraph_model import PlanModel, tool_choice_of
+
+# The packages whose models are at their vendor's address, unless the code names another.
+VENDORS = (
+    "openai",
+    "anthropic",
+    "google_genai",
+    "google_vertexai",
+    "aws",
+    "groq",
+    "mistralai",
+    "deepseek",
+    "xai",
+)
+ADDRESSES = ("azure_endpoint", "openai_api_base", "anthropic_api_url", "base_url", "api_base", "endpoint_url")
+SETTINGS = {
+    **{
+        name: name for name in ("temperature", "max_tokens", "top_p", "seed", "reasoning_effort", "verbosity")
+    },
+    **{name: name for name in ("presence_penalty", "frequency_penalty", "logprobs", "n", "stop")},
+    "max_output_tokens": "max_tokens",
+    "stop_sequences": "stop",
+}
+KEPT = ("callbacks", "tags", "metadata", "name", "cache", "rate_limiter", "disable_streaming")
+# These say how a request travels or is cached, and do not change its answer.
+OF_THE_CLIENT = (
+    "cache_control",
+    "betas",
+    "stream_usage",
+    "strict",
+    "extra_headers",
+    "timeout",
+    "max_retries",
+)
+
+
+def name_of(model: Any) -> str:
+    names = (getattr(model, one, None) for one in ("model_name", "model", "model_id", "deployment_name"))
+    return next((one for one in names if one and isinstance(one, str)), type(model).__name__)
+
+
+def address_of(model: Any) -> str:
+    """The address of a model's client. A class that is no vendor's may answer from anywhere, also from this machine."""
+    packages = {one.__module__.partition(".")[0] for one in type(model).__mro__}
+    if packages.isdisjoint(f"langchain_{one}" for one in VENDORS):
+        return f"model:{type(model).__name__}"
+    return next((one for name in ADDRESSES if isinstance(one := getattr(model, name, None), str) and one), "")
+
+
+def _hosted(tool: Any) -> str:
+    kind = tool.get("type", "function") if isinstance(tool, dict) else "function"
+    return "" if kind == "function" or (kind == "custom" and "input_schema" in tool) else str(kind)
+
+
+def hosted_tool(options: dict[str, Any]) -> str:
+    """A tool of the request that only its vendor has, other than a search."""
+    kinds = map(_hosted, options.get("tools") or ())
+    return next((one for one in kinds if one and not one.startswith("web_search")), "")
+
+
+def stand_in(model: Any, name: str, options: dict[str, Any]) -> PlanModel:
+    """The plan's model with the settings of `model`. Rewrites the `options` of the request for it."""
+    for unused in [one for one in options if one in OF_THE_CLIENT or one.startswith("_")]:
+        del options[unused]
+    if tools := options.pop("tools", None):
+        options["tools"] = [convert_to_openai_tool(_as_function(one)) for one in tools if not _hosted(one)]
+        if len(options["tools"]) < len(tools):
+            options["web_search_options"] = {}
+    if isinstance(choice := options.get("tool_choice"), dict) and "function" not in choice:  # Anthropic's.
+        if choice.get("disable_parallel_tool_use"):
+            options["parallel_tool_calls"] = False
+        choice = choice.get("name") or choice.get("type")
+    options["tool_choice"] = tool_choice_of(choice)
+    schema = options.pop("response_json_schema", None)  # Google's.
+    if options.get("response_mime_type") == "application/json":
+        del options["response_mime_type"]
+        options["response_format"] = {"type": "json_object"}
+    if "format" in (options.get("output_config") or {}):  # Anthropic's.
+        schema = options.pop("output_config")["format"]["schema"]
+    if isinstance(form := options.get("response_format"), type):  # OpenAI's.
+        schema = convert_to_json_schema(form)
+    if schema is not None:
+        options["response_format"] = {
+            "type": "json_schema",
+            "json_schema": {"name": "answer", "schema": schema},
+        }
+    given = {SETTINGS[one]: getattr(model, one) for one in SETTINGS if one in model.model_fields_set}
+    return PlanModel(
+        plan_name=name,
+        settings={**given, **(getattr(model, "model_kwargs", None) or {})},
+        has_parsed=isinstance(form, type),
+        gives_output="ls_structured_output_format" in options,
+        **{one: getattr(model, one) for one in KEPT},
+    )
+
+
+def _as_function(tool: Any) -> Any:
+    is_anthropics = isinstance(tool, dict) and "input_schema" in tool
+    return (
+        {name: tool[name] for name in ("name", "description", "input_schema") if name in tool}
+        if is_anthropics
+        else tool
+    )

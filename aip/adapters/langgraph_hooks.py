@@ -1,0 +1,249 @@
+"""Makes each graph of LangGraph that runs within durable work durable too, without a checkpointer.
+
+Each task of a graph is a step, whose result is what the task has written. A repeated attempt runs the graph from its input: a
+finished node gives its writes again and does not run, and one that was cut off runs again with its own calls replayed. That
+holds at any depth, for graphs in nodes and in tools, and for any kind of channel.
+
+    a node ends in                       its record
+    its writes, or a command to its parent   has them
+    its own interrupt                    has the interrupt; with the answer, the node runs a second time, as in LangGraph
+    the interrupt of a graph within it   is none: a replay runs it again, up to that graph
+
+An interrupt that asks for the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other one reaches the
+code that has started the graph, or the caller of an `agent_of`. A checkpointer of the author's is written to as ever, and a
+replay starts from the checkpoint that the first attempt found.
+
+Source: Temporal's plugin for LangGraph runs each node as an activity.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from types import ModuleType
+from typing import Any
+
+from ..llm.model_tools import digest
+from ..runtime.durable.asked import NODE
+from ..runtime.durable.recorder import READ_IN_STEPS, StepsDiverged
+from .context_changes import closure_of
+from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
+
+GRAPH = "__aip_graph"  # In `configurable`. LangGraph copies no key with two underscores into checkpoints.
+FRESH = "aip_is_fresh"  # An attribute of a checkpointer that ends with its attempt.
+_INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
+
+
+@dataclass(slots=True)
+class GraphRun:
+    """One run of a graph. `key` follows from its input, and `place` from the order in which the turn has started it."""
+
+    run: Run
+    key: str
+    place: str
+    is_recorded: bool
+    nodes: Any
+    channels: Any
+    modes: Any
+    is_checked: bool  # Its input has been compared with that on record.
+    bubbling: set[str] = field(default_factory=set)  # The ids of interrupts that have left their nodes.
+
+    @property
+    def tools(self) -> list[str]:
+        """The names of the tools of its `ToolNode`s, which pass the guard when they run."""
+        bound = (getattr(one.bound, "runnable", one.bound) for one in self.nodes.values())
+        return [name for one in bound for name in getattr(one, "tools_by_name", ())]
+
+
+def graph_run(config: Any) -> GraphRun | None:
+    found: GraphRun | None = (config or {}).get("configurable", {}).get(GRAPH)
+    return found if found is not None and found.run.turn is governed_turn() else None
+
+
+def install_loops(module: ModuleType) -> None:
+    for kind in (module.SyncPregelLoop, module.AsyncPregelLoop):
+        kind.__init__ = _beginning(kind.__init__, kind is module.SyncPregelLoop)
+
+
+def _beginning(original: Any, is_sync: bool) -> Any:
+    @functools.wraps(original)
+    def init(self: Any, input: Any, **options: Any) -> None:
+        if (turn := governed_turn()) is not None:
+            begun = _begun(turn, input, options, is_blocked=is_sync and turn.loop.is_blocked())
+            config = options["config"]
+            options["config"] = {**config, "configurable": {**config.get("configurable", {}), GRAPH: begun}}
+            if begun.is_recorded and options["checkpointer"] and not hasattr(options["checkpointer"], FRESH):
+                options["checkpointer"] = _rewound(turn, options["checkpointer"])
+        original(self, input, **options)
+
+    return init
+
+
+def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked: bool) -> GraphRun:
+    runtime, store = options["config"].get("configurable", {}).get("__pregel_runtime"), options["store"]
+    in_memory = getattr(store, "_data", None) if type(store).__name__ == "InMemoryStore" else None
+    is_recorded = turn.is_recorded and not is_blocked and not (turn.keeps_threads and turn.running is None)
+    key = place = ""
+    if is_recorded:
+        if isinstance(answers := getattr(given, "resume", None), dict) and all(
+            map(_is_interrupt_id, answers)
+        ):
+            given = [*answers.values()]
+        branch = turn.branch()
+        told = timeless_digest(given)
+        key = f"{told}-{turn.keys.count(f'graph.{told}.{branch}')[1]}"
+        place = digest(turn.keys.numbered(f"graph.{branch}"), {})
+    outer = graph_run(options["config"])
+    return GraphRun(
+        turn.run(getattr(runtime, "context", None), in_memory),
+        key,
+        place,
+        is_recorded,
+        options["nodes"],
+        options["specs"],
+        getattr(options["stream"], "modes", ()),
+        turn.is_adapted or bool(turn.keys.scope().name),
+        outer.bubbling if outer else set(),
+    )
+
+
+def _is_interrupt_id(key: Any) -> bool:
+    return isinstance(key, str) and bool(_INTERRUPT_ID.fullmatch(key))
+
+
+# Nodes ------------------------------------------------------------------------------------------------------------------
+
+
+def install_nodes(module: ModuleType) -> None:
+    run, arun = module.run_with_retry, module.arun_with_retry
+
+    def run_with_retry(task: Any, *given: Any, **options: Any) -> Any:
+        if (graph := graph_run(task.config)) is None:
+            return run(task, *given, **options)
+        if not graph.is_recorded:
+            with graph.run.entered(), graph.run.turn.unchanged_context():
+                return run(task, *given, **options)
+        return graph.run.turn.loop.around(
+            lambda: run(task, *given, **options), lambda later: _node(graph, task, later)
+        )
+
+    async def arun_with_retry(task: Any, *given: Any, **options: Any) -> Any:
+        if (graph := graph_run(task.config)) is None:
+            return await arun(task, *given, **options)
+        if not graph.is_recorded:
+            with graph.run.entered(), graph.run.turn.unchanged_context():
+                return await arun(task, *given, **options)
+        return await _node(graph, task, lambda: arun(task, *given, **options))
+
+    module.run_with_retry = functools.wraps(run)(run_with_retry)  # type: ignore[attr-defined]
+    module.arun_with_retry = functools.wraps(arun)(arun_with_retry)  # type: ignore[attr-defined]
+
+
+async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> Any:
+    from .langgraph_interrupts import answer_here, is_answered_here
+    from .langgraph_nodes import Execution
+
+    turn = graph.run.turn
+    where = {"step": task.config["metadata"].get("langgraph_step"), "path": repr(task.path)}
+    name, scope = (f"{task.name[:60]}.{digest(one, where)[:12]}" for one in (graph.key, graph.place))
+    bound = getattr(task.proc, "steps", [task.proc])[0]
+    shared = closure_of(getattr(bound, "func", None) or getattr(bound, "afunc", None))
+    with graph.run.entered():
+        if not graph.is_checked:
+            graph.is_checked = True
+            await _check_input(graph)
+        for number in range(1, 2**31):
+            execution, own = Execution(graph, task, run), scope if number == 1 else f"{scope}.{number}"
+            what = f"node {task.name}"
+            ended = await turn.once(name, what, execution.run, execution.as_read, shared, own, NODE)
+            interrupt = execution.finish(ended)
+            if interrupt is None:
+                return execution.result
+            if len(asked := interrupt.args[0]) != 1 or asked[0].id in graph.bubbling:
+                raise interrupt
+            if not is_answered_here(asked[0], turn):
+                graph.bubbling.add(asked[0].id)
+                raise interrupt
+            execution.resume(await turn.on_loop(answer_here(asked[0], turn, own)))
+    raise AssertionError
+
+
+async def _check_input(graph: GraphRun) -> None:
+    """Stop a replay that gives a graph another input: its nodes would run again."""
+    turn = graph.run.turn
+
+    async def key() -> str:
+        return graph.key
+
+    if await turn.once(f"input.{graph.place[:12]}", "the input of a graph", key, str) != graph.key:
+        text = "a graph gets another input than in the earlier attempt at this work, and its nodes would run again"
+        turn.stop(StepsDiverged(text, hint=READ_IN_STEPS))
+
+
+# The author's checkpointer ----------------------------------------------------------------------------------------------
+
+
+def _rewound(turn: TurnLimits, saver: Any) -> Any:
+    """A checkpointer that gives a replay the thread as the first attempt found it."""
+    is_first = [True]
+
+    async def found(config: Any, get: Callable[[Any], Awaitable[Any]]) -> Any:
+        where = config["configurable"]
+        thread = id(saver), where.get("thread_id"), where.get("checkpoint_ns", "")
+        is_known, latest = thread in turn.threads, await get(config)
+        turn.threads.add(thread)
+
+        async def mark() -> list[Any]:
+            return (
+                []
+                if latest is None
+                else [latest.checkpoint["id"], [list(one[:2]) for one in latest.pending_writes or ()]]
+            )
+
+        then = await turn.once("thread", "the thread of a graph", mark, list)
+        if is_known or then == await mark():
+            return latest
+        saved = then and await get({"configurable": {**where, "checkpoint_id": then[0]}})
+        if then and not saved:
+            text = f"the thread {where.get('thread_id')!r} has lost the checkpoint from which this work began"
+            turn.stop(
+                StepsDiverged(text, hint="compile the graph with a checkpointer that outlives its process")
+            )
+        return (
+            saved._replace(pending_writes=[one for one in saved.pending_writes if list(one[:2]) in then[1]])
+            if saved
+            else None
+        )
+
+    async def aget_tuple(config: Any) -> Any:
+        if not is_first or config["configurable"].get("checkpoint_id"):
+            return await saver.aget_tuple(config)
+        is_first.clear()
+        return await found(config, saver.aget_tuple)
+
+    def get_tuple(config: Any) -> Any:
+        if not is_first or config["configurable"].get("checkpoint_id"):
+            return saver.get_tuple(config)
+        is_first.clear()
+        asked: list[Any] = []
+
+        def work(later: Callable[[], Awaitable[Any]]) -> Any:
+            return found(config, lambda one: asked.append(one) or later())  # type: ignore[func-returns-value]
+
+        return turn.loop.around(lambda: saver.get_tuple(asked.pop()), work)
+
+    return _Proxy(saver, aget_tuple=aget_tuple, get_tuple=get_tuple)
+
+
+class _Proxy:
+    def __init__(self, saver: Any, **own: Any) -> None:
+        vars(self).update(own, _saver=saver)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._saver, name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._saver)

@@ -1,0 +1,181 @@
+"""One execution of a task of a graph: what is recorded of it, and how a replay gives that to LangGraph (`langgraph_hooks.py`)."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import uuid
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, convert_to_messages
+from langchain_core.runnables.config import set_config_context
+from langgraph._internal._constants import CONF, CONFIG_KEY_RUNTIME, CONFIG_KEY_SCRATCHPAD, RETURN
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from langgraph.pregel._messages import StreamMessagesHandler
+from langgraph.types import Command, interrupt
+
+from .context_changes import is_recordable
+from .recorded_call import AGAIN, TYPED
+
+if TYPE_CHECKING:
+    from .langgraph_hooks import GraphRun
+
+
+class Execution:
+    """`run` returns its record: `writes`, and any of `interrupt`, `parent`, `resumed`, `custom`."""
+
+    def __init__(self, graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -> None:
+        self._graph, self._task, self._run = graph, task, run
+        self._scratchpad = task.config[CONF][CONFIG_KEY_SCRATCHPAD]
+        self._has_run = False
+        self._raised: GraphBubbleUp | None = None
+        self.result: Any = None
+
+    async def run(self) -> dict[str, Any]:
+        self._has_run, answers = True, len(self._scratchpad.resume)
+        custom = (
+            self._listen() if "custom" in self._graph.modes and not self._graph.run.turn.is_adapted else []
+        )
+        try:
+            self.result = await self._run()
+        except GraphBubbleUp as raised:
+            self._raised = raised
+        self._graph.run.check()  # A node may have made a result of the error that has ended the turn.
+        writes = self._task.writes
+        for at, (channel, value) in enumerate(list(writes)):
+            writes[at] = channel, _with_ids(self._graph.channels.get(channel), channel, value)
+        record: dict[str, Any] = {"writes": [[channel, *_kept(value)] for channel, value in writes]}
+        if isinstance(self._raised, ParentCommand):
+            record["parent"] = dataclasses.replace(self._raised.args[0], graph=None)
+        elif self._is_own_interrupt():
+            asked = self._raised.args[0][0]  # type: ignore[union-attr]
+            record["interrupt"] = [_kept(asked.value), asked.response_schema]
+        more = {"resumed": self._scratchpad.resume[answers:], "custom": [*map(_kept, custom)]}
+        return record | {name: one for name, one in more.items() if one}
+
+    def as_read(self, record: dict[str, Any]) -> Any:
+        return TYPED if self._raised is None or "parent" in record or "interrupt" in record else AGAIN
+
+    def _is_own_interrupt(self) -> bool:
+        """Not if it has started tasks: LangGraph keeps their results for the second run, so a replay must get to them."""
+        asked = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
+        return (
+            len(asked) == 1
+            and asked[0].id not in self._graph.bubbling
+            and not self._scratchpad.call_counter()
+        )
+
+    def _listen(self) -> list[Any]:
+        where, written = self._task.config[CONF], list[Any]()
+        runtime = where[CONFIG_KEY_RUNTIME]
+
+        def stream_writer(chunk: Any) -> None:
+            written.append(chunk)
+            runtime.stream_writer(chunk)
+
+        where[CONFIG_KEY_RUNTIME] = runtime.override(stream_writer=stream_writer)
+        return written
+
+    def finish(self, record: dict[str, Any]) -> GraphInterrupt | None:
+        """Leave the task as its execution has. Returns its interrupt, and raises what else it has raised."""
+        try:
+            if not self._has_run:
+                self._replay(record)
+            elif self._raised is not None:
+                raise self._raised
+        except GraphInterrupt as raised:
+            return raised
+        return None
+
+    def resume(self, answer: Any) -> None:
+        """Prepare the task to run again with the answer to its interrupt."""
+        self._scratchpad.resume.append(answer)
+        for name in ("interrupt_counter", "call_counter", "subgraph_counter"):
+            object.__setattr__(self._scratchpad, name, itertools.count().__next__)
+
+    def _replay(self, record: dict[str, Any]) -> None:
+        task, scratchpad = self._task, self._scratchpad
+        task.writes.clear()
+        task.writes.extend((channel, _restored(*kept)) for channel, *kept in record["writes"])
+        self.result = next((value for channel, value in task.writes if channel == RETURN), None)
+        for answer in record.get("resumed", ()):
+            scratchpad.get_null_resume(True)
+            scratchpad.resume.append(answer)
+        with set_config_context(task.config) as context:
+            for kept in record.get("custom", ()):
+                context.run(task.config[CONF][CONFIG_KEY_RUNTIME].stream_writer, _restored(*kept))
+            if not self._graph.run.turn.is_adapted:
+                self._stream_messages()
+            if "parent" in record:
+                raise ParentCommand(dataclasses.replace(record["parent"], graph=_parent_of(task)))
+            if "interrupt" in record:  # Its id follows from the task, which is another in each attempt.
+                kept, schema = record["interrupt"]
+                for _ in scratchpad.resume:
+                    scratchpad.interrupt_counter()
+                context.run(interrupt, _restored(*kept), response_schema=schema)
+
+    def _stream_messages(self) -> None:
+        """Give the reader of `stream_mode="messages"` the node's messages, a model's text as one chunk."""
+        task, run_id = self._task, uuid.uuid4()
+        for handler in getattr(task.config.get("callbacks"), "handlers", ()):
+            if isinstance(handler, StreamMessagesHandler):
+                about = {
+                    "tags": task.config.get("tags"),
+                    "metadata": task.config["metadata"],
+                    "name": task.name,
+                }
+                handler.on_chain_start({}, task.input, run_id=run_id, **about)
+                handler.on_chain_end({"messages": list(_streamed(task.writes))}, run_id=run_id)
+
+
+def _streamed(writes: Any) -> Iterator[BaseMessage]:
+    for _, value in writes:
+        for one in value if isinstance(value, list) else [value]:
+            if type(one) is AIMessage and one.usage_metadata:
+                yield AIMessageChunk(**one.model_dump(exclude={"type"}))
+            elif isinstance(one, BaseMessage):
+                yield one
+
+
+def _parent_of(task: Any) -> str:
+    from langgraph.pregel._retry import _checkpoint_ns_for_parent_command
+
+    return _checkpoint_ns_for_parent_command(task.config[CONF]["checkpoint_ns"])
+
+
+def _kept(value: Any) -> list[Any]:
+    """A value for its record. LangGraph's own format has arrays too, but loses some types."""
+    if is_recordable(value):
+        return [value]
+    try:
+        return [*JsonPlusSerializer().dumps_typed(value)]
+    except TypeError:
+        return [value]  # The record will say that it is lost.
+
+
+def _restored(*kept: Any) -> Any:
+    return kept[0] if len(kept) == 1 else JsonPlusSerializer().loads_typed((kept[0], kept[1]))
+
+
+def _with_ids(channel: Any, name: str, value: Any) -> Any:
+    """Give messages the ids that their reducer would draw anew in a replay. Later records refer to them."""
+    reducer = getattr(channel, "operator", None) or getattr(channel, "reducer", None)
+    told = getattr(getattr(reducer, "func", reducer), "__name__", type(channel).__name__)
+    if "messages" not in told and told != "TranscriptChannel":
+        return value
+    if type(value).__name__ == "Overwrite":
+        return dataclasses.replace(value, value=_with_ids(channel, name, value.value))
+    is_known = getattr(getattr(reducer, "func", reducer), "__module__", "langgraph").startswith(
+        ("langgraph", "deepagents")
+    )
+    if not is_known or isinstance(value, Command):
+        return value
+    try:
+        messages = convert_to_messages(value if isinstance(value, list) else [value])
+    except (ValueError, NotImplementedError):
+        return value
+    for one in messages:
+        one.id = one.id or str(uuid.uuid4())
+    return messages if isinstance(value, list) else messages[0]

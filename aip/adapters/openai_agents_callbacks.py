@@ -1,0 +1,143 @@
+"""Makes the hooks, guardrails and sessions of the OpenAI Agents SDK act once in durable work, and keeps its traces at home."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import importlib
+import inspect
+from types import ModuleType
+from typing import Any
+
+from ..llm.model_tools import digest
+from .context_changes import closure_of, is_recordable
+from .recorded_call import AGAIN, TYPED
+from .turn_limits import TurnLimits, governed_turn, timeless_digest
+
+RECORDED = "_aip_recorded"  # Marks a wrapped method.
+HOOKS = (
+    *("on_agent_start", "on_agent_end", "on_start", "on_end", "on_handoff"),
+    *("on_tool_start", "on_tool_end", "on_llm_start", "on_llm_end"),
+)
+
+
+def install(agents: ModuleType) -> None:
+    for name in ("InputGuardrail", "OutputGuardrail", "ToolInputGuardrail", "ToolOutputGuardrail"):
+        kind = getattr(agents, name)
+        kind.run = _recorded_guardrail(kind.run)
+    tracing = importlib.import_module("agents.tracing.processors")
+    for name in ("on_trace_start", "on_span_end"):
+        export = getattr(tracing.BatchTraceProcessor, name)
+        setattr(tracing.BatchTraceProcessor, name, _not_to_vendor(export, tracing.BackendSpanExporter))
+
+
+def _not_to_vendor(export: Any, of_vendor: type) -> Any:
+    """By default the SDK sends prompts and answers to OpenAI, past every guard. The author's own processors keep working."""
+
+    @functools.wraps(export)
+    def exported(self: Any, item: Any) -> None:
+        turn = governed_turn() if isinstance(self._exporter, of_vendor) else None
+        if turn is None or not (turn.is_adapted or turn.is_recorded):
+            export(self, item)
+
+    return exported
+
+
+def _about(given: Any) -> str:
+    """Tell the callbacks of calls apart that run together: they may start in another order."""
+    contexts = [getattr(one, "context", one) if hasattr(one, "agent") else one for one in given]
+    names = [getattr(one, "name", "") for one in given if hasattr(one, "handoffs")]
+    calls = [getattr(one, "tool_call_id", "") for one in (*given, *contexts)]
+    return digest("", {"": [str(one) for one in (*names, *calls) if one]})[:8]
+
+
+def _recorded_guardrail(original: Any) -> Any:
+    @functools.wraps(original)
+    async def run(self: Any, *given: Any, **options: Any) -> Any:
+        turn, function = governed_turn(), self.guardrail_function
+        if turn is None or not turn.is_recorded or not callable(function):
+            return await original(self, *given, **options)
+
+        async def checked(*arguments: Any) -> Any:
+            async def check() -> Any:
+                verdict = function(*arguments)
+                return await verdict if inspect.isawaitable(verdict) else verdict
+
+            name = f"{type(self).__name__}.{self.get_name()}.{_about(arguments)}.{_judged(arguments)}"
+            return await turn.once(
+                name,
+                f"guardrail {self.get_name()}",
+                check,
+                lambda verdict: TYPED if is_recordable(verdict) else AGAIN,
+                closure_of(function),
+            )
+
+        made = copy.copy(self)
+        made.guardrail_function = checked
+        result = await original(made, *given, **options)
+        if hasattr(result, "guardrail"):
+            result.guardrail = self
+        return result
+
+    return run
+
+
+def _judged(arguments: tuple[Any, ...]) -> str:
+    """A digest of what a guardrail judges: its verdict holds for nothing else."""
+    last = arguments[-1]
+    if len(arguments) == 1:  # That of a tool.
+        last = last.context.tool_arguments, str(getattr(last, "output", ""))
+    return timeless_digest(last)
+
+
+def record_hooks(hooks: Any) -> None:
+    """Wrap the methods that an author has given to `RunHooks` or `AgentHooks`. Outside of turns they stay as they are."""
+    if hooks is None or type(hooks).__module__.startswith("aip."):
+        return
+    for name in HOOKS:
+        method = getattr(hooks, name, None)
+        if method and not hasattr(method, RECORDED) and not method.__module__.startswith("agents."):
+            with contextlib.suppress(AttributeError):
+                object.__setattr__(hooks, name, _recorded_hook(hooks, name, method))
+
+
+def _recorded_hook(hooks: Any, name: str, method: Any) -> Any:
+    @functools.wraps(method)
+    async def hook(*given: Any, **options: Any) -> None:
+        async def call() -> None:
+            await method(*given, **options)
+
+        if (turn := governed_turn()) is None:
+            return await call()
+        step = f"{type(hooks).__name__}.{name}"
+        about = _about([*given, *options.values()])
+        await turn.once(f"{step}.{about}", step, call, lambda _: True, [hooks, *closure_of(method)])
+        return None
+
+    setattr(hook, RECORDED, True)
+    return hook
+
+
+def recorded_session(turn: TurnLimits, session: Any) -> Any:
+    """A session that a replay reads as it was, and to which it adds only what is missing: it may have been made anew."""
+    made, name = copy.copy(session), f"session.{digest(type(session).__name__, {})[:8]}"
+
+    async def get_items(*given: Any, **options: Any) -> Any:
+        return await turn.once(f"{name}.get", "the session", lambda: session.get_items(*given, **options))
+
+    async def add_items(items: list[Any], **options: Any) -> None:
+        async def length() -> int:
+            return len(await session.get_items())
+
+        before = await turn.once(f"{name}.length", "the session", length, int)
+        now = await session.get_items()
+        if not any(now[at : at + len(items)] == items for at in range(before, len(now))):
+            await session.add_items(items, **options)
+
+    async def pop_item(**options: Any) -> Any:
+        return await turn.once(f"{name}.pop", "the session", lambda: session.pop_item(**options))
+
+    for hook in (get_items, add_items, pop_item):
+        object.__setattr__(made, hook.__name__, functools.wraps(getattr(session, hook.__name__))(hook))
+    return made

@@ -1,0 +1,488 @@
+"""Governs each run of the OpenAI Agents SDK within a turn, whoever starts it.
+
+The author's agents stay the objects that they are: the SDK's loop gets their models, tools and handoffs through these hooks.
+
+    AgentRunner.run, run_streamed    begin a `Run`; `as_tool`, guardrails and `run_sync` come this way too
+    get_all_tools                    function tools pass the guard; the agent's model is looked for in the plan
+    get_model, get_model_settings    that model, or the author's own with its answers on record
+    execute_handoffs                 a handoff passes the guard under the name of its tool
+    hooks, guardrails, sessions      are steps (`openai_agents_callbacks.py`)
+
+Source: Temporal's integration replaces the SDK's runner too, and wraps each agent's model.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import importlib
+import json
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
+from contextvars import ContextVar
+from types import ModuleType
+from typing import Any
+
+from ..agent import turn_of
+from ..llm.model_tools import digest
+from ..runtime.terms import Function
+from . import openai_agents_callbacks as callbacks
+from .chat_completions import openai_client
+from .context_changes import closure_of, is_recordable
+from .errors import aip_error_in, not_a_function
+from .model_choice import plan_model_for
+from .own_client import own_answer, own_stream
+from .recorded_call import AGAIN, TYPED
+from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn
+from .ungoverned import ungoverned
+
+GUARDED = "_aip_guarded"  # Marks the copy of a tool.
+FIRST = "_aip_first"  # Set by `agent_of` on the agent with which it starts a run.
+ON_SERVER = ("previous_response_id", "auto_previous_response_id", "conversation_id")
+
+
+@dataclasses.dataclass(slots=True)
+class _AgentsRun:
+    run: Run
+    config: Any
+    first: tuple[Any, ...]  # The agents that get the tools of `agent_of`.
+    is_on_server: bool  # OpenAI keeps the conversation.
+    models: dict[int, str] = dataclasses.field(
+        default_factory=dict
+    )  # The plan's or "", by the id of an agent.
+
+
+_CURRENT: ContextVar[_AgentsRun | None] = ContextVar("aip_agents_run", default=None)
+
+
+def _current() -> _AgentsRun | None:
+    found = _CURRENT.get()
+    return found if found is not None and found.run.turn is governed_turn() else None
+
+
+def install(agents: ModuleType) -> None:
+    if not hasattr(agents, "Runner") or not hasattr(agents, "__path__"):  # An author's own `agents`.
+        return
+    runner = importlib.import_module("agents.run").AgentRunner
+    loop = importlib.import_module("agents.run_internal.run_loop")
+    resolution = importlib.import_module("agents.run_internal.turn_resolution")
+    for owner, name, hook in (
+        (runner, "run", _run),
+        (runner, "run_streamed", _run_streamed),
+        (agents.AgentBase, "get_all_tools", _all_tools),
+        (loop, "get_all_tools", _all_tools),  # A subclass may add some.
+        (loop, "get_model", _model),
+        (loop, "get_model_settings", _settings),
+        (resolution, "execute_handoffs", _handoffs),
+    ):
+        setattr(owner, name, functools.wraps(getattr(owner, name))(hook(getattr(owner, name))))
+    callbacks.install(agents)
+
+
+# Runs -------------------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _begun(turn: TurnLimits, agent: Any, options: dict[str, Any]) -> Iterator[Run]:
+    context = options.get("context")
+    run = turn.run(context.context if isinstance(context, _sdk().RunContextWrapper) else context)
+    callbacks.record_hooks(options.get("hooks"))
+    if options.get("session") is not None and turn.is_recorded:
+        options["session"] = callbacks.recorded_session(turn, options["session"])
+    is_on_server = any(options.get(name) for name in ON_SERVER)
+    token = _CURRENT.set(_AgentsRun(run, options.get("run_config"), getattr(agent, FIRST, ()), is_on_server))
+    try:
+        with run.entered():
+            yield run
+    finally:
+        _CURRENT.reset(token)
+
+
+def _run(original: Any) -> Any:
+    async def run(self: Any, starting_agent: Any, input: Any, **options: Any) -> Any:
+        if (turn := governed_turn()) is None:
+            return await original(self, starting_agent, input, **options)
+        with _begun(turn, starting_agent, options) as begun:
+            try:
+                result = await original(self, starting_agent, input, **options)
+            except Exception:
+                begun.check()
+                raise
+            begun.check()
+            return result
+
+    return run
+
+
+def _run_streamed(original: Any) -> Any:
+    def run_streamed(self: Any, starting_agent: Any, input: Any, **options: Any) -> Any:
+        if (turn := governed_turn()) is None:
+            return original(self, starting_agent, input, **options)
+        with _begun(turn, starting_agent, options) as begun:
+            result = original(self, starting_agent, input, **options)
+        events = result.stream_events
+
+        async def stream_events() -> AsyncIterator[Any]:
+            try:
+                async with aclosing(events()) as all_events:
+                    async for event in all_events:
+                        yield event
+            except Exception:
+                begun.check()
+                raise
+            begun.check()
+
+        if not begun.is_first:
+            result.stream_events = stream_events
+        return result
+
+    return run_streamed
+
+
+def _sdk() -> Any:
+    from .openai_agents import sdk
+
+    return sdk()
+
+
+# Models -----------------------------------------------------------------------------------------------------------------
+
+
+def _named(here: _AgentsRun, agent: Any) -> tuple[str, str]:
+    """The name of an agent's model, and the address of its client if the code has made one."""
+    config = here.config
+    model = getattr(config, "model", None) or agent.model
+    if model is None or isinstance(model, str):
+        provider = getattr(config, "model_provider", None)
+        provider = getattr(provider, "openai_provider", provider)
+        if provider is not None and not type(provider).__module__.startswith("agents."):
+            return model or "", f"provider:{type(provider).__name__}"
+        shared = importlib.import_module("agents.models._openai_shared").get_default_openai_client()
+        client = getattr(provider, "_client", None) or shared
+        return model or "", str(getattr(client, "base_url", getattr(provider, "_stored_base_url", "")) or "")
+    name = str(getattr(model, "model", "") or type(model).__name__)
+    if not type(model).__module__.startswith("agents."):
+        return name, f"model:{type(model).__name__}"
+    return name, str(getattr(getattr(model, "_client", model), "base_url", "") or "")
+
+
+async def _choose_model(here: _AgentsRun, agent: Any, tools: list[Any]) -> str:
+    turn, agents = here.run.turn, _sdk()
+    name, url = _named(here, agent)
+    others = [one for one in tools if not isinstance(one, agents.FunctionTool | agents.WebSearchTool)]
+    if here.run.is_first and turn.model:
+        if others:
+            raise not_a_function(others[0])
+        return turn.model
+    why = "no model of the plan serves it"
+    if others or here.is_on_server or agent.prompt:
+        why = f"it needs {type(others[0]).__name__ if others else 'what the vendor has stored'}"
+    elif turn.is_older and turn.is_adapted and not agent.model:
+        return turn.model
+    elif not turn.is_older and (
+        found := await turn.on_loop(plan_model_for(turn, name, url, of_framework=True))
+    ):
+        return found
+    for tool in others:
+        ungoverned(turn, f"tool {tool.name}", "it is no function tool")
+    ungoverned(turn, f"model {name or 'of the SDK'}", why)
+    return ""
+
+
+def _model(original: Any) -> Any:
+    def get_model(agent: Any, run_config: Any) -> Any:
+        if (here := _current()) is None:
+            return original(agent, run_config)
+        if name := here.models[id(agent)]:
+            return _plan_model_class()(here.run, name)
+        return _own_model(here.run.turn, original(agent, run_config))
+
+    return get_model
+
+
+def _settings(original: Any) -> Any:
+    def get_model_settings(agent: Any, run_config: Any) -> Any:
+        if (here := _current()) is None:
+            return original(agent, run_config)
+        is_plans = bool(here.models[id(agent)])
+        if is_plans:  # With a name, the SDK would send its defaults for that model.
+            run_config = copy.copy(run_config)
+            run_config.model = _plan_model_class().__new__(_plan_model_class())
+        settings = original(agent, run_config)
+        if not here.run.turn.has_tools and (settings.tool_choice or (agent.tools and not is_plans)):
+            return settings.resolve(_sdk().ModelSettings(tool_choice="none"))
+        return settings
+
+    return get_model_settings
+
+
+@functools.cache
+def _plan_model_class() -> Any:
+    agents = _sdk()
+
+    class PlanModel(agents.OpenAIChatCompletionsModel):  # type: ignore[misc,name-defined]
+        def __init__(self, run: Run, name: str) -> None:
+            super().__init__(name, openai_client(RunModel(run, name)))
+
+        async def get_response(self, *given: Any, **options: Any) -> Any:
+            with _unwrapped():
+                return await super().get_response(**_searching(given, options))
+
+        async def stream_response(self, *given: Any, **options: Any) -> AsyncIterator[Any]:
+            with _unwrapped():
+                async with aclosing(super().stream_response(**_searching(given, options))) as events:
+                    async for event in events:
+                        yield event
+
+    return PlanModel
+
+
+_PARAMETERS = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+    "tracing",
+)
+
+
+def _searching(given: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
+    """The arguments of a request, with the hosted search as chat completions have it."""
+    options, kind = {**dict(zip(_PARAMETERS, given, strict=False)), **options}, _sdk().WebSearchTool
+    search = next((one for one in options["tools"] if isinstance(one, kind)), None)
+    if search is None:
+        return options
+    wanted: dict[str, Any] = {"search_context_size": search.search_context_size}
+    if place := search.user_location:
+        near = {name: one for name, one in place.items() if name != "type"}
+        wanted["user_location"] = {"type": "approximate", "approximate": near}
+    if search.filters:
+        wanted["filters"] = getattr(search.filters, "model_dump", lambda: search.filters)()
+    tools = [one for one in options["tools"] if not isinstance(one, kind)]
+    settings = copy.copy(options["model_settings"])
+    settings.extra_body = {**(settings.extra_body or {}), "web_search_options": wanted}
+    if not tools or str(settings.tool_choice).startswith("web_search"):
+        settings.tool_choice = None
+    return {**options, "tools": tools, "model_settings": settings}
+
+
+@contextmanager
+def _unwrapped() -> Iterator[None]:
+    """Raise AIP's error as itself, which OpenAI's client takes for a broken connection."""
+    try:
+        yield
+    except Exception as error:
+        own = aip_error_in(error)
+        if own is None or own is error:
+            raise
+        raise own from None
+
+
+def _own_model(turn: TurnLimits, model: Any) -> Any:
+    if not turn.is_recorded:
+        return model
+    made = copy.copy(model)
+
+    def asked(given: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        return given[1] if len(given) > 1 else options.get("input")
+
+    made.get_response = lambda *given, **options: own_answer(
+        turn, asked(given, options), lambda: model.get_response(*given, **options)
+    )
+    made.stream_response = lambda *given, **options: own_stream(
+        turn, asked(given, options), lambda: model.stream_response(*given, **options)
+    )
+    return made
+
+
+# Tools ------------------------------------------------------------------------------------------------------------------
+
+
+def _all_tools(original: Any) -> Any:
+    async def get_all_tools(agent: Any, *given: Any, **options: Any) -> list[Any]:
+        tools: list[Any] = await original(agent, *given, **options)
+        if (here := _current()) is None:
+            return tools
+        turn = here.run.turn
+        callbacks.record_hooks(getattr(agent, "hooks", None))
+        if id(agent) not in here.models:
+            here.models[id(agent)] = await _choose_model(here, agent, tools)
+        waits = turn.is_adapted or (turn.is_recorded and bool(here.models[id(agent)]))
+        is_plain = _sdk().FunctionTool
+        tools = [
+            _guarded_tool(one, here.run, waits)
+            if isinstance(one, is_plain) and not hasattr(one, GUARDED)
+            else one
+            for one in tools
+        ]
+        if any(agent is one for one in here.first):
+            names = {one.name for one in tools if getattr(one, GUARDED, None) is turn}
+            tools += [_offered(turn, name) for name in turn.tools if name not in names]
+        return tools
+
+    return get_all_tools
+
+
+def _guarded_tool(tool: Any, run: Run, waits: bool) -> Any:
+    """`waits`: the tool's own approval is one of AIP. Otherwise the author's code gets the SDK's interruption."""
+    turn, made = run.turn, copy.copy(tool)
+    setattr(made, GUARDED, True)
+    # Within the SDK's handler of errors, which would tell the model of a needed approval or an effect in doubt.
+    is_handled = hasattr(made.on_invoke_tool, "_invoke_tool_impl")
+    holder, name = (made.on_invoke_tool, "_invoke_tool_impl") if is_handled else (made, "on_invoke_tool")
+    invoke = getattr(holder, name)
+    shared = closure_of(getattr(tool, "__wrapped__", invoke))
+    if waits:
+        made.needs_approval = False  # The SDK would end its run; `use` waits instead.
+
+    @functools.wraps(invoke)
+    async def use(context: Any, arguments: str) -> Any:
+        given = _object(arguments)
+        shown = {"arguments": arguments} if given is None else given
+        needs = waits and await _needs_approval(tool, context, arguments, turn)
+        correction, note = turn.correction(tool.name, shown)
+        if correction:
+            arguments = context.tool_arguments = json.dumps(correction.applied(shown))
+        schema = None if given is None else tool.params_json_schema
+        function = Function(schema, correction.digest if correction else "")
+        try:
+            result = await turn.own_tool(
+                tool.name, shown, lambda: invoke(context, arguments), _as_read, needs, function, shared
+            )
+        except NotRun as refused:
+            return str(refused)
+        if note and _as_read(result) is TYPED:
+            return [
+                *(result if isinstance(result, list | tuple) else [result]),
+                {"type": "text", "text": note},
+            ]
+        return f"{result}{note}" if note else result
+
+    setattr(holder, name, use)
+    return made
+
+
+async def _needs_approval(tool: Any, context: Any, arguments: str, turn: TurnLimits) -> bool:
+    """The SDK's verdict. That of a function is recorded: a denial must hold even if the function has changed its mind."""
+    if not callable(tool.needs_approval):
+        return bool(tool.needs_approval)
+    evaluate = importlib.import_module("agents.util._approvals").evaluate_function_tool_approval
+
+    async def verdict() -> bool:
+        return bool((await evaluate(tool, context, arguments, context.tool_call_id)).outcome != "invoke")
+
+    if not turn_of(turn.ctx).is_durable:
+        return await verdict()
+    name = f"needs_approval.{digest(tool.name, {'': arguments})}"
+    return bool(await turn.on_loop(turn.ctx.step(name, verdict)))
+
+
+def _as_read(result: Any) -> Any:
+    """The result of a tool if it is plain JSON. An object keeps its class where it can: it may be the run's output."""
+    parts = result if isinstance(result, list | tuple) else [result]
+    if any(type(one).__module__.partition(".")[0] == "agents" for one in parts):
+        return TYPED
+    try:
+        if str(json.loads(json.dumps(result))) == str(result):
+            return result
+    except (TypeError, ValueError):
+        pass
+    return TYPED if is_recordable(result) else str(result)
+
+
+def _object(arguments: str) -> dict[str, Any] | None:
+    try:
+        given = json.loads(arguments or "{}")
+    except ValueError:
+        return None
+    return given if isinstance(given, dict) else None
+
+
+def _offered(turn: TurnLimits, name: str) -> Any:
+    """A capability of another agent as a tool."""
+    tool = turn.tools[name]
+
+    async def use(context: Any, arguments: str) -> str:
+        given = _object(arguments)
+        if given is None:
+            return "error: the arguments must be one JSON object"
+        return await turn.call_tool(name, given)
+
+    # Not strict: strict mode would make every optional parameter of the capability required.
+    made = _sdk().FunctionTool(
+        name=tool.name,
+        description=tool.doc,
+        params_json_schema=dict(tool.schema),
+        on_invoke_tool=use,
+        strict_json_schema=False,
+    )
+    setattr(made, GUARDED, turn)
+    return made
+
+
+# Handoffs ---------------------------------------------------------------------------------------------------------------
+
+
+def _handoffs(original: Any) -> Any:
+    async def execute_handoffs(**options: Any) -> Any:
+        if (here := _current()) is None or here.run.turn.is_older:
+            return await original(**options)
+        first, *others = options["run_handoffs"]
+        try:
+            target = await _handed_over(
+                here.run.turn, first.handoff, first.tool_call, options["context_wrapper"]
+            )
+        except NotRun as refused:
+            return _not_handed_over(options, str(refused))
+
+        async def on_invoke_handoff(*_: Any) -> Any:
+            return target
+
+        handoff = copy.copy(first.handoff)
+        handoff.on_invoke_handoff = on_invoke_handoff
+        return await original(
+            **{**options, "run_handoffs": [dataclasses.replace(first, handoff=handoff), *others]}
+        )
+
+    return execute_handoffs
+
+
+async def _handed_over(turn: TurnLimits, handoff: Any, call: Any, context: Any) -> Any:
+    known = handoff._agent_ref and handoff._agent_ref()
+
+    def as_read(agent: Any) -> Any:
+        return agent.name if agent is known else AGAIN  # Only its own function can choose that agent again.
+
+    given = _object(call.arguments)
+    target = await turn.own_tool(
+        handoff.tool_name,
+        {"arguments": call.arguments} if given is None else given,
+        lambda: handoff.on_invoke_handoff(context, call.arguments),
+        as_read,
+    )
+    return known if isinstance(target, str) else target
+
+
+def _not_handed_over(options: dict[str, Any], text: str) -> Any:
+    """The step in which the same agent reads the refusal, and goes on."""
+    agents, steps = _sdk(), importlib.import_module("agents.run_internal.run_steps")
+    told = [
+        agents.ToolCallOutputItem(
+            output=text,
+            raw_item=agents.ItemHelpers.tool_call_output_item(one.tool_call, text),
+            agent=options["public_agent"],
+        )
+        for one in options["run_handoffs"]
+    ]
+    return steps.SingleStepResult(
+        original_input=options["original_input"],
+        model_response=options["new_response"],
+        pre_step_items=options["pre_step_items"],
+        new_step_items=[*options["new_step_items"], *told],
+        next_step=steps.NextStepRunAgain(),
+        tool_input_guardrail_results=list(options.get("tool_input_guardrail_results") or ()),
+        tool_output_guardrail_results=list(options.get("tool_output_guardrail_results") or ()),
+    )

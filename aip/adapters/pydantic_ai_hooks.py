@@ -1,0 +1,288 @@
+"""Governs each run of pydantic-ai within a turn, whoever starts it.
+
+Every run begins in `Agent.iter`. There it gets the plan's model, and a capability of pydantic-ai through whose hooks its tools
+pass the guard. Source: pydantic-ai's own integrations for Temporal and DBOS are such capabilities too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from types import ModuleType
+from typing import Any
+
+from ..runtime.guard.question import TEXT_CHARS_MAX
+from ..runtime.terms import Function
+from .chat_completions import BASE_URL, openai_client
+from .context_changes import closure_of, is_recordable
+from .errors import aip_error_in
+from .model_choice import plan_model_for
+from .own_client import own_answer
+from .recorded_call import AGAIN, TYPED
+from .turn_limits import NotRun, Run, RunModel, TurnLimits, governed_turn, timeless_digest
+from .ungoverned import ungoverned
+
+WITHOUT_VENDOR = ("test", "function")  # The systems of `TestModel` and `FunctionModel`.
+WITH_ANY_ADDRESS = (
+    "openai",
+    "anthropic",
+    "azure",
+    "ollama",
+    "vllm",
+    "litellm",
+)  # Others are at their vendors'.
+
+
+def install(module: ModuleType) -> None:
+    original = module.Agent.iter
+
+    @asynccontextmanager
+    async def governed(self: Any, *given: Any, **options: Any) -> AsyncIterator[Any]:
+        if (turn := governed_turn()) is None:
+            async with original(self, *given, **options) as running:
+                yield running
+            return
+        others = list(options.get("capabilities") or ())
+        guard = next((one for one in others if isinstance(one, guard_class())), None)
+        if guard is None:
+            overridden = self._override_deps.get()
+            guard = guard_class()(turn.run(overridden.value if overridden else options.get("deps")))
+            options["capabilities"] = [guard, *others]
+        if (model := await _chosen(self, guard.run, options)) is not None:
+            options["model"], guard.has_plan_model = model, True
+        try:
+            async with original(self, *given, **options) as running:
+                yield running
+        except Exception as error:
+            guard.run.check()
+            if _is_of_client(error) and (own := aip_error_in(error)) is not None:
+                raise own from None
+            raise
+        guard.run.check()
+
+    module.Agent.iter = functools.wraps(original)(governed)
+
+
+def _is_of_client(error: Exception) -> bool:
+    return type(error).__name__ in ("ModelAPIError", "APIConnectionError")
+
+
+# Models -----------------------------------------------------------------------------------------------------------------
+
+
+async def _chosen(agent: Any, run: Run, options: dict[str, Any]) -> Any:
+    """The plan's model for a run; None if it has another, or selects one for each request."""
+    own = list[Any]()
+    agent.root_capability.apply(own.append)
+    own += options["capabilities"]
+    if run.is_first:
+        return _plan_model(run, run.turn.model, own) if run.turn.model else None
+    model = options.get("model") or agent.model
+    if options.get("model") is None and any(getattr(one, "get_model", lambda: None)() for one in own):
+        return None
+    name = await _name_in_plan(run.turn, model, _needed_tools(own))
+    return _plan_model(run, name, own, getattr(model, "settings", None)) if name else None
+
+
+def _needed_tools(capabilities: list[Any]) -> list[Any]:
+    """The tools that only a vendor can run."""
+    return [
+        tool
+        for one in capabilities
+        if hasattr(one, "get_toolset") and one.get_toolset() is None
+        for tool in one.get_native_tools()
+        if not getattr(tool, "optional", True)
+    ]
+
+
+def hosted_tools(capabilities: list[Any]) -> list[Any]:
+    """Those of them that no model of a plan has."""
+    return [one for one in _needed_tools(capabilities) if one.kind != "web_search"]
+
+
+def _innermost(model: Any) -> Any:
+    while hasattr(model, "wrapped") or getattr(model, "models", None):
+        model = model.wrapped if hasattr(model, "wrapped") else model.models[0]
+    return model
+
+
+def _is_plans(model: Any) -> bool:
+    return str(getattr(model, "base_url", "")).startswith(BASE_URL)
+
+
+async def _name_in_plan(turn: TurnLimits, model: Any, native: list[Any]) -> str:
+    model = _innermost(model)
+    if _is_plans(model):
+        return str(model.model_name)
+    if turn.is_older or any(one.kind != "web_search" for one in native):
+        return ""
+    name, url = model or "", ""
+    if model is not None and not isinstance(model, str):
+        if model.system in WITHOUT_VENDOR:
+            return ""
+        name, is_own = model.model_name, not type(model).__module__.startswith("pydantic_ai.")
+        if is_own or model.system in WITH_ANY_ADDRESS:
+            url = model.base_url or f"model:{type(model).__name__}"
+    elif name in WITHOUT_VENDOR:
+        return ""
+    elif name.startswith("ollama:"):
+        url = "model:ollama"
+    return await turn.on_loop(plan_model_for(turn, name, url, of_framework=True))
+
+
+def _plan_model(run: Run, name: str, capabilities: list[Any], settings: Any = None) -> Any:
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    provider = OpenAIProvider(openai_client=openai_client(RunModel(run, name)))
+    profile: Any = None
+    if _needed_tools(capabilities):
+        profile = {**(provider.model_profile(name) or {}), "openai_chat_supports_web_search": True}
+    return OpenAIChatModel(name, provider=provider, settings=settings, profile=profile)
+
+
+# Tools ------------------------------------------------------------------------------------------------------------------
+
+
+@functools.cache
+def guard_class() -> Any:
+    """A capability of pydantic-ai that takes the author's own tools and toolsets through the guard."""
+    from pydantic_ai.capabilities import AbstractCapability
+
+    @dataclass
+    class Guard(AbstractCapability[Any]):
+        run: Run
+        has_plan_model: bool = False
+        unapproved: set[str] = field(default_factory=set)  # Ids of calls.
+        told: defaultdict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
+
+        async def prepare_tools(self, ctx: Any, tool_defs: Any) -> Any:
+            return tool_defs if self.run.turn.has_tools else []
+
+        async def prepare_model_request(self, ctx: Any, request_context: Any) -> Any:
+            """Catch a model that a selector, a fallback or `override` has put in."""
+            turn, model = self.run.turn, _innermost(request_context.model)
+            if _is_plans(model) or model.system in WITHOUT_VENDOR:
+                return request_context
+            if name := await _name_in_plan(
+                turn, model, request_context.model_request_parameters.native_tools
+            ):
+                request_context.model = _plan_model(self.run, name, [], model.settings)
+            else:
+                ungoverned(turn, f"model {model.model_name}", "no model of the plan serves it")
+            return request_context
+
+        async def wrap_model_request(self, ctx: Any, *, request_context: Any, handler: Any) -> Any:
+            if self.has_plan_model:
+                return await handler(request_context)
+            parts = request_context.messages[-1].parts
+            asked = [getattr(one, "content", "") for one in parts if one.part_kind != "system-prompt"]
+            with self.run.entered():
+                return await own_answer(
+                    self.run.turn, [ctx.run_step, asked], lambda: handler(request_context)
+                )
+
+        async def handle_deferred_tool_calls(self, ctx: Any, *, requests: Any) -> Any:
+            """Let calls go on to `wrap_tool_execute`, which has them approved; ask the caller for external results."""
+            turn = self.run.turn
+            if not turn.is_adapted and not (turn.is_recorded and self.has_plan_model and requests.approvals):
+                return None
+            self.unapproved.update(call.tool_call_id for call in requests.approvals)
+            results = await asyncio.gather(*map(self._external, requests.calls if self.run.is_first else ()))
+            return requests.build_results(calls=dict(results), approve_all=True)
+
+        async def _external(self, call: Any) -> tuple[str, str]:
+            self.run.turn.check_can_wait(call.tool_name)
+            text = f"What is the result of {call.tool_name} with {call.args_as_json_str()}?"
+            return call.tool_call_id, await self.run.turn.ctx.question(text[:TEXT_CHARS_MAX])
+
+        async def wrap_output_process(
+            self, ctx: Any, *, output_context: Any, output: Any, handler: Any
+        ) -> Any:
+            """Run an output function once."""
+            if not output_context.has_function or ctx.partial_output:
+                return await handler(output)
+            with self.run.entered():
+                return await self.run.turn.once(
+                    f"output.{output_context.function_name}.{timeless_digest(output)}",
+                    f"the output function {output_context.function_name}",
+                    lambda: handler(output),
+                    lambda result: TYPED if is_recordable(result) else AGAIN,
+                )
+
+        async def wrap_tool_execute(
+            self, ctx: Any, *, call: Any, tool_def: Any, args: Any, handler: Any
+        ) -> Any:
+            with self.run.entered():
+                return await self._execute(ctx, call, tool_def, args, handler)
+
+        async def _execute(self, ctx: Any, call: Any, tool_def: Any, args: Any, handler: Any) -> Any:
+            turn, is_first = self.run.turn, self.run.is_first
+            of_model = (one.tool_call_id for one in getattr(ctx.messages[-1], "tool_calls", ()))
+            if is_first and turn.is_chat and call.tool_call_id in of_model:
+                await self.told[call.tool_call_id].wait()  # The log must have a call before it acts.
+            needs_approval = call.tool_call_id in self.unapproved
+            if is_first and call.tool_name in turn.tools and not needs_approval:
+                return await handler(args)
+            function, final = Function(tool_def.parameters_json_schema), args
+            if not args.keys() <= function.schema.get("properties", args).keys():
+                function = Function({})  # The schema is that of its only parameter, a model.
+            correction, note = turn.correction(call.tool_name, args)
+            if correction:
+                final, problem = await _validated(ctx, call.tool_name, correction.applied(args))
+                function = function._replace(correction=correction.digest, problem=problem)
+            shared = _shared(ctx, call.tool_name)
+            try:
+                result = await turn.own_tool(
+                    call.tool_name, args, lambda: handler(final), _as_read, needs_approval, function, shared
+                )
+            except NotRun as refused:
+                return str(refused)
+            return _noted(result, note.strip()) if note else result
+
+    return Guard
+
+
+def _shared(ctx: Any, name: str) -> list[Any]:
+    call = getattr(ctx.tool_manager.tools.get(name), "call_func", None)
+    return closure_of(getattr(getattr(call, "__self__", None), "function", None))
+
+
+async def _validated(ctx: Any, name: str, arguments: dict[str, Any]) -> tuple[Any, str]:
+    """Corrected arguments as the tool takes them, or the objection of its validators."""
+    from pydantic_ai import ModelRetry
+
+    tool = ctx.tool_manager.tools[name]
+    try:
+        found = tool.args_validator.validate_python(arguments, context=ctx.validation_context)
+        if tool.args_validator_func and inspect.isawaitable(check := tool.args_validator_func(ctx, **found)):
+            await check
+    except (ValueError, ModelRetry) as error:
+        return None, str(error) or repr(error)
+    return found, ""
+
+
+def _noted(result: Any, note: str) -> Any:
+    from pydantic_ai import ToolReturn
+
+    if isinstance(result, ToolReturn):
+        return replace(result, return_value=_noted(result.return_value, note))
+    return [*result, note] if isinstance(result, list) else [result, note]
+
+
+def _as_read(result: Any) -> Any:
+    """The result of a tool in the plain values that pydantic-ai would send, unless it has files or is a `ToolReturn`."""
+    from pydantic_ai import messages
+
+    parts = result if isinstance(result, list) else [result]
+    if any(isinstance(one, messages.ToolReturn | messages.BinaryContent | messages.FileUrl) for one in parts):
+        return TYPED
+    try:
+        return messages.tool_return_ta.dump_python(result, mode="json", by_alias=True)
+    except ValueError:
+        return TYPED

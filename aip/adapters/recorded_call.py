@@ -1,0 +1,154 @@
+"""The record of a tool, a node or a callback of a framework: its result, its changes to the context, and its use of models.
+
+    [READ]                a result in the form that its model reads
+    [READ, MORE]          the same with any of: `value` (the result with its types), `raised` (an exception), `lost` (why the
+                          result has no record), `context` (`context_changes.py`), `used` (tokens and money)
+    None                  the call runs again in a replay, and the calls within it are replayed
+
+An exception is the error of the step, and has MORE as an attribute.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any
+
+from ..errors import AIPError, InvalidPayload
+from ..runtime import codec
+from ..runtime.durable.recorder import ENDS_THE_ATTEMPT
+from ..runtime.transcripts import typed_values
+from ..runtime.transcripts.transcript import StepsDiverged
+from ..runtime.turns.turn import CURRENT
+from .context_changes import Call, ContextChanges, tree_of, value_of
+
+ATTRIBUTE = "aip_record"
+SHOWN_CHARS_MAX = 500  # Of a result that is recorded with its types, for people.
+TYPED, AGAIN = NotImplemented, object()  # Results of `as_read`: record it with its types; run the call again.
+
+_RUNNING: ContextVar[RecordedCall | None] = ContextVar("aip_recorded_call", default=None)
+
+
+def running_call(changes: ContextChanges) -> RecordedCall | None:
+    """The call of this turn within which the calling code runs."""
+    call = _RUNNING.get()
+    return call if call is not None and call.changes is changes else None
+
+
+class RecordedCall:
+    """One call, in one attempt. `roots` are the objects that it may change; without `is_recorded` none is watched."""
+
+    def __init__(
+        self,
+        name: str,
+        what: str,
+        changes: ContextChanges,
+        roots: Sequence[Any],
+        run: Callable[[], Awaitable[Any]],
+        as_read: Callable[[Any], Any],
+        is_recorded: bool,
+        is_tool: bool,
+    ) -> None:
+        self.changes, self.parent = changes, running_call(changes)
+        self.used: Counter[str] = Counter()
+        self.results: list[Any] = []  # Its result, if it has run in this attempt.
+        self.failure: Exception | None = None
+        self.is_tool = is_tool
+        self._name, self._what, self._roots = name, what, roots
+        self._run, self._as_read, self._is_recorded = run, as_read, is_recorded
+        self._watched: Call | None = None
+
+    def lineage(self) -> Iterator[RecordedCall]:
+        call: RecordedCall | None = self
+        while call is not None:
+            yield call
+            call = call.parent
+
+    async def action(self) -> list[Any] | None:
+        """Run the call, and return its record."""
+        if self._is_recorded:
+            self._watched = self.changes.begin(self._name, self._roots, self.parent and self.parent._watched)
+        token = _RUNNING.set(self)
+        try:
+            self.results.append(await self._run())
+            return self._record(self.results[0]) if self._is_recorded else None
+        except Exception as error:
+            self.failure = error
+            vars(error).pop(ATTRIBUTE, None)  # It may be that of a call within this one.
+            if self.results or isinstance(error, ENDS_THE_ATTEMPT) or not (more := self._more()):
+                raise
+            if self._can_carry(error, more):
+                vars(error)[ATTRIBUTE] = more
+            elif "context" in more:
+                return _fitted([None, {**more, "raised": typed_values.pack_error(error)}])
+            raise
+        finally:
+            _RUNNING.reset(token)
+            if self._watched is not None:
+                self.changes.drop(self._watched)
+
+    def outcome(self, record: list[Any] | None, count: Callable[[dict[str, int]], None]) -> Any:
+        """The result of the call, whether it has run or is replayed. `count` gets the usage of a replayed one."""
+        if self.failure is not None:
+            raise self.failure
+        if self.results:
+            return self.results[0]
+        assert record is not None
+        more = record[1] if len(record) > 1 else {}
+        self._restore(more, count)
+        if "raised" in more:
+            raise typed_values.unpack_error(more["raised"])
+        if "lost" in more:
+            raise StepsDiverged(
+                f"{self._what} has run in an earlier attempt, and its result {more['lost']}",
+                hint="let it return data: JSON-like values, dataclasses or pydantic models, of up to a few MiB",
+            )
+        return value_of(more["value"])[0] if "value" in more else record[0]
+
+    def replayed(self, error: BaseException, count: Callable[[dict[str, int]], None]) -> None:
+        """Restore what the call had changed before its recorded exception."""
+        if self.failure is None and not self.results:
+            self._restore(vars(error).pop(ATTRIBUTE, {}), count)
+
+    def _restore(self, more: dict[str, Any], count: Callable[[dict[str, int]], None]) -> None:
+        if "context" in more:
+            self.changes.restore(more["context"], self._roots, self._what)
+        if "used" in more:
+            count(more["used"])
+
+    def _more(self) -> dict[str, Any]:
+        changed = self._watched and self.changes.end(self._watched)
+        return {name: one for name, one in (("context", changed), ("used", dict(self.used))) if one}
+
+    def _record(self, result: Any) -> list[Any] | None:
+        if (read := self._as_read(result)) is AGAIN:
+            return None
+        more = self._more()
+        if read is not TYPED:
+            with suppress(InvalidPayload):
+                codec.encode(record := [read, more] if more else [read])
+                return record
+        shown = str(getattr(result, "content", result))[:SHOWN_CHARS_MAX] if self.is_tool else None
+        try:
+            return _fitted([shown, {**more, "value": tree_of([result])}])
+        except InvalidPayload as error:
+            return [None, {"lost": error.message}]
+
+    def _can_carry(self, error: Exception, more: dict[str, Any]) -> bool:
+        """Whether the record of an exception keeps its attributes. Those of a sandbox do not."""
+        if CURRENT.get() is None or (isinstance(error, AIPError) and not self.is_tool):
+            return False
+        try:
+            return len(codec.encode(more)) < typed_values.ATTRIBUTE_BYTES_MAX
+        except InvalidPayload:
+            return False
+
+
+def _fitted(record: list[Any]) -> list[Any]:
+    try:
+        codec.encode(record)
+    except InvalidPayload as error:
+        return [None, {"lost": f"cannot be recorded: {error.message}"}]
+    return record

@@ -1,0 +1,158 @@
+"""Brings the calls of a framework to the event loop of their turn: from threads, and from the loops of `run_sync`."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextvars
+import functools
+import queue
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
+
+from ..errors import UsageError
+from ..runtime.turns.frameworks import TURNS
+
+LOOK_S = 0.25
+BLOCKED_S = 2.0  # Code of the turn that keeps the loop for so long is taken to wait for the calling thread.
+
+T = TypeVar("T")
+Later = Callable[[], Awaitable[Any]]
+
+
+class LoopBlocked(UsageError):
+    """Synchronous code asks for something that needs the event loop, which that code keeps from running."""
+
+    code = "adapter.loop_blocked"
+    default_hint = (
+        "await the asynchronous form, such as `ainvoke`, or call it in a plain `def`, which runs in a thread"
+    )
+
+    def __init__(self, message: str = "a synchronous call would block its cell", **details: Any) -> None:
+        super().__init__(message, **details)
+
+
+class TurnLoop:
+    """The event loop of a turn."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._waiting: set[concurrent.futures.Future[Any]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._blocker: asyncio.Task[Any] | None = None
+
+    @property
+    def is_here(self) -> bool:
+        return asyncio._get_running_loop() is self._loop
+
+    def close(self) -> None:
+        """Cancel what threads still wait for. The threads themselves cannot be cancelled."""
+        for waiting in list(self._waiting):
+            waiting.cancel()
+
+    def soon(self, work: Coroutine[Any, Any, Any]) -> None:
+        """Start `work` on the loop, from any thread."""
+
+        def start() -> None:
+            self._tasks.add(task := asyncio.Task(work))
+            task.add_done_callback(self._tasks.discard)
+
+        self._loop.call_soon_threadsafe(start)
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work` on the turn's loop, from any loop."""
+        if self.is_here:
+            return await work
+        return await asyncio.wrap_future(self._submit(work))
+
+    def back_here(self, function: Later) -> Later:
+        """`function` for the turn's loop to await, while it runs on the caller's."""
+        if self.is_here:
+            return function
+        here = asyncio.get_running_loop()
+
+        async def awaited() -> Any:
+            return await function()
+
+        return lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(awaited(), here))
+
+    async def parts(self, parts: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+        """Read a stream of the turn's loop from another one."""
+
+        async def following() -> list[T]:
+            async for part in parts:
+                return [part]
+            return []
+
+        try:
+            while found := await self.run(following()):
+                yield found[0]
+        finally:
+            self.soon(_closed(parts))
+
+    def from_thread(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run on the loop what synchronous code asks for, and wait for it. Raises `LoopBlocked`."""
+        return self._submit(work).result()
+
+    def around(self, function: Callable[[], Any], work: Callable[[Later], Coroutine[Any, Any, T]]) -> T:
+        """As `from_thread`, for work that calls `function`. That runs in this thread, as it would without AIP."""
+        calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+
+        def perform(outcome: concurrent.futures.Future[Any]) -> None:
+            if outcome.set_running_or_notify_cancel():
+                try:
+                    outcome.set_result(function())
+                except BaseException as error:  # noqa: BLE001 - `work` gets it
+                    outcome.set_exception(error)
+
+        def later() -> Awaitable[Any]:
+            outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
+            calls.put(functools.partial(contextvars.copy_context().run, perform, outcome))
+            return asyncio.wrap_future(outcome)
+
+        waiting = self._submit(work(later))
+        waiting.add_done_callback(lambda _: calls.put(None))
+        while (call := calls.get()) is not None:
+            call()
+        return waiting.result()
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        if self.is_blocked():
+            work.close()
+            raise LoopBlocked
+        waiting = asyncio.run_coroutine_threadsafe(work, self._loop)
+        self._waiting.add(waiting)
+        waiting.add_done_callback(self._waiting.discard)
+        return waiting
+
+    def is_blocked(self) -> bool:
+        """Whether the caller cannot wait for the loop: it runs on it, or a task of its turn may be waiting for its thread."""
+        if self.is_here:
+            return True
+        task = asyncio.current_task(self._loop)
+        if task is None or not _is_of_this_turn(task):
+            return False
+        ticked: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._loop.call_soon_threadsafe(ticked.set_result, None)
+        until_s = time.monotonic() + (LOOK_S if task is self._blocker else BLOCKED_S)
+        while concurrent.futures.wait([ticked], LOOK_S).not_done and asyncio.current_task(self._loop) is task:
+            if time.monotonic() >= until_s:
+                self._blocker = task
+                return True
+        return False
+
+
+def _is_of_this_turn(task: asyncio.Task[Any]) -> bool:
+    from ..runtime.durable.branches import owner_of
+
+    for variable in TURNS:
+        if (turn := variable.get()) is not None:
+            return task is turn.keys.task or (turn.keys.branches or ...) is owner_of(task)
+    return False
+
+
+async def _closed(parts: AsyncGenerator[Any, None]) -> None:
+    while parts.ag_running:  # Its cancelled reader has not left it yet.
+        await asyncio.sleep(LOOK_S)
+    await parts.aclose()
