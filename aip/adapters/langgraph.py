@@ -104,7 +104,8 @@ class LangGraphAgent(AdaptedAgent):
         state, stream = ChatState(built, turn, self.made_at), AnswerStream(built, prompt, turn.is_chat)
         graph = built
         is_volatile = not _has_checkpointer(built) or _forgets(built)
-        has_no_thread = asks or _needs_all_checkpoints(built) or turn.context is not ctx
+        # Not by `asks`: a call that waits for an approval goes on as a message.
+        has_no_thread = turn.is_chat or _needs_all_checkpoints(built) or turn.context is not ctx
         turn.keeps_threads = not (turn.is_recorded and is_volatile and has_no_thread)
         if not turn.keeps_threads and (asks or not _has_checkpointer(built)):
             graph, asks = _in_memory(built, turn), True

@@ -19,6 +19,7 @@ Source: Temporal's plugin for LangGraph runs each node as an activity.
 from __future__ import annotations
 
 import functools
+import itertools
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -26,8 +27,8 @@ from types import ModuleType
 from typing import Any
 
 from ..llm.model_tools import digest
-from ..runtime.durable.asked import NODE
-from ..runtime.durable.recorder import READ_IN_STEPS, StepsDiverged
+from ..runtime.durable.asked import NODE, READ_IN_STEPS
+from ..runtime.durable.recorder import StepsDiverged
 from .context_changes import closure_of
 from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
 
@@ -154,10 +155,9 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
         if not graph.is_checked:
             graph.is_checked = True
             await _check_input(graph)
-        for number in range(1, 2**31):
-            execution, own = Execution(graph, task, run), scope if number == 1 else f"{scope}.{number}"
-            what = f"node {task.name}"
-            ended = await turn.once(name, what, execution.run, execution.as_read, shared, own, NODE)
+        for number in itertools.count(1):
+            execution = Execution(graph, task, run)
+            ended = await turn.once(name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE)
             interrupt = execution.finish(ended)
             if interrupt is None:
                 return execution.result
@@ -166,7 +166,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             if not is_answered_here(asked[0], turn):
                 graph.bubbling.add(asked[0].id)
                 raise interrupt
-            execution.resume(await turn.on_loop(answer_here(asked[0], turn, own)))
+            execution.resume(await turn.on_loop(answer_here(asked[0], turn, f"{scope}.{number}")))
     raise AssertionError
 
 

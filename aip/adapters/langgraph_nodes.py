@@ -17,6 +17,7 @@ from langgraph.pregel._messages import StreamMessagesHandler
 from langgraph.types import Command, interrupt
 
 from .context_changes import is_recordable
+from .langgraph_interrupts import is_answered_here
 from .recorded_call import AGAIN, TYPED
 
 if TYPE_CHECKING:
@@ -59,13 +60,11 @@ class Execution:
         return TYPED if self._raised is None or "parent" in record or "interrupt" in record else AGAIN
 
     def _is_own_interrupt(self) -> bool:
-        """Not if it has started tasks: LangGraph keeps their results for the second run, so a replay must get to them."""
         asked = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
-        return (
-            len(asked) == 1
-            and asked[0].id not in self._graph.bubbling
-            and not self._scratchpad.call_counter()
-        )
+        if len(asked) != 1 or asked[0].id in self._graph.bubbling:
+            return False
+        # The checkpointer has the results of the tasks that it has started, so a replay must get to them.
+        return is_answered_here(asked[0], self._graph.run.turn) or not self._scratchpad.call_counter()
 
     def _listen(self) -> list[Any]:
         where, written = self._task.config[CONF], list[Any]()

@@ -135,16 +135,16 @@ async def test_no_text_gets_past_a_guardrail(side: str) -> None:
 
 
 OWN: Any = {"model": None, "own_model": OwnModel(tokens=10)}
-SEARCHER = agents.Agent("searcher", tools=[agents.WebSearchTool()])
+SEARCHER = agents.Agent("searcher", tools=[agents.FileSearchTool(["store"])])
 
 
 @pytest.mark.parametrize(
     ("kind", "why"),
     [
-        (openai_agents.agent_of(agents.Agent("front", handoffs=[SEARCHER])), "WebSearchTool cannot work"),
+        (openai_agents.agent_of(agents.Agent("front", handoffs=[SEARCHER])), "FileSearchTool cannot work"),
         (
-            agent_of(pydantic_ai.Agent(capabilities=[NativeTool(pydantic_ai.WebSearchTool())])),
-            "WebSearchTool cannot work",
+            agent_of(pydantic_ai.Agent(capabilities=[NativeTool(pydantic_ai.CodeExecutionTool())])),
+            "CodeExecutionTool cannot work",
         ),
         (openai_agents.agent_of(PAYER, **OWN), "pay needs a person"),
         (agent_of(pydantic_ai.Agent(tools=[APPROVED]), **OWN), "refund needs a person"),

@@ -79,7 +79,7 @@ from ..transcripts.transcript import StepsDiverged as StepsDiverged
 from ..transcripts.transcript import TooManySteps as TooManySteps
 from ..waits import WAITS as WAITS
 from .asked import MODEL_CAPABILITIES as MODEL_CAPABILITIES
-from .asked import READ_IN_STEPS, difference, identity_of, lines_of
+from .asked import NODE, READ_IN_STEPS, difference, identity_of, lines_of
 from .asked import Asked as Asked
 from .asked import kind_of as kind_of
 from .replay import Event, forgettable, lanes_of, state_records
@@ -135,6 +135,7 @@ class Recorder:
         self._records = lanes_of(Transcript(), "")
         self._lanes: dict[str, Lane] = {}
         self._parents: dict[int, Slot] = {}  # Steps with a function, by their serials.
+        self._first_runs: dict[tuple[object, ...], int] = {}  # The step of each node of a graph.
         self._keys = StepKeys()
         self._sequencer = Sequencer(turn)
         self._is_effect = False
@@ -497,6 +498,11 @@ class Recorder:
         parent = self._parents.get(asked.origin.parent)
         if parent is None or parent.begun is None:
             parent, name = None, "" if asked.scope.single else asked.scope.name and f"/{asked.scope.name}"
+        elif parent.asked.family.startswith(f"step {NODE}"):
+            # A node runs again with the answer to its interrupt, and gets the steps that it has made before that.
+            name = f"#{self._first_runs[_node(parent)]}"
+            if name in self._lanes and self._lanes[name].parent is not parent:
+                self._lanes[name].parent, parent.inner = parent, self._lanes[name]
         else:
             name = f"#{parent.begun.number}"
         if name not in self._lanes:
@@ -574,6 +580,8 @@ class Recorder:
 
     def _adopt(self, slot: Slot, asked: Asked, found: Step) -> None:
         slot.begun, slot.is_written = found.begun, True
+        if slot.asked.family.startswith(f"step {NODE}"):
+            self._first_runs.setdefault(_node(slot), found.begun.number)
         if asked.origin.is_numbered:
             self._keys.recorded(asked.capability, asked.key, found.begun.key)
         self._keys.cut_off.pop(_call(slot), None)
@@ -672,6 +680,8 @@ class Recorder:
             asked.payload, values = slot.record.begun.request, slot.record.begun.values
         elif values is not None and slot.lane.records.unreached() is not None:
             values = msgspec.structs.replace(values, live=b"")  # No later attempt may pass that act by it.
+        if identity.family.startswith(f"step {NODE}"):
+            self._first_runs.setdefault(_node(slot), number)
         slot.begun = StepBegun(
             number, self._clock(), asked.kind, identity.former[0], identity.digest, target, asked.capability, key, request,
             slot.lane.name, identity.family, branch, 0, values,
@@ -848,6 +858,10 @@ def _has_unwound(error: Exception, record: Step | None) -> bool:
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:
     return slot.lane.name, slot.asked.family, slot.asked.digest
+
+
+def _node(slot: Slot) -> tuple[object, ...]:
+    return slot.lane.name, slot.asked.family, slot.asked.origin.branch
 
 
 def _note_act(slot: Slot | None) -> None:
