@@ -32,6 +32,7 @@ class RehearsalPlayer(Player):
 
     def __init__(self, confinement: Confinement, recorded: RecordedTurn) -> None:
         self.course = Course()
+        self.is_older = not recorded.transcript.attempts[0].has_frameworks
         self.cut_off: AIPError | None = None  # Says nothing of the version, though its code may catch it.
         self._confinement, self._recorded = confinement, recorded
         self._used: set[Step] = set()
@@ -97,7 +98,7 @@ class RehearsalPlayer(Player):
         is_question = asked.name.rpartition("/")[2].startswith("aip.question")
         if asked.is_exact and not is_question:
             return codec.encode(0)  # The end of a sleep.
-        if asked.runs_framework or (asked.is_own and OWN_STEP.match(asked.name)):
+        if asked.is_own and OWN_STEP.match(asked.name):
             return None
         found = next((one for one in self._recorded.steps if one.begun.name == asked.name), None)
         if found is None:

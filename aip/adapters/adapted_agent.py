@@ -40,6 +40,7 @@ from ..llm.tool_list import ToolList
 from ..runtime import codec
 from ..runtime.guard.conversations import conversation_owner
 from .errors import Table, Unpriced, translated
+from .kept_context import KEY, KeptContext
 from .request_view import Room
 from .turn_limits import APPROVAL, TurnLimits
 
@@ -146,7 +147,7 @@ class AdaptedAgent(Agent):
             for spec in kind.capabilities.values()
             if spec.is_function
         ]
-        self._room = Room()
+        self._room, self._kept = Room(), KeptContext(ctx.restored)
         self._steps_max = config.steps_max or kind.steps_max
 
     @capability(durable=True)
@@ -175,10 +176,17 @@ class AdaptedAgent(Agent):
                 turn.state = states[-1]
             if history is not None:
                 turn.go_on_from(earlier)
+            keep = None
+            if has_log and history is not None and turn.context is not ctx:
+                keep = self._kept.resume(
+                    turn.context, ctx.idempotency_key, lambda: self.save(ctx, self.state())
+                )
             told = 0  # Requests to the model.
             async with aclosing(_completed(self.parts(prompt, turn, report), turn)) as parts:
                 async for given in parts:
                     part = given
+                    if keep is not None and "delta" not in part:  # Also for a turn that is stopped later.
+                        await keep()
                     if "answer" in part and turn.state and not has_log:
                         part["extra"][STATE] = turn.state
                     if history is not None and told < turn.spent["requests"]:
@@ -196,6 +204,13 @@ class AdaptedAgent(Agent):
     @abstractmethod
     def parts(self, prompt: str, turn: TurnLimits, report: Report) -> AsyncGenerator[dict[str, Any], None]:
         """Ask it after `turn.earlier`, and give `{"delta"}`, `{"call"}`, `{"tool"}`, `{"state"}`, and `{"answer"}` last."""
+
+    def state(self) -> dict[str, Any]:
+        """The framework's part of the agent's checkpoint."""
+        return {}
+
+    async def save(self, ctx: Context, state: dict[str, Any]) -> None:
+        await ctx.checkpoint({**state, KEY: self._kept.state} if self._kept.state else state)
 
     def failures(self) -> Table:
         """The framework's exceptions that have an error class of their own here."""

@@ -1,7 +1,7 @@
 """Records what tools, nodes and callbacks change in the application's context, and makes those changes again in a replay.
 
-A repeated attempt builds the context (`context`, `deps`) anew, and skips the calls that are on record. So the record of a call has
-the difference between the context at its start and at its end: the place of each changed value, and the new value.
+A repeated attempt builds the context (`context`, `deps`) anew, and skips the calls that are on record. So the record of a call
+has the difference between the context at its start and at its end: the place of each changed value, and the new value.
 
     the changed object                     a replay
     was built anew                         sets the value, also if a later call was replayed first
@@ -11,8 +11,8 @@ the difference between the context at its start and at its end: the place of eac
 Calls that run together see each other's changes. If one of them runs again and changes a value that a neighbour's record has set,
 the change may have been made twice, and the work stops too.
 
-Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the state
-of a client or a connection is not the application's.
+Containers, data classes and the author's own objects are followed. Of any other object of a library only public data is: the
+state of a client or a connection is not the application's.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class _Node:
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """A call that runs now. `seen` has the places that overlapping calls have recorded, `restored` those that replays have set."""
+    """A call that runs now. Overlapping calls have recorded the places in `seen`, and replays have set `restored`."""
 
     name: str
     parent: Call | None

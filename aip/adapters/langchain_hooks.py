@@ -17,6 +17,7 @@ from typing import Any
 from ..errors import ApprovalDenied, Denied
 from ..runtime.durable.playback import NotReplayed
 from ..runtime.terms import Function
+from ..runtime.transcripts.transcript import REHEARSAL
 from .context_changes import closure_of
 from .model_choice import plan_model_for
 from .recorded_call import AGAIN, TYPED
@@ -103,7 +104,7 @@ def install_tools(module: ModuleType) -> None:
         if turn is None:
             return run(self, tool_input, *given, **options)
         call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
-        if turn.is_older and turn.keeps_threads:
+        if call.is_beside:
             turn.from_thread(call.admit())
             with call.ending(turn.from_thread):
                 return call.noted(run(self, call.input, *given, **options))
@@ -114,7 +115,7 @@ def install_tools(module: ModuleType) -> None:
         if turn is None:
             return await arun(self, tool_input, *given, **options)
         call = _ToolCall(turn, self, tool_input, options.get("tool_call_id"))
-        if turn.is_older and turn.keeps_threads:
+        if call.is_beside:
             await call.admit()
             ends: list[Any] = []
             try:
@@ -139,6 +140,7 @@ class _ToolCall:
 
     def __init__(self, turn: TurnLimits, tool: Any, given: Any, id: str | None) -> None:
         self._turn, self._tool, self._id, self.input = turn, tool, id, given
+        self.is_beside = turn.is_older and turn.keeps_threads and REHEARSAL not in turn.ctx.labels
         shown = tool._filter_injected_args(given) if isinstance(given, dict) else None
         self._arguments = {"input": str(given if shown is None else shown)}
         if shown or (shown is not None and not turn.is_older):

@@ -18,6 +18,7 @@ itself (`langgraph_interrupts.py`). A chat is one thread (`langgraph_state.py`),
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
@@ -154,6 +155,9 @@ class LangGraphAgent(AdaptedAgent):
         self._threads.drop(name)  # From memory; from the journal with the next checkpoint.
         yield {"answer": answer}
 
+    def state(self) -> dict[str, Any]:
+        return self._threads.to_state()
+
     def failures(self) -> Table:
         from langchain_core.exceptions import OutputParserException
         from langgraph.errors import GraphRecursionError
@@ -262,7 +266,9 @@ class LangGraphAgent(AdaptedAgent):
                 hint="call `ask`, compile the graph with a checkpointer of its own, or use a plain reducer",
             )
         ctx = turn.ctx
-        saver = ThreadSaver(self._threads, ctx.idempotency_key, ctx.checkpoint, turn.check, thread, earlier)
+        saver = ThreadSaver(
+            self._threads, ctx.idempotency_key, functools.partial(self.save, ctx), turn.check, thread, earlier
+        )
         return graph.copy({"checkpointer": saver})
 
 
@@ -327,8 +333,8 @@ def agent_of(
     """The class of AIP agents that run a graph; a plan names it as `use: "module:name"`.
 
     `graph` is compiled, or a function of `model` and `tools` that returns one. `model` is
-    one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run. `context` makes the value of
-    the graph's `context_schema` from the turn's `aip.Context`.
+    one of the plan's; None for nodes with models of their own, with an `own_model` that limits a run. `context` makes the
+    value of the graph's `context_schema` from the turn's `aip.Context`.
     `approval` names those who decide what the framework wants approved.
     """
     try:

@@ -157,7 +157,9 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             await _check_input(graph)
         for number in itertools.count(1):
             execution = Execution(graph, task, run)
-            ended = await turn.once(name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE)
+            ended = await turn.once(
+                name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE
+            )
             interrupt = execution.finish(ended)
             if interrupt is None:
                 return execution.result

@@ -153,6 +153,5 @@ def _is_of_this_turn(task: asyncio.Task[Any]) -> bool:
 
 
 async def _closed(parts: AsyncGenerator[Any, None]) -> None:
-    while parts.ag_running:  # Its cancelled reader has not left it yet.
-        await asyncio.sleep(LOOK_S)
-    await parts.aclose()
+    if not parts.ag_running:  # type: ignore[attr-defined]  # Else the cancellation of its reader ends it.
+        await parts.aclose()

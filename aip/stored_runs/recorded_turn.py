@@ -22,7 +22,7 @@ from .transcript_view import result_of
 
 # The steps of AIP's own agents. They run again, unlike those of authors.
 OWN_STEP = re.compile(
-    r"(.*/)?(tools|window|aip\.window|conversation|(child-|needs_approval\.)[0-9a-f]+)-[0-9]+\Z"
+    r"(.*/)?(tools|window|aip\.window|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
 )
 DENIALS = Denied.code, PolicyDenied.code, CredentialInvalid.code
 
@@ -84,7 +84,9 @@ class RecordedTurn:
         self.transcript = Transcript(map(decode_entry, log.entries))
         self.arguments = codec.decode(self.transcript.attempts[0].arguments or b"\x80")
         steps = self.transcript.steps.values()
-        within = {inner for one in steps if not OWN_STEP.match(one.begun.name) for inner in one.inner}
+        within: set[Step] = set()
+        for one in steps:  # A step has a lower number than those within it.
+            within.update(one.inner if one in within or not OWN_STEP.match(one.begun.name) else ())
         self.steps = [one for one in steps if not one.is_dropped and one not in within]
         self.models = [one for one in self.steps if one.begun.kind == "model" and one.ended]
         self.calls = {one: _call(one) for one in self.steps if one.begun.kind not in ("model", "step")}

@@ -122,6 +122,7 @@ def _attempt(transcript: Transcript, index: int) -> Json:
         "message": attempt.message,
         "name": attempt.name,
         "is_retry": attempt.is_retry,
+        "has_frameworks": attempt.has_frameworks,
         "started_at_s": attempt.at_s,
         "ended_at_s": outcome.at_s if outcome else None,
         "state": outcome.state if outcome else without,

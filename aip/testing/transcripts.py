@@ -12,7 +12,7 @@ from ..agent import Agent
 from ..errors import AIPError, InvalidPayload, NotFound, UsageError
 from ..llm.model_tools import references
 from ..runtime import codec
-from ..runtime.durable.playback import Player, checked_transcript
+from ..runtime.durable.playback import Player, checked_transcript, is_of_older_release
 from ..runtime.durable.recorder import Asked
 from ..runtime.turns.agent_type import AgentType
 
@@ -40,7 +40,7 @@ async def play(
     if unknown := sorted(set(live) - cls.capabilities.keys()):
         raise UsageError(f"live: {cls.__name__} has no capability {unknown[0]!r}")
     steps = [one for one in saved["steps"] if not one.get("dropped")]
-    player = Player(steps, lambda asked: _is_live(asked, address, live))
+    player = Player(steps, lambda asked: _is_live(asked, address, live), is_of_older_release(saved))
     async with platform(kind, *_described(kind, steps), answers=answers, approver=lambda _: True) as p:
         p.play(player)
         try:

@@ -52,13 +52,20 @@ def checked_transcript(given: Any, where: str) -> Mapping[str, Any]:
     return given
 
 
+def is_of_older_release(saved: Mapping[str, Any]) -> bool:
+    """Whether a transcript lacks the handoffs, nodes and nested calls of frameworks."""
+    return not any(one.get("has_frameworks") for one in saved.get("attempts", ())[:1])
+
+
 class Player:
     """Answers the steps of one attempt. `differences` says where the agent did otherwise than on record."""
 
     takes_messages = False
-    is_older = False  # As `Recorder.is_older`.
 
-    def __init__(self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool]) -> None:
+    def __init__(
+        self, steps: list[Mapping[str, Any]], is_live: Callable[[Asked], bool], is_older: bool = False
+    ) -> None:
+        self.is_older = is_older  # As `Recorder.is_older`.
         self.differences: list[str] = []
         self._unused = list(steps)
         self._is_live = is_live

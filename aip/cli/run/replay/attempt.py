@@ -44,7 +44,7 @@ from ....orchestration import run_events as ev
 from ....orchestration.run import RunMachine
 from ....orchestration.run_tasks import TaskRun
 from ....orchestration.run_values import Scopes
-from ....runtime.durable.playback import NotReplayed, Player
+from ....runtime.durable.playback import NotReplayed, Player, is_of_older_release
 from ....runtime.durable.recorder import Asked
 from ....runtime.guard.credential import Claims
 from ....runtime.ports import Activated, Checkpoints, EffectGrant
@@ -361,7 +361,7 @@ def _player(saved: Mapping[str, Any], attempt: Attempt, name: str) -> Player:
         is_own = asked.kind == "call" and asked.is_exact and asked.target == attempt.address
         return is_own and asked.key not in denied
 
-    return Player(steps, is_live)
+    return Player(steps, is_live, is_of_older_release(saved))
 
 
 async def replay_attempt(stored: StoredRun, attempt: Attempt, debugger: Debugger | None) -> Replayed:
@@ -424,7 +424,7 @@ async def replay_transcript(
         )
 
     fields = {"run": stored.run, "credential": _credential(saved)}
-    player = Player(steps, is_live)
+    player = Player(steps, is_live, is_of_older_release(saved))
     call = _Call(
         address,
         saved["capability"],
