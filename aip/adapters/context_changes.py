@@ -79,6 +79,7 @@ class ContextChanges:
         self._open: set[Call] = set()
         self._number = 0  # Of the latest record.
         self._latest: dict[Place, tuple[int, Any]] = {}  # The number of the record that has set it.
+        self._made: dict[Place, Any] = {}  # By the calls that have run in this attempt.
         self._disputed: dict[str, set[Place]] = {}  # By the name of a call that may have made the change.
 
     def begin(self, name: str, roots: Sequence[Any], parent: Call | None) -> Call:
@@ -100,6 +101,8 @@ class ContextChanges:
             return None
         self._check(call, found)
         self._number += 1
+        own = {(id(owner), key): owner for _, owner, key, _ in found}
+        self._made |= {place: one for place, one in own.items() if place not in call.restored}
         for other in self._open:
             other.seen.update((id(owner), key) for _, owner, key, _ in found)
         known = _paths(call.before)
@@ -116,6 +119,8 @@ class ContextChanges:
         planned = [_planned(one, roots, what) for one in record["changes"]]
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
+            if place in self._made:
+                raise _lost(what, change["shown"], "a later call has changed that before the replay got to it")
             if self._latest.get(place, (0,))[0] > number:
                 continue
             self._latest[place] = number, owner

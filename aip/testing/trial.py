@@ -196,7 +196,7 @@ class Trial(TestPlatform):
         if asked.kind == "tell" and asked.target:
             name = f"tell {asked.target}.{asked.capability}"
             self.seen.acts.append(Act(name, codec.decode(asked.payload)))
-        if asked.kind != "step" or turn is None or _SLEEP.search(asked.name):
+        if asked.kind != "step" or asked.runs_framework or turn is None or _SLEEP.search(asked.name):
             return result
         work = type_of(turn.agent), turn.envelope.capability, turn.idempotency_key
         return self._results.setdefault((*work, asked.name, asked.payload, asked.origin.fingerprint), result)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from adapter_kit import FRAMEWORKS
+from crash_kit import CELL, Crash
 from model_kit import model
 from rewording_model import MODEL_CALLS, rewording
 from scripted_server import scripted
@@ -16,11 +17,8 @@ from scripted_server import scripted
 import aip
 from aip.errors import ApprovalNeeded, EffectInDoubt, to_record
 from aip.runtime.guard.approval import APPROVED, Grant, asked, label
-from aip.runtime.hosting.cell import Cell
 from aip.testing import RUN, TestPlatform, configured, platform
 
-CELL = "cell-test-0"
-WRITES = ("append", "save", "begin_effect", "end_effect")
 SAMPLE = 7  # Of the writes, every seventh; all with `scripts/test --random`.
 
 made: list[tuple[str, str, str]] = []  # Tool, wording and idempotency key.
@@ -49,50 +47,6 @@ class Native:
 
     def kind(self, **said: Any) -> Any:
         return configured(aip.LLMAgent, "reader", model="writer", **said)
-
-
-class Crash:
-    """Ends a cell in place of one of its writes. From then on none of its writes arrives, as after `kill -9`."""
-
-    def __init__(self, cell: Cell, writes: int) -> None:
-        self.cell = cell
-        self.before = ""  # The write that was lost.
-        self.happened = asyncio.Event()
-        self._left = writes
-        cell.steps, cell.checkpoints = Port(self, cell.steps), Port(self, cell.checkpoints)
-
-    def loses(self, write: str) -> bool:
-        self._left -= 1
-        if self._left == -1:
-            self.before = write
-            self.cell.tasks.ended = True
-            for task in list(self.cell.tasks.running):
-                task.cancel()
-            self.happened.set()
-        return self._left < 0
-
-    async def end(self, p: TestPlatform) -> str:
-        """The write that was lost, if any. Closes the connections of a dead cell, as its system would."""
-        self.cell.steps, self.cell.checkpoints = p.steps, p.checkpoints
-        for activation in self.cell.host.agents.values() if self.before else ():
-            if endpoint := getattr(activation.instance, "_endpoint", None):
-                await endpoint.close()
-        return self.before
-
-
-class Port:
-    def __init__(self, crash: Crash, port: Any) -> None:
-        self._crash, self._port = crash, port
-
-    def __getattr__(self, name: str) -> Any:
-        def write(*arguments: Any) -> Any:
-            if not self._crash.loses(name):
-                return getattr(self._port, name)(*arguments)
-            lost = asyncio.get_running_loop().create_future()
-            lost.cancel()
-            return lost
-
-        return write if name in WRITES else getattr(self._port, name)
 
 
 async def settle(p: TestPlatform, crash: Crash, approved: list[str]) -> Any:

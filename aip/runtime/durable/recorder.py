@@ -343,6 +343,8 @@ class Recorder:
                 if asked.has_code and self.state.notes and not self._has_settled:
                     await self._code.settle()  # The other branches may still replay changes of state.
                     self._has_settled = True
+                if self.has_records and (asked.runs_framework or (asked.has_code and asked.kind == "call")):
+                    await self._catch_up(slot)
                 if asked.has_code:
                     self._code.performs()
                 try:
@@ -357,6 +359,23 @@ class Recorder:
             except asyncio.CancelledError:
                 await self._cancelled(slot, asked, self._clock() - began_s)
                 raise
+
+    async def _catch_up(self, slot: Slot) -> None:
+        """Let a framework's tool run only once those in other lanes have replayed their changes to its context."""
+
+        def is_behind(one: Slot) -> bool:
+            if not one.has_code or one.begun is None or one.state in ("replayed", "parked", "ready"):
+                return False
+            records = self._records.get(self._inner_name(one))
+            return records is not None and bool(records.due)
+
+        if not is_behind(slot):  # Else it has to run, for the steps within it to be replayed.
+            await self._sequencer.outlast_replays(is_behind)
+
+    def _inner_name(self, slot: Slot) -> str:
+        """The lane of a step's function. A node runs again with the answer to its interrupt, and gets its earlier steps."""
+        assert slot.begun is not None
+        return f"#{self._first_runs.get(_node(slot), slot.begun.number)}"
 
     async def stream(
         self,
@@ -498,13 +517,10 @@ class Recorder:
         parent = self._parents.get(asked.origin.parent)
         if parent is None or parent.begun is None:
             parent, name = None, "" if asked.scope.single else asked.scope.name and f"/{asked.scope.name}"
-        elif parent.asked.family.startswith(f"step {NODE}"):
-            # A node runs again with the answer to its interrupt, and gets the steps that it has made before that.
-            name = f"#{self._first_runs[_node(parent)]}"
-            if name in self._lanes and self._lanes[name].parent is not parent:
-                self._lanes[name].parent, parent.inner = parent, self._lanes[name]
         else:
-            name = f"#{parent.begun.number}"
+            name = self._inner_name(parent)
+            if name in self._lanes and self._lanes[name].parent is not parent and _node(parent) in self._first_runs:
+                self._lanes[name].parent, parent.inner = parent, self._lanes[name]
         if name not in self._lanes:
             is_in_effect = (
                 parent.lane.is_in_effect or parent.asked.kind == "effect" if parent else self._is_effect

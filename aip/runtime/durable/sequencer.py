@@ -43,6 +43,7 @@ PATIENCE_S = 10.0  # The wait for a branch that is busy outside of steps, and ma
 # After so long a person is asked, though other branches still make steps. These go on in the next attempt.
 PARKED_S_MAX = 60.0
 LOOK_S = 0.02
+QUICK_LOOKS = 8  # A replay without threads needs only iterations of the loop.
 MARGIN_S = 1.0
 INSERTIONS = 1_000  # An inserted entry takes less than this part of the gap, so that many more fit.
 
@@ -142,6 +143,7 @@ class Sequencer:
         self._failed_s: float | None = None  # The capability has raised.
         self._active_s = self._loop.time()
         self._changes = 0
+        self._has_given_up = False  # On waiting for the replays in other lanes.
         self._pump: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
 
@@ -274,6 +276,13 @@ class Sequencer:
                 break
             await asyncio.sleep(LOOK_S)
         self.move(slot, "running")
+
+    async def outlast_replays(self, is_behind: Callable[[Slot], bool]) -> None:
+        """Wait while the function of another step has records before it, and gets on with them."""
+        looks = 0
+        while not self.is_over and not self._has_given_up and any(map(is_behind, self._slots())):
+            self._has_given_up = self._loop.time() - self._active_s >= self._limit_s(PATIENCE_S)
+            await (self._code.settle() if (looks := looks + 1) <= QUICK_LOOKS else asyncio.sleep(LOOK_S))
 
     def _is_alone(self, slot: Slot) -> bool:
         return slot.asked.origin.is_alone and len(slot.lane.slots) == 1 and not self._is_stopped(slot.lane)

@@ -1,0 +1,109 @@
+"""Programs that nest the three frameworks run unchanged in a durable capability, and nothing in them escapes the guard."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from crash_kit import CELL, Crash, across
+from nesting_kit import KINDS, Basket, expected, generated, ledger, obedient
+from scripted_server import scripted
+
+import aip
+from aip.errors import Denied
+from aip.runtime.durable import sequencer
+from aip.runtime.durable.recorder import StepsDiverged
+from aip.testing import ScriptedModel, platform
+
+FIRST = int(os.environ.get("AIP_FIRST_SEED", "0"))
+SEEDS = range(FIRST, FIRST + int(os.environ.get("AIP_SEEDS", "18")))
+KEY = {"idempotency_key": "work"}
+
+
+class Shop(aip.Agent):
+    @aip.capability(durable=True)
+    async def run(self, kind: str, prompt: str) -> dict[str, Any]:
+        basket = Basket()
+        answer = await KINDS[kind](prompt, basket)
+        return {"answer": answer, "orders": basket.orders, "total": basket.total}
+
+
+@pytest.fixture(autouse=True)
+def vendor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The endpoint of the frameworks' own clients, which must get no request."""
+    ledger.clear()
+    with scripted() as server:
+        monkeypatch.setenv("OPENAI_BASE_URL", server.url)
+        monkeypatch.setenv("OPENAI_API_KEY", "made-up")
+        yield
+        assert server.requests == []
+
+
+def shop(folder: Path, rule: str = "", **options: Any) -> Any:
+    (folder / "rules.yaml").write_text(f"rules: [{rule}]")
+    return platform(Shop, ScriptedModel("writer", *[obedient] * 2_000), policy=folder, **options)
+
+
+def check_basket(answer: dict[str, Any], prompt: str) -> None:
+    assert answer["orders"] == {order: 1 for _, order in expected(prompt)}
+    assert answer["total"] == expected(prompt).total()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_denied_tool_runs_at_no_depth(seed: int, tmp_path: Path) -> None:
+    kind, prompt = generated(seed)
+    async with shop(tmp_path, "{capability: pay, then: deny}") as p:
+        # A node that would carry out the call by itself has no other way to hear of it.
+        with contextlib.suppress(*([Denied] if "by-hand" in kind + prompt else [])):
+            await p.call("shop/a", "run", kind=kind, prompt=prompt)
+    notes = Counter({one: 1 for one in expected(prompt) if one[0] == "note"})
+    assert Counter(ledger) <= notes if "by-hand" in kind + prompt else Counter(ledger) == notes
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_approvals_leave_the_ledger_and_the_context_as_without_them(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sequencer, "PATIENCE_S", 1_000)  # No wait may need it.
+    kind, prompt = generated(seed)
+    async with shop(tmp_path, "{capability: pay, then: approval}", approver=lambda _: True) as p:
+        answer = await p.call("shop/a", "run", kind=kind, prompt=prompt, timeout_s=3_000)
+    assert Counter(ledger) == expected(prompt)
+    assert sorted(one.arguments["order"] for one in p.approvals) == sorted(
+        order for tool, order in expected(prompt) if tool == "pay"
+    )
+    check_basket(answer, prompt)
+
+
+@pytest.mark.parametrize("width", [1, 3], ids=["in turn", "together"])
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_a_crash_repeats_only_the_calls_that_it_has_cut_off(
+    seed: int, width: int, tmp_path: Path
+) -> None:
+    kind, prompt = generated(seed, width)
+    async with shop(tmp_path) as p:
+        counted = Crash(p.cells[CELL], 10**6)
+        await across(p, counted, lambda: p.call("shop/a", "run", kind=kind, prompt=prompt))
+    for writes in random.Random(seed).sample(range(counted.writes), 3):
+        ledger.clear()
+        async with shop(tmp_path) as p:
+            try:
+                answer = await across(
+                    p,
+                    Crash(p.cells[CELL], writes),
+                    lambda p=p: p.call("shop/a", "run", kind=kind, prompt=prompt, fields=KEY),
+                )
+            except StepsDiverged as stopped:
+                assert width > 1 and "may have made this change twice" in stopped.message, writes  # noqa: PT017, PT018
+                continue
+        repeated = Counter(ledger) - expected(prompt)
+        assert Counter(ledger) >= expected(prompt), writes
+        assert max(repeated.values(), default=0) <= 1, writes
+        assert width > 1 or repeated.total() <= 1, writes
+        check_basket(answer, prompt)
