@@ -18,7 +18,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidPayload, UsageError
-from .turn_limits import TurnLimits
+from .turn_limits import RunModel, TurnLimits
 
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
@@ -41,7 +41,7 @@ DEFAULTS: Mapping[str, Any] = {"n": 1, "parallel_tool_calls": True}  # With thes
 FINISHES = ("stop", "length", "tool_calls", "content_filter")
 
 
-def openai_client(turn: TurnLimits) -> AsyncOpenAI:
+def openai_client(turn: TurnLimits | RunModel) -> AsyncOpenAI:
     """A client whose only endpoint is the plan's model of this turn."""
     import openai
 
@@ -49,7 +49,7 @@ def openai_client(turn: TurnLimits) -> AsyncOpenAI:
     return openai.AsyncOpenAI(api_key="of-the-plan", base_url=BASE_URL, http_client=http, max_retries=0)
 
 
-def _transport(turn: TurnLimits) -> Any:
+def _transport(turn: TurnLimits | RunModel) -> Any:
     import openai
 
     # The httpx package that this version of openai depends on.
@@ -85,7 +85,9 @@ def _transport(turn: TurnLimits) -> Any:
     return Transport()
 
 
-async def _events(turn: TurnLimits, arguments: dict[str, Any], model: str) -> AsyncGenerator[bytes, None]:
+async def _events(
+    turn: TurnLimits | RunModel, arguments: dict[str, Any], model: str
+) -> AsyncGenerator[bytes, None]:
     async with aclosing(turn.chat_stream(arguments)) as parts:
         async for part in parts:
             for chunk in chunks(part, model):

@@ -120,7 +120,9 @@ class ContextChanges:
         for owner, key, change, value in filter(None, planned):
             place = id(owner), key
             if place in self._made:
-                raise _lost(what, change["shown"], "a later call has changed that before the replay got to it")
+                raise _lost(
+                    what, change["shown"], "a later call has changed that before the replay got to it"
+                )
             if self._latest.get(place, (0,))[0] > number:
                 continue
             self._latest[place] = number, owner

@@ -60,7 +60,7 @@ class Execution:
         return TYPED if self._raised is None or "parent" in record or "interrupt" in record else AGAIN
 
     def _is_own_interrupt(self) -> bool:
-        asked = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
+        asked: Any = self._raised.args[0] if isinstance(self._raised, GraphInterrupt) else ()
         if len(asked) != 1 or asked[0].id in self._graph.bubbling:
             return False
         # The checkpointer has the results of the tasks that it has started, so a replay must get to them.

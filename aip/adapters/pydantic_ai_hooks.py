@@ -249,7 +249,10 @@ def guard_class() -> Any:
 
 
 def _shared(ctx: Any, name: str) -> list[Any]:
-    call = getattr(ctx.tool_manager.tools.get(name), "call_func", None)
+    tool = ctx.tool_manager.tools.get(name)
+    while hasattr(tool, "source_tool"):  # That of a combined toolset.
+        tool = tool.source_tool
+    call = getattr(tool, "call_func", None)
     return closure_of(getattr(getattr(call, "__self__", None), "function", None))
 
 

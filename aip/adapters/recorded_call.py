@@ -69,7 +69,8 @@ class RecordedCall:
     async def action(self) -> list[Any] | None:
         """Run the call, and return its record."""
         if self._is_recorded:
-            self._watched = self.changes.begin(self._name, self._roots, self.parent and self.parent._watched)
+            outer = self.parent._watched if self.parent else None
+            self._watched = self.changes.begin(self._name, self._roots, outer)
         token = _RUNNING.set(self)
         try:
             self.results.append(await self._run())

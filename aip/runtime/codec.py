@@ -30,6 +30,8 @@ def plain(value: Any) -> Any:
         return os.fspath(value)
     if isinstance(value, deque):
         return list(value)
+    if isinstance(value, str):  # Such as the `text` of LangChain's messages.
+        return str.__str__(value)
     kind = type(value)
     if kind.__module__ in WRITTEN_AS_TEXT:
         return str(value)

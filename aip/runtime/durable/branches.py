@@ -377,7 +377,7 @@ class Branches:
 
 def owner_of(task: asyncio.Task[Any]) -> Branches | None:
     branch = _TASKS.get(task)
-    return branch and branch.tree.owner
+    return branch.tree.owner if branch else None
 
 
 def is_authors_capability(agent: Any, capability: str) -> bool:

@@ -343,7 +343,7 @@ class Recorder:
                 if asked.has_code and self.state.notes and not self._has_settled:
                     await self._code.settle()  # The other branches may still replay changes of state.
                     self._has_settled = True
-                if self.has_records and (asked.runs_framework or (asked.has_code and asked.kind == "call")):
+                if self.has_records and _is_of_framework(asked):
                     await self._catch_up(slot)
                 if asked.has_code:
                     self._code.performs()
@@ -519,7 +519,11 @@ class Recorder:
             parent, name = None, "" if asked.scope.single else asked.scope.name and f"/{asked.scope.name}"
         else:
             name = self._inner_name(parent)
-            if name in self._lanes and self._lanes[name].parent is not parent and _node(parent) in self._first_runs:
+            if (
+                name in self._lanes
+                and self._lanes[name].parent is not parent
+                and _node(parent) in self._first_runs
+            ):
                 self._lanes[name].parent, parent.inner = parent, self._lanes[name]
         if name not in self._lanes:
             is_in_effect = (
@@ -742,6 +746,8 @@ class Recorder:
             await self._sequencer.outlast_acts(slot)
         if self._is_closed:
             return
+        if slot.is_cut_off and _is_of_framework(asked):
+            raise asyncio.CancelledError  # Its outcome is what the framework has made of that cancellation.
         assert slot.begun is not None
         raised = asked.raised or error
         if error is None:
@@ -793,6 +799,9 @@ class Recorder:
     async def _cancelled(self, slot: Slot, asked: Asked, after_s: float) -> None:
         """Record that the code has cancelled a step, and return when the cancellation is to reach it."""
         if self._is_closed or self._turn.stopped is not None or self._turn.cell.tasks.ended:
+            outer = slot.lane.parent
+            while outer is not None:  # No cancellation reaches those that run in the loop of a thread.
+                outer.is_cut_off, outer = True, outer.lane.parent
             return
         lane, is_recorded = slot.lane, slot.cancelled_s is not None
         slot.cancelled_s = None
@@ -874,6 +883,11 @@ def _has_unwound(error: Exception, record: Step | None) -> bool:
 
 def _call(slot: Slot) -> tuple[str, str, bytes]:
     return slot.lane.name, slot.asked.family, slot.asked.digest
+
+
+def _is_of_framework(asked: Asked) -> bool:
+    """Whether a step runs a tool, a node or a callback."""
+    return asked.runs_framework or (asked.has_code and asked.kind == "call")
 
 
 def _node(slot: Slot) -> tuple[object, ...]:

@@ -121,6 +121,7 @@ class Slot:
     cancelled_s: float | None = None
     has_code: bool = False
     is_older: bool = False  # As `Recorder.is_older`.
+    is_cut_off: bool = False  # The end of the attempt has cancelled a step within it.
     inner: Lane | None = None
     error: AIPError | None = None
     written: asyncio.Future[None] | None = None

@@ -89,6 +89,8 @@ def _tree(value: Any, is_plain: IsPlain | None) -> Any:
     kind = type(value)
     if kind in _PLAIN:
         return value
+    if kind.__name__ == "TextAccessor" and isinstance(value, str):  # The `text` of LangChain's messages.
+        return str.__str__(value)
     if kind is list:
         return [_tree(one, is_plain) for one in value]
     if kind is dict and all(type(key) is str and key != TYPE for key in value):

@@ -1,0 +1,122 @@
+"""The application's context: given for each person, kept through waits and chats, or the work stops (semantics W23)."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import agents
+import pydantic_ai
+import pytest
+from adapter_kit import results
+from chat_kit import chat, obedient
+from langchain.agents import create_agent
+from langgraph.prebuilt import ToolRuntime
+
+import aip
+from aip.adapters import langgraph, openai_agents
+from aip.adapters.pydantic_ai import agent_of
+from aip.errors import UsageError
+from aip.runtime.durable.recorder import StepsDiverged
+from aip.testing import ScriptedModel, configured, platform
+
+
+@dataclass
+class Wallet:
+    owner: str
+    usd: int = 100
+    more: dict[str, Any] = field(default_factory=dict)
+
+    def spend(self, order: str) -> str:
+        self.usd -= 30
+        if order == "lock":
+            self.more["lock"] = threading.Lock()
+        return f"{self.owner} has {self.usd}"
+
+
+def wallet(ctx: aip.Context) -> Wallet:
+    return Wallet(ctx.principal.id)
+
+
+def of_agents(**more: Any) -> Any:
+    def spend(wrapper: agents.RunContextWrapper[Wallet], order: str) -> str:
+        return wrapper.context.spend(order)
+
+    return openai_agents.agent_of(agents.Agent("clerk", tools=[agents.function_tool(spend)]), **more)
+
+
+def of_pydantic(**more: Any) -> Any:
+    def spend(ctx: pydantic_ai.RunContext[Wallet], order: str) -> str:
+        return ctx.deps.spend(order)
+
+    return agent_of(pydantic_ai.Agent(deps_type=Wallet, tools=[spend]), **more)
+
+
+def of_langchain(**more: Any) -> Any:
+    def spend(order: str, runtime: ToolRuntime[Wallet]) -> str:
+        """Spend."""
+        return runtime.context.spend(order)
+
+    return langgraph.agent_of(create_agent(langgraph.plan_model(), [spend], context_schema=Wallet), **more)
+
+
+each_framework = pytest.mark.parametrize("make", [of_agents, of_pydantic, of_langchain])
+
+
+def clerk(kind: Any, folder: Path) -> tuple[ScriptedModel, Any]:
+    (folder / "rules.yaml").write_text(
+        "rules: [{capability: spend, when: args.order == 'dear', then: approval}]"
+    )
+    model = ScriptedModel("writer", *[obedient] * 20)
+    return model, platform(configured(kind, "clerk"), model, policy=folder, approver=lambda _: True)
+
+
+def left(model: Any) -> list[str]:
+    return [one.rpartition(" ")[2] for one in results(model.requests[-1])]
+
+
+@each_framework
+async def test_a_change_of_the_context_survives_an_approval(make: Any, tmp_path: Path) -> None:
+    model, running = clerk(make(context=wallet), tmp_path)
+    async with running as p:
+        await p.call("clerk/a", "ask", prompt="do: spend=cheap spend=dear spend=cheap")
+    assert (left(model), len(p.approvals)) == (["70", "40", "10"], 1)
+    assert all(one.startswith("user:test") for one in results(model.requests[-1]))
+
+
+@each_framework
+async def test_a_context_that_outlives_the_attempt_is_changed_once(make: Any, tmp_path: Path) -> None:
+    shared = Wallet("ada")
+    _, running = clerk(make(context=lambda _: shared), tmp_path)
+    async with running as p:
+        await p.call("clerk/a", "ask", prompt="do: spend=cheap spend=dear")
+    assert shared.usd == 40
+
+
+@each_framework
+async def test_a_change_that_cannot_be_restored_stops_the_work(make: Any, tmp_path: Path) -> None:
+    model, running = clerk(make(context=wallet), tmp_path)
+    async with running as p:
+        await p.call("clerk/a", "ask", prompt="do: spend=lock spend=cheap")
+        assert left(model) == ["70", "40"]
+        with pytest.raises(StepsDiverged, match=r"the context cannot be restored: .* more\.lock"):
+            await p.call("clerk/a", "ask", prompt="do: spend=lock spend=dear")
+    assert left(model) == ["70"]
+
+
+@pytest.mark.parametrize("make", [of_agents, of_pydantic, of_langchain])
+async def test_a_conversation_keeps_the_changes_of_its_context(make: Any) -> None:
+    async with chat(make(context=wallet)) as talk:
+        await talk.say("do: spend=A")
+        await talk.say("do: spend=B")
+        assert left(talk) == ["70", "40"]
+        await talk.platform.call("support/other", "ask", prompt="do: spend=C")
+        assert left(talk) == ["70"]
+
+
+@each_framework
+def test_an_object_in_place_of_a_function_is_refused(make: Any) -> None:
+    with pytest.raises(UsageError, match="takes a function"):
+        make(context=Wallet("everybody"))
