@@ -1,0 +1,104 @@
+"""W22: the three frameworks within each other on the real platform, across `kill -9` and an approval, and in a sandbox."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "models"))
+from ray_kit import kill9, pids, until
+from scripted_server import USAGE, Say, scripted
+
+from aip.actors.sandboxed import host_features
+from aip.compute.sandbox import Demand
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+
+PLAN = """
+apiVersion: aip/v1
+kind: Plan
+metadata: {{name: unchanged}}
+limits: {{budget: {{tokens: 10000000}}}}
+models:
+  writer: {{base_url: "{url}", model: small-1, timeout: 5m}}
+agents:
+  shop: {{use: "unchanged_shop:Shop", isolation: {isolation}}}
+tasks:
+  buy: {{agent: shop, capability: buy, with: {{ledger: "{ledger}"}}, timeout: 5m, retry: {{attempts: 4}}}}
+outputs:
+  lines: "${{{{ tasks.buy.output }}}}"
+"""
+LINES = ["reserve", "pay", "ship"]
+REQUESTS = 9
+
+
+class Model:
+    """Calls the tools that a prompt names, in turn. It holds the requests in `holds`, once each."""
+
+    def __init__(self, *holds):
+        self.holds, self.held, self._wordings = list(holds), [], itertools.count()
+
+    def __call__(self, request):
+        messages, why = request["messages"], f"wording {next(self._wordings)}"
+        prompt = next(one["content"] for one in messages if one["role"] == "user")
+        done = sum(one["role"] == "tool" for one in messages)
+        if (prompt, done) in self.holds:
+            self.holds.remove((prompt, done))
+            self.held.append(killed := threading.Event())
+            killed.wait(120)
+        match prompt.split()[done:]:
+            case ["task"]:
+                return Say(calls=(("task", {"description": "order ship", "subagent_type": "clerk"}),))
+            case [name, *_]:
+                return Say(calls=((name, {"why": why}),))
+        return Say(why)
+
+
+@pytest.fixture(autouse=True)
+def no_plans_module_before_the_sdks(monkeypatch):
+    """Tests of the examples put folders with an agents.py on the path, which `submit` hands on."""
+    monkeypatch.setattr(sys, "path", [one for one in sys.path if not (Path(one) / "agents.py").is_file()])
+
+
+def bought(platform, folder, model, isolation, ledger=""):
+    """The view of the finished run, its questions to the approver, and the number of the model's requests."""
+    shutil.copytree(Path(__file__).parent / "agents_unchanged", folder, dirs_exist_ok=True)
+    asked = []
+
+    def ended():
+        while model.held:
+            cell = next(one["cell"] for one in platform.agents(run) if f"{run}.shop" in one["address"])
+            kill9(pids(platform)[cell])
+            model.held.pop().set()
+        view = platform.run(run)
+        for gate in view["gates"]:
+            platform.decide(run, gate["task"], True)
+            asked.append(gate["question"])
+        return view if view["state"] in ("succeeded", "failed") else None
+
+    with scripted(model) as server:
+        server.http.handle_error = lambda *_: None  # A killed client reads no answer.
+        (folder / "plan.yaml").write_text(PLAN.format(url=server.url, isolation=isolation, ledger=ledger))
+        run = platform.submit(folder / "plan.yaml", {})
+        view = until(ended, 500)
+    assert view["state"] == "succeeded", view["error"]
+    assert (view["outputs"]["lines"], len(asked)) == (LINES, 1)
+    return view, len(server.requests)
+
+
+def test_a_deep_agent_repeats_no_tool_of_its_sub_agent_after_kill_9(platform, tmp_path):
+    model, ledger = Model(("reserve", 1), ("order ship", 2)), tmp_path / "ledger"
+    _, requests = bought(platform, tmp_path / "app", model, "process", ledger)
+    assert (ledger.read_text().split(), model.holds) == (LINES, [])
+    assert REQUESTS <= requests <= REQUESTS + 2
+
+
+@pytest.mark.skipif(bool(host_features().missing(Demand())), reason="this machine cannot close a sandbox")
+def test_in_a_sandbox_each_request_is_paid_and_an_approval_keeps_the_context(platform, tmp_path):
+    view, requests = bought(platform, tmp_path, Model(), "container")
+    assert (requests, view["spend"]["spent"]["tokens"]) == (REQUESTS, REQUESTS * USAGE["total_tokens"])
