@@ -34,6 +34,7 @@ from aip.governance.policy.input import DATA_LABEL
 from aip.ids import child_key, levels_below, served_key, type_of
 from aip.orchestration.budget import BudgetCheck
 from aip.orchestration.parse import agents, parse
+from aip.providers.serving import Served, served
 from aip.runtime import codec
 from aip.runtime.delivery.mailbox import PASSED_ON
 from aip.runtime.durable.playback import NotReplayed
@@ -116,6 +117,7 @@ class Confinement:
         cell.guard = Guard(process.kill_check, (*checks, BudgetCheck(process.ledger.leases)), again=checks)
         resolver = _Resolver(process.peers, process.rng)
         resolver.addresses = {name: address_of(kind, run, name, 0) for name, kind in version.types.items()}
+        resolver.served = served((name, one.config) for name, one in self.plan.agents.items())
         cell.services = _Services(
             process.feed, resolver, process.ledger, None, in_force.credentials, in_force, cell.services.holds
         )
@@ -181,6 +183,10 @@ class Confinement:
 
 class _Resolver(RegistryResolver):
     addresses: dict[str, str]
+    served: list[Served]
+
+    async def models(self, run: str) -> list[Served]:
+        return self.served
 
     async def named(self, run: str, name: str) -> str:
         if name not in self.addresses:

@@ -44,6 +44,7 @@ class RegistryResolver:
         # By capability and person: until when, and the candidates' addresses by the evidence on them.
         self._known: dict[tuple[str, str], tuple[float, dict[Beta, list[str]]]] = {}
         self._plans: dict[str, Names] = {}  # By run.
+        self._models: dict[str, asyncio.Task[list[Any] | AIPError]] = {}  # Likewise.
         self._asking: dict[
             str, asyncio.Task[Names | AIPError]
         ] = {}  # All agents of the cell share one request.
@@ -90,7 +91,27 @@ class RegistryResolver:
             self._plans[run] = plan
         return plan
 
+    async def models(self, run: str) -> list[Any]:
+        if (asking := self._models.get(run)) is None:
+            while len(self._models) >= PLANS_MAX:
+                del self._models[next(iter(self._models))]
+            asking = self._models[run] = asyncio.create_task(self._ask_models(run))
+        found = await asyncio.shield(asking)
+        if isinstance(found, NotFound):
+            return []
+        if isinstance(found, AIPError):
+            raise from_record(to_record(found))
+        return found
+
+    async def _ask_models(self, run: str) -> list[Any] | AIPError:
+        try:
+            return await RunClient(self._peers, run, brings_back=True).models()
+        except AIPError as error:
+            self._models.pop(run, None)
+            return error
+
     async def forget_plan(self, run: str) -> None:
+        self._models.pop(run, None)
         self._plans.pop(run, None)
         self._asking.pop(run, None)
 

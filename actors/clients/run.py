@@ -83,6 +83,10 @@ class RunClient(Client):
         """The address of the first replica of each agent, and the number of replicas, by its name in the plan."""
 
     @idempotent
+    async def models(self) -> list[Any]:
+        """The plan's models, as `aip.providers.serving.Served`."""
+
+    @idempotent
     async def add_tasks(self, attempt: str, tasks: dict[str, Any]) -> None:
         """Add tasks for an agent, durably. A refusal names all reasons."""
 

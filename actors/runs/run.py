@@ -57,6 +57,7 @@ from aip.orchestration.run_lifecycle import BY_KILL_ORDER, RunState
 from aip.orchestration.run_state import Run
 from aip.orchestration.run_tasks import MESSAGES_CLEAN_UP
 from aip.orchestration.run_view import short_view, view
+from aip.providers.serving import served
 from aip.results.runs import RunView, Waiting
 from aip.runtime import codec
 from aip.runtime.delivery.calls import Listener
@@ -718,6 +719,10 @@ class ActiveRun:
     async def _addresses(self) -> dict[str, tuple[str, int]]:
         replicas = {name: one.replicas_max for name, one in self._plan.agents.items() if one.key is None}
         return {name: (self._agents.of(name), replicas.get(name, 1)) for name in self._spec.types}
+
+    @handles(RunClient.models)
+    async def _models(self) -> list[Any]:
+        return served((name, one.config) for name, one in self._plan.agents.items())
 
     # Calls from outside (`service.py`)
 

@@ -1,20 +1,62 @@
-"""Finds the model of the plan that answers for a model that the author's code names."""
+"""Finds the model of the plan that answers for a model that the author's code names (`aip/providers/serving.py`).
+
+In durable work the plan's models are a recorded step, so a replay chooses as the first attempt did, also after an update of its
+service. Each scope records them once: a replay skips the tools and nodes that have finished, with the steps within them.
+"""
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from ..agent import turn_of
+from ..providers.serving import MODELS, Served, by_name, by_pattern, own_address, usual_model
 
 if TYPE_CHECKING:
     from .turn_limits import TurnLimits
 
+STEP = "aip.models"
+
+_known: WeakKeyDictionary[TurnLimits, dict[str, list[Served]]] = WeakKeyDictionary()  # By scope.
+
 
 async def plan_model_for(
-    turn: TurnLimits, name: str, base_url: str = "", *, of_framework: bool = False
+    turn: TurnLimits, name: str, base_url: str = "", *, of_framework: bool = False, needs_search: bool = False
 ) -> str:
-    """The name in the plan of the model that answers for `name`; "" if none does.
+    """The name in the plan of the model that answers for `name`; "" if none does. Await it on the turn's loop.
 
     `base_url` is the address of the code's own client, if that is known. `name` is "" where the code names no model.
+    Only the request `of_framework` falls back on the agent's or the plan's usual model, and on the latter not if it
+    `needs_search` and that has none.
     """
-    if turn.has_own_model:
+    if turn.is_older:  # Its records have no such calls.
         return ""
-    return turn.model or ("writer" if of_framework and turn.is_recorded else "")
+    models = await _models(turn)
+    if (found := by_pattern(models, name)) or turn.has_own_model:
+        return found
+    address = own_address(name, base_url, os.environ)
+    if (found := by_name(models, name, address, turn.model.removeprefix(MODELS))) or address:
+        return found
+    if not of_framework:
+        return ""
+    if turn.model or not turn.is_recorded:
+        return turn.model
+    usual = usual_model(models)
+    return usual["name"] if usual and (usual["searches"] or not needs_search) else ""
+
+
+async def _models(turn: TurnLimits) -> list[Served]:
+    ctx = turn.ctx
+    if not ctx.run:
+        return []
+
+    async def read() -> list[Served]:
+        return await turn_of(ctx).plan_models()
+
+    known, scope = _known.setdefault(turn, {}), turn.keys.scope().name if turn.is_recorded else ""
+    around = (one for one in known if not one or f"{scope}/".startswith(f"{one}/"))
+    if (holder := next(around, None)) is not None:
+        return known[holder]
+    models: list[Served] = await (ctx.step(STEP, read) if turn.is_recorded else read())
+    return known.setdefault(scope, models)

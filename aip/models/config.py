@@ -74,6 +74,9 @@ class ModelConfig(BaseModel):
     headers: dict[str, str] = Field(default_factory=dict)  # Of each request. A value may be `secret:NAME`.
     extra_body: dict[str, Any] = Field(default_factory=dict)  # Further fields of each request.
     fallback: tuple[str, ...] = Field(default=(), max_length=FALLBACKS_MAX)  # Other models of the plan.
+    serves: tuple[
+        str, ...
+    ] = ()  # Patterns of the names in code that it answers for (`providers/serving.py`).
 
     @model_validator(mode="before")
     @classmethod

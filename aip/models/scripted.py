@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -51,14 +51,16 @@ class ScriptedModel(AgentType):
         any other value                      is the answer as JSON, for an output schema
         for `embed`, a list of vectors       has one for each text
 
-    Requests and answers are checked as those of a real model are. They use no tokens and no money.
+    Requests and answers are checked as those of a real model are. They use no tokens and no money. `serves` and
+    `web_search` are as in a plan.
     """
 
-    def __init__(self, name: str, *script: Any) -> None:
+    def __init__(self, name: str, *script: Any, serves: Sequence[str] = (), web_search: bool = False) -> None:
         self.requests: list[dict[str, Any]] = []
         self._script = script
         address = name if name.startswith("models.") else f"models.{name}"
         super().__init__(address, "", cls=type("ScriptedModel", (_Scripted,), {"model": self}))
+        self.config = {"serves": list(serves), "web_search": web_search}
 
     def _next(self, request: dict[str, Any]) -> Any:
         self.requests.append(request)

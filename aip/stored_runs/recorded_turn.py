@@ -22,7 +22,7 @@ from .transcript_view import result_of
 
 # The steps of AIP's own agents. They run again, unlike those of authors.
 OWN_STEP = re.compile(
-    r"(.*/)?(tools|window|aip\.window|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
+    r"(.*/)?(tools|window|aip\.(window|models)|conversation|(child-|needs_approval\.)[0-9a-f]+|aip\.(node|callback)\.[^/]*)-[0-9]+\Z"
 )
 DENIALS = Denied.code, PolicyDenied.code, CredentialInvalid.code
 

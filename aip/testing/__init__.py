@@ -70,6 +70,7 @@ from ..orchestration.conditions import holds
 from ..orchestration.parse.plan_file import added_source
 from ..providers.catalogue import with_listed
 from ..providers.names import with_defaults
+from ..providers.serving import Served, served
 from ..runtime import codec
 from ..runtime.delivery.placement import CellRecord, Membership, Placement
 from ..runtime.envelope import Envelope, Kind
@@ -213,6 +214,9 @@ class LocalResolver:
 
     async def named(self, run: str, name: str) -> str:
         return check_address(f"{name}/any")
+
+    async def models(self, run: str) -> list[Served]:
+        return served((kind.name, kind.config) for kind in self._kinds)
 
     async def store_file(self, work: Envelope, name: str, data: bytes, is_read: bool) -> None:
         file = File(name, data)

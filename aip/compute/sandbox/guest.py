@@ -589,6 +589,9 @@ class GuestTurn:
     async def is_called_by_agent(self) -> bool:
         return bool(await self._host_call("by_agent"))
 
+    async def plan_models(self) -> list[Any]:
+        return list(await self._host_call("models"))
+
     async def resource_updated(self, uri: str) -> None:
         await self._host_call("updated", uri)
 

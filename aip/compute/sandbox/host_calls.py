@@ -23,6 +23,7 @@
     store_file   name, data, is_read                             an aip.File that is returned or attached
     read_file    link                                            ctx.files, and parameters of that type
     untrusted, by_agent                                          `aip/agent/files.py`
+    models                                                       `aip/adapters/model_choice.py`
     send         target, message, capability, timer              ctx.send, ctx.cancel_timer
     add_tasks    tasks                                           ctx.add_tasks
     note         kind, detail, person, personal                  ctx.note
@@ -559,6 +560,7 @@ _VERBS: Mapping[str, Callable[[HostCalls, Context, wire.HostCall], Awaitable[Any
     "read_file": lambda _, ctx, call: turn_of(ctx).read_file(_read(call, _File).name, True),
     "untrusted": lambda _, ctx, call: turn_of(ctx).reads_untrusted(),
     "by_agent": lambda _, ctx, call: turn_of(ctx).is_called_by_agent(),
+    "models": lambda _, ctx, call: turn_of(ctx).plan_models(),
     "send": HostCalls._send_message,
     "add_tasks": HostCalls._add_tasks,
     "note": HostCalls._note,

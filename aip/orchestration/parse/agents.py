@@ -272,6 +272,8 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = _constants(found, key)
             case "fallback":
                 config[key] = _fallback(found)
+            case "serves":
+                config[key] = _serves(found)
             case _:
                 config[key] = found.integer(key, 1, v.TOKENS_MAX)
     config = with_defaults({key: value for key, value in config.items() if value is not None})
@@ -292,6 +294,15 @@ def _fallback(found: Section) -> list[str]:
         message = f"{found.path('fallback')} names {len(names)} models; the limit is {v.FALLBACKS_MAX}"
         found.reader.problem("plan.value", found["fallback"], message)
     return [name for name, _ in names]
+
+
+def _serves(found: Section) -> list[str]:
+    hint = 'write a model\'s name as the code has it, with * for any text: "gpt-4*"'
+    patterns = found.texts("serves", v.SERVED_FORM, hint)
+    if len(patterns) > v.SERVED_MAX:
+        message = f"{found.path('serves')} has {len(patterns)} patterns; the limit is {v.SERVED_MAX}"
+        found.reader.problem("plan.value", found["serves"], message)
+    return [pattern for pattern, _ in patterns]
 
 
 def _prices(found: Section) -> dict[str, Any]:

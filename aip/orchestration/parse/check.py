@@ -29,12 +29,13 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 from ...formats.json_schema import UNKNOWN, missing_field, resolved, violations, with_definitions
 from ...formats.spelling import normal_name
 from ...formats.text_file import nearest, quoted_kind
+from ...providers.serving import clashes
 from ..cel import ExpressionInvalid
 from ..conditions import check_condition
 from ..expression import Expression, Template
@@ -127,6 +128,7 @@ class _Check:
         for agent in self._plan.agents.values():
             yield from self._config(agent)
             yield from self._fallback(agent)
+            yield from self._serves(agent)
             for message, hint in unclear_conditions(self._manifests.get(agent.name, {})):
                 yield _problem("check.approval", agent.position, f"agents.{agent.name}: {message}", hint)
         for task in (*self._plan.tasks.values(), *self._plan.closing.values()):
@@ -150,6 +152,22 @@ class _Check:
             known = [name.removeprefix(MODELS) for name in self._plan.agents if name.startswith(MODELS)]
             message = f"{agent.name}.sampling: the plan has no model {quoted(model)}"
             yield _problem("check.config", agent.position, message, nearest(model, known) or _listed(known))
+
+    def _serves(self, agent: AgentSpec) -> Iterator[Problem]:
+        """No name in code is served by this model and by an earlier one alike."""
+        if agent.use not in MODEL_AGENTS or not agent.config.get("serves"):
+            return
+        if not agent.name.startswith(MODELS):
+            message = f"agents.{agent.name}.config.serves is for the plan's `models`"
+            yield _problem("check.config", agent.position, message, "move this model there")
+            return
+        for other in takewhile(lambda one: one is not agent, self._plan.agents.values()):
+            theirs = other.config.get("serves", ()) if other.name.startswith(MODELS) else ()
+            for own, same in clashes(agent.config["serves"], theirs):
+                message = f"{agent.name}.serves is ambiguous: a name can match {quoted(own)}, and {quoted(same)} of {other.name}"
+                yield _problem(
+                    "check.config", agent.position, message, "remove one of them, or write exact names"
+                )
 
     def _fallback(self, agent: AgentSpec) -> Iterator[Problem]:
         """The fallbacks of a model are models of the plan, and none of them leads back to it."""

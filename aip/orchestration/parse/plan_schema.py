@@ -177,6 +177,7 @@ def _model() -> Schema:
         "headers": _named(v.HEADER_FORM, {"type": "string"}),
         "extra_body": {"type": "object"},
         "fallback": _texts(v.PART_FORM, maxItems=v.FALLBACKS_MAX),
+        "serves": _texts(v.SERVED_FORM, maxItems=v.SERVED_MAX),
     }
 
 

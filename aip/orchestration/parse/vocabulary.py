@@ -132,6 +132,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "headers": "Further headers of each request; secrets as secret:NAME.",
         "extra_body": "Further fields of each request's body.",
         "fallback": "Other models of the plan that are called, in this order, when this one is unavailable.",
+        "serves": "The names of models in the agents' code that this one answers for; * stands for any text.",
     },
     "prices": {
         **RATES,
@@ -382,6 +383,8 @@ MODEL_APIS = ("chat", "responses", "messages")
 EFFORT_FORM = r"^[a-z]{1,16}$"  # Vendors add efforts with their models.
 SEED_MAX = 2**53 - 1
 FALLBACKS_MAX = 8
+SERVED_MAX = 32  # Patterns of one model. Each pair is compared when a plan is checked.
+SERVED_FORM = r"^(?!.*\*\*)[A-Za-z0-9*][A-Za-z0-9*._:/@+-]{0,199}$"
 OUTPUT_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens")
 STRUCTURED_OUTPUTS = ("json_schema", "validate")
 WORDS_MAX = 256  # In a command, its environment, its headers, and the list of its tools.

@@ -319,6 +319,9 @@ class Actions:
     async def is_called_by_agent(self) -> bool:
         return bool(self.turn.envelope.chain)
 
+    async def plan_models(self) -> list[Any]:
+        return await self.turn.cell.services.plan_models(self.turn.run)
+
     async def resource_updated(self, uri: str) -> None:
         self.turn.check_running()
         if not 0 < len(uri) <= URI_CHARS_MAX:

@@ -114,6 +114,9 @@ class TurnServices:
             )
         return await self._resolver.named(run, name)
 
+    async def plan_models(self, run: str) -> list[Any]:
+        return await self._resolver.models(run) if run and self._resolver is not None else []
+
     @property
     def files(self) -> Resolver:
         if self._resolver is None:
