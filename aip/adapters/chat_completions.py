@@ -36,8 +36,28 @@ IGNORED = frozenset(
     {"model", "stream", "stream_options", "user", "safety_identifier", "metadata", "store", "service_tier"}
     | {"prompt_cache_key", "prompt_cache_retention"}
 )
-TRANSLATED = frozenset({"messages", "tools", "tool_choice", "response_format", "stop"})
-DEFAULTS: Mapping[str, Any] = {"n": 1, "parallel_tool_calls": True}  # With these values they change nothing.
+TRANSLATED = frozenset(
+    {"messages", "tools", "tool_choice", "response_format", "stop", "reasoning", "web_search_options"}
+)
+SETTINGS = frozenset(
+    {
+        "parallel_tool_calls",
+        "reasoning_effort",
+        "verbosity",
+        "top_p",
+        "seed",
+        "presence_penalty",
+        "frequency_penalty",
+    }
+)
+# With these values they change nothing.
+DEFAULTS: Mapping[str, Any] = {
+    "n": 1,
+    "parallel_tool_calls": True,
+    "verbosity": "medium",
+    "presence_penalty": 0,
+    "frequency_penalty": 0,
+}
 FINISHES = ("stop", "length", "tool_calls", "content_filter")
 
 
@@ -101,6 +121,7 @@ async def _events(
 def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments of `chat` for the body of a request. Raises `InvalidPayload` that names a setting it does not have."""
     arguments: dict[str, Any] = {"messages": body.get("messages") or []}
+    settings = _reasoning(body.get("reasoning"))
     for name, value in body.items():
         if (
             value is None
@@ -108,6 +129,9 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
             or name in IGNORED
             or (name in DEFAULTS and value == DEFAULTS[name])
         ):
+            continue
+        if name in SETTINGS:
+            settings[name] = value
             continue
         if name not in PASSED_AS:
             raise InvalidPayload(
@@ -126,7 +150,25 @@ def arguments_of(body: Mapping[str, Any]) -> dict[str, Any]:
         arguments["schema"] = schema
     if stop:
         arguments["stop"] = [stop] if isinstance(stop, str) else stop
+    if settings:
+        arguments["settings"] = settings
+    if (search := body.get("web_search_options")) is not None:
+        arguments["web_search"] = search
     return arguments
+
+
+def _reasoning(given: Any) -> dict[str, Any]:
+    """The setting in `reasoning`, as Responses and OpenRouter write it. A summary of the thinking does not change the answer."""
+    if given is None:
+        return {}
+    if not isinstance(given, Mapping):
+        raise InvalidPayload("reasoning: write a map, such as {effort: low}")
+    for name, value in given.items():
+        if value is not None and name not in ("effort", "summary", "generate_summary"):
+            raise InvalidPayload(
+                f"reasoning.{name}: the plan's model does not take it", hint="give only an effort"
+            )
+    return {"reasoning_effort": given["effort"]} if given.get("effort") else {}
 
 
 def _tools(tools: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -89,7 +89,10 @@ def unbounded_models(plan: Plan) -> Iterator[Problem]:
             yield _problem(
                 model, "its reasoning has no limit, so calls in progress can pass a budget", off + hint
             )
-        if traits.searches:
+        if model.config.get("web_search"):
+            message = "`web_search: true`: its searches cost money that budgets do not bound, and their fees are not counted"
+            yield _problem(model, message, "set a spending limit at the vendor")
+        elif traits.searches:
             yield _problem(
                 model, "its searches are billed and have no limit, so calls can pass a budget", hint
             )

@@ -20,12 +20,14 @@ from typing_extensions import TypedDict
 
 from ..agent import Agent, Context, Reservation, Turn, capability
 from ..errors import BulkheadFull, InvalidPayload
+from ..llm.fallback import model_name
 from ..llm.vendor_call import vendor_call
 from ..runtime.spending import Charge
 from ..runtime.turns.actions import Actions, cell_turn
 from ..runtime.turns.turn import CellTurn
 from . import attachments, cloud, embeddings, fallback
 from .admission import Admission, lane_of
+from .call_settings import check_search_allowed
 from .chat import ToolChoice, checked_request
 from .config import ModelConfig
 from .endpoint import Endpoint
@@ -95,12 +97,18 @@ class ModelAgent(Agent):
         tool_choice: ToolChoice | None = None,
         limit: dict[str, int] | None = None,
         wait: bool = False,
+        settings: dict[str, Any] | None = None,
+        web_search: dict[str, Any] | None = None,
     ) -> ChatAnswer:
         """Answer a conversation. `schema` is the JSON Schema of the answer, `limit` the most that this call may use.
 
-        With `wait`, a rate limit does not send the call to a fallback.
+        With `wait`, a rate limit does not send the call to a fallback. `settings` has such as `top_p` and `reasoning_effort`.
+        `web_search`, even if it is empty, lets the model use its vendor's search, which the plan must allow.
         """
-        request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
+        request = checked_request(
+            messages, tools, schema, max_output_tokens, temperature, stop, tool_choice, settings, web_search
+        )
+        check_search_allowed(self.config.web_search or request.web_search is None, model_name(ctx.agent))
         with self._exchange(ctx, limit, wait) as exchange:
             if attachments.has_files(request):
                 whole = attachments.answer_with_files(ctx, request, self.config, exchange.chat)
@@ -122,9 +130,14 @@ class ModelAgent(Agent):
         tool_choice: ToolChoice | None = None,
         limit: dict[str, int] | None = None,
         wait: bool = False,
+        settings: dict[str, Any] | None = None,
+        web_search: dict[str, Any] | None = None,
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Answer a conversation as it is written: `{"delta": text}` again and again, and the answer of `chat` last."""
-        request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
+        request = checked_request(
+            messages, tools, schema, max_output_tokens, temperature, stop, tool_choice, settings, web_search
+        )
+        check_search_allowed(self.config.web_search or request.web_search is None, model_name(ctx.agent))
         with self._exchange(ctx, limit, wait) as exchange:
             if attachments.has_files(request):
                 own = attachments.with_files(ctx, request, self.config, exchange.stream)

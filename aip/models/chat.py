@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import InvalidPayload
+from .call_settings import checked_search, checked_settings, in_force, unsearchable
 from .errors import (
     CutOff,
     Declined,
@@ -79,6 +80,10 @@ class Request:
     stop: tuple[str, ...] = ()
     # None: the endpoint's own default, which is "auto" where there are tools.
     tool_choice: ToolChoice | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)  # See `call_settings.py`.
+    web_search: Mapping[str, Any] | None = (
+        None  # The options of the vendor's search, if the model may use it.
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +144,8 @@ def checked_request(
     temperature: float | None = None,
     stop: list[str] | None = None,
     tool_choice: ToolChoice | None = None,
+    settings: dict[str, Any] | None = None,
+    web_search: dict[str, Any] | None = None,
 ) -> Request:
     """A request from a caller's values. Raises `InvalidPayload` that names the wrong one."""
     if not messages or len(messages) > MESSAGES_MAX:
@@ -164,6 +171,8 @@ def checked_request(
         temperature,
         tuple(stop or ()),
         tool_choice,
+        checked_settings(settings),
+        None if tool_choice == "none" else checked_search(web_search),
     )
 
 
@@ -189,16 +198,21 @@ def _check_tool_choice(choice: ToolChoice, tools: list[dict[str, Any]]) -> None:
 def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str, Any]:
     """The fields of a request whose answer has at most `limit` tokens."""
     body: dict[str, Any] = {"model": config.model, "messages": list(request.messages), "max_tokens": limit}
+    settings = in_force(request.settings, config)
+    parallel = settings.pop("parallel_tool_calls", None)  # Refused without tools.
+    if "filters" in (request.web_search or {}):
+        raise unsearchable("filters", "chat")
     if request.tools:
-        body |= present(tools=list(request.tools), tool_choice=request.tool_choice)
+        body |= present(
+            tools=list(request.tools), tool_choice=request.tool_choice, parallel_tool_calls=parallel
+        )
     if request.schema is not None:
         body["response_format"] = response_format(request.schema)
     return body | present(
         temperature=request.temperature,
         stop=list(request.stop) or None,
-        reasoning_effort=config.reasoning,
-        seed=config.seed,
-        top_p=config.top_p,
+        web_search_options=request.web_search,
+        **settings,
     )
 
 
@@ -587,8 +601,8 @@ FINISHES = {
 }
 KNOWN_FINISHES = frozenset({"stop", "length", "tool_calls", "content_filter"})
 FINISH_CHARS_MAX = 80
-# OpenRouter, GLM, DeepSeek, vLLM.
-BROKEN = frozenset({"error", "network_error", "insufficient_system_resource", "abort"})
+# OpenRouter, GLM, DeepSeek, vLLM; and Anthropic, for a search that takes too many rounds.
+BROKEN = frozenset({"error", "network_error", "insufficient_system_resource", "abort", "pause_turn"})
 
 
 def finish_of(word: Any) -> str:

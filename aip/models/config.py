@@ -77,6 +77,7 @@ class ModelConfig(BaseModel):
     serves: tuple[
         str, ...
     ] = ()  # Patterns of the names in code that it answers for (`providers/serving.py`).
+    web_search: bool = False  # Calls may use the vendor's search, whose cost has no bound.
 
     @model_validator(mode="before")
     @classmethod

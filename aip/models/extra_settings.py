@@ -149,6 +149,11 @@ def _body_faults(config: ModelConfig) -> Iterator[str]:
         yield fault
 
 
+def paths_in(body: Mapping[str, Any]) -> set[str]:
+    """The path of each field at any depth, such as `text.verbosity`."""
+    return {path for path, _, _ in _fields(body)}
+
+
 def _fields(body: Mapping[Any, Any]) -> Iterator[tuple[str, str, Any]]:
     """Path, name in snake case, and value of each field at any depth."""
     waiting = [("", body)]

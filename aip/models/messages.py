@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from ..providers.traits import traits_of
+from .call_settings import in_force, location_in, unsearchable
 from .chat import (
     NAME_CHARS_MAX,
     PARTS,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 
 VERSION = "2023-06-01"  # The header `anthropic-version`.
 CACHE_MARK = {"type": "ephemeral"}  # Five minutes.
+SEARCH = "web_search_20250305"  # Later versions run code, which not every model can.
 SYSTEM_ROLES = ("system", "developer")
 CHOICES = {"auto": "auto", "none": "none", "required": "any"}
 # The field of a delta that has its piece of a block.
@@ -69,12 +71,17 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     system = [block for one in request.messages if one["role"] in SYSTEM_ROLES for block in _blocks(one)]
     turns = _turns(request)
     tools, choice = _tools(request, turns)
+    settings = in_force(request.settings, config)
+    if request.tools and request.tool_choice != "none" and settings.get("parallel_tool_calls") is False:
+        choice = {**(choice or {"type": "auto"}), "disable_parallel_tool_use": True}
+    if request.web_search is not None:
+        tools, choice = [_search(request.web_search), *tools], choice if request.tools else None
     if mark := config.extra_body.get("cache_control", CACHE_MARK):
         asked = [turn["content"] for turn in turns if turn["role"] == "user"]
         for blocks in (tools, system, *asked[-2:]):
             if blocks:
                 blocks[-1] = {**blocks[-1], "cache_control": mark}
-    thinking, effort = _thinking(config, limit)
+    thinking, effort = _thinking(config.model, settings.get("reasoning_effort"), limit)
     shape = None if request.schema is None else {"type": "json_schema", "schema": _closed(request.schema)}
     return present(
         model=config.model,
@@ -87,7 +94,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
         output_config=present(effort=effort, format=shape) or None,
         stop_sequences=list(request.stop) or None,
         temperature=request.temperature,
-        top_p=config.top_p,
+        top_p=settings.get("top_p"),
     )
 
 
@@ -159,12 +166,22 @@ def _tool(function: Message) -> Message:
     return present(name=function["name"], description=description, input_schema=parameters_of(function))
 
 
-def _thinking(config: ModelConfig, limit: int) -> tuple[dict[str, Any] | None, str | None]:
+def _search(options: Mapping[str, Any]) -> Message:
+    if options.get("search_context_size", "medium") != "medium":
+        raise unsearchable("search_context_size", "messages")
+    return present(
+        type=SEARCH, name="web_search", user_location=location_in(options), **options.get("filters", {})
+    )
+
+
+def _thinking(
+    model: str, reasoning: str | int | None, limit: int
+) -> tuple[dict[str, Any] | None, str | None]:
     """The fields `thinking` and `output_config.effort`."""
-    if (reasoning := config.reasoning) is None:
+    if reasoning is None:
         return None, None
     if reasoning == "none":
-        return {"type": traits_of(config.model).thinking_off or "disabled"}, None
+        return {"type": traits_of(model).thinking_off or "disabled"}, None
     if isinstance(reasoning, str):
         return {"type": "adaptive"}, reasoning
     if limit <= THINKING_TOKENS_MIN:

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
+from .call_settings import in_force, location_in
 from .chat import (
     NAME_CHARS_MAX,
     PARTS,
@@ -57,6 +58,7 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
     if request.stop:
         raise unsendable("the Responses API has no `stop`", "leave `stop` out, or give the model `api: chat`")
     opening = list(takewhile(lambda one: one["role"] == "system", request.messages[:-1]))
+    settings = in_force(request.settings, config)
     body = present(
         model=config.model,
         instructions="\n\n".join(text_of(one.get("content")) for one in opening) or None,
@@ -65,17 +67,23 @@ def request_body(request: Request, config: ModelConfig, limit: int) -> dict[str,
         store=False,
         include=["reasoning.encrypted_content"],
         temperature=request.temperature,
-        top_p=config.top_p,
+        top_p=settings.get("top_p"),
     )
     if request.tools:
         choice = request.tool_choice
         if isinstance(choice, Mapping):
             choice = {"type": "function", "name": choice["function"]["name"]}
         body |= present(tools=[_tool(function_of(tool)) for tool in request.tools], tool_choice=choice)
+        body |= present(parallel_tool_calls=settings.get("parallel_tool_calls"))
+    if (search := request.web_search) is not None:
+        hosted = present(**{**search, "type": "web_search", "user_location": location_in(search)})
+        body["tools"] = [hosted, *body.get("tools", ())]
     if request.schema is not None:
         body["text"] = {"format": {"type": "json_schema", **response_format(request.schema)["json_schema"]}}
-    if config.reasoning is not None:
-        body["reasoning"] = {"effort": config.reasoning}
+    if "verbosity" in settings:
+        body.setdefault("text", {})["verbosity"] = settings["verbosity"]
+    if "reasoning_effort" in settings:
+        body["reasoning"] = {"effort": settings["reasoning_effort"]}
     return body
 
 
@@ -184,7 +192,7 @@ def _kept(items: list[Mapping[str, Any]]) -> dict[str, Any]:
             parts.append(present(type=kind, id=identity, phase=item.get("phase"), chars=chars))
         elif kind == "function_call":
             parts.append(present(type=kind, id=identity, namespace=item.get("namespace")))
-        elif kind != "reasoning" or with_ids:
+        elif kind not in ("reasoning", "web_search_call") or with_ids:
             parts.append({name: value for name, value in item.items() if value is not None})
     return {PARTS: parts} if any(part.keys() - {"type", "chars"} for part in parts) else {}
 

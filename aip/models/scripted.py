@@ -12,9 +12,11 @@ import msgspec
 
 from ..agent import Agent, Context, capability, unknown_capability
 from ..errors import AgentFailed
+from ..llm.fallback import model_name
 from ..runtime import codec
 from ..runtime.turns.agent_type import AgentType
 from . import attachments, embeddings, structured_output
+from .call_settings import check_search_allowed
 from .chat import Answer, Request, ToolCall, ToolChoice, checked_request
 from .errors import Garbage, Unstructured
 from .meter import Usage
@@ -140,6 +142,8 @@ class _Scripted(Agent):
         stop: list[str] | None = None,
         tool_choice: ToolChoice | None = None,
         limit: dict[str, int] | None = None,
+        settings: dict[str, Any] | None = None,
+        web_search: dict[str, Any] | None = None,
     ) -> dict[str, Any]:
         given: dict[str, Any] = {
             "messages": messages,
@@ -149,8 +153,13 @@ class _Scripted(Agent):
             "temperature": temperature,
             "stop": stop,
             "tool_choice": tool_choice,
+            "settings": settings,
+            "web_search": web_search,
         }
-        request = checked_request(messages, tools, schema, max_output_tokens, temperature, stop, tool_choice)
+        request = checked_request(
+            messages, tools, schema, max_output_tokens, temperature, stop, tool_choice, settings, web_search
+        )
+        check_search_allowed(self.config["web_search"] or request.web_search is None, model_name(ctx.agent))
 
         async def answer(sent: Request) -> dict[str, Any]:
             given["messages"] = list(sent.messages)

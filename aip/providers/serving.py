@@ -61,7 +61,7 @@ def served(configs: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Served]:
             provider=str(config.get("provider", "")),
             address=_digest(str(config.get("base_url", ""))),
             serves=list(config.get("serves", ())),
-            searches=bool(config.get("web_search")) or traits_of(str(config.get("model", ""))).searches,
+            searches=bool(config.get("web_search")),
         )
         for name, config in configs
         if name.startswith(MODELS)

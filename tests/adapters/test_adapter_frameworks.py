@@ -93,10 +93,10 @@ async def test_other_dependencies_are_made_of_the_context_or_refused() -> None:
 
 
 async def test_a_setting_that_the_plans_model_does_not_take_is_refused_by_name() -> None:
-    agent = pydantic_ai.Agent(name="reader", model_settings={"top_p": 0.1})
+    agent = pydantic_ai.Agent(name="reader", model_settings={"logit_bias": {"1": 1}})
     with scripted(Say("x")) as server:
         async with platform(adapter.agent_of(agent), model(server)) as p:
-            with pytest.raises(InvalidPayload, match="top_p"):
+            with pytest.raises(InvalidPayload, match="logit_bias"):
                 await p.call("reader/a", "ask", prompt="x")
     assert server.requests == []
 

@@ -45,9 +45,9 @@ def test_what_the_model_of_a_plan_can_do_is_passed_on(body: dict[str, Any], more
 @pytest.mark.parametrize(
     ("body", "says"),
     [
-        ({"top_p": 0.5}, "top_p"),
+        ({"top_k": 5}, "top_k"),
         ({"n": 2}, "n:"),
-        ({"parallel_tool_calls": False}, "parallel_tool_calls"),
+        ({"reasoning": {"mode": "pro"}}, "reasoning.mode"),
         ({"logprobs": True}, "logprobs"),
         ({"tools": [{"type": "custom"}]}, "custom"),
         ({"response_format": {"type": "grammar"}}, "grammar"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import agents
@@ -21,7 +22,8 @@ from aip.adapters import openai_agents
 from aip.adapters.chat_completions import completion
 from aip.adapters.model_choice import plan_model_for
 from aip.adapters.turn_limits import current_turn_limits
-from aip.errors import Sleeping
+from aip.errors import Sleeping, UserError
+from aip.runtime.turns.agent_type import AgentType
 from aip.testing import ScriptedModel, platform
 
 FRAMEWORKS = ["openai-agents", "pydantic-ai", "langchain"]
@@ -162,3 +164,13 @@ async def test_the_agents_within_an_adapted_one_have_its_model_unless_another_se
     others = saying("writer"), saying("quick", serves=["o3"])
     async with platform(kind, ScriptedModel("judge", *script), *others) as p:
         assert await p.call("desk/a", "ask", prompt="Hi") == "judge quick"
+
+
+def test_code_that_demands_a_key_at_its_import_gets_the_cure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "demands_key.py").write_text("import os\nKEY = os.environ['SHOP_API_KEY']\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(UserError) as raised:
+        AgentType("clerk", "demands_key:Clerk").load()
+    assert "export SHOP_API_KEY" in raised.value.hint

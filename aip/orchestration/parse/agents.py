@@ -272,6 +272,9 @@ def model(reader: Reader, name: str, node: Node, place: tuple[int, int]) -> Agen
                 config[key] = _constants(found, key)
             case "fallback":
                 config[key] = _fallback(found)
+            case "web_search":
+                if reader.is_kind(found[key], bool, found.path(key), "true or false"):
+                    config[key] = found[key].value
             case "serves":
                 config[key] = _serves(found)
             case _:

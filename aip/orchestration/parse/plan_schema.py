@@ -178,6 +178,7 @@ def _model() -> Schema:
         "extra_body": {"type": "object"},
         "fallback": _texts(v.PART_FORM, maxItems=v.FALLBACKS_MAX),
         "serves": _texts(v.SERVED_FORM, maxItems=v.SERVED_MAX),
+        "web_search": {"type": "boolean"},
     }
 
 

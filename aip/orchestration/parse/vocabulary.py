@@ -133,6 +133,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "extra_body": "Further fields of each request's body.",
         "fallback": "Other models of the plan that are called, in this order, when this one is unavailable.",
         "serves": "The names of models in the agents' code that this one answers for; * stands for any text.",
+        "web_search": "Whether calls may use the vendor's web search. Searches cost money that budgets do not bound.",
     },
     "prices": {
         **RATES,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -62,9 +63,21 @@ class AgentType:
 
                 raise UserError(
                     f"{self.entry} cannot be imported: {type(error).__name__}: {error}",
-                    hint=hint_for(error) or f"run `python -c 'import {module}'` beside the plan",
+                    hint=hint_for(error)
+                    or _key_hint(error)
+                    or f"run `python -c 'import {module}'` beside the plan",
                 ) from error
         return self.cls
+
+
+def _key_hint(error: Exception) -> str:
+    """The cure for code that demands a vendor's key at its import."""
+    if (found := re.search(r"\b[A-Z][A-Z_]*_API_KEY\b", str(error))) is None:
+        return ""
+    return (
+        f"export {found[0]} here and before the platform starts; the code does not see `aip secret set`. "
+        f"Any value will do if the plan's models answer for it and none of them has the key secret:{found[0]}"
+    )
 
 
 def _add_src(code_root: str, package: str) -> None:

@@ -1,0 +1,136 @@
+"""The `settings` and the `web_search` of one call. Each is obeyed or refused by name; a plan's own value goes first. Pure.
+
+    setting                                chat   responses   messages
+    top_p, reasoning_effort                yes    yes         yes
+    parallel_tool_calls                    yes    yes         yes
+    verbosity                              yes    yes
+    seed, presence_, frequency_penalty     yes
+
+A search has the form of `web_search_options` in chat completions, with the `filters` of Responses. Sources: the types of the
+`openai` and `anthropic` packages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from ..errors import InvalidPayload
+from ..providers.traits import traits_of
+from .errors import Rejected
+from .extra_settings import FILLED, paths_in
+
+if TYPE_CHECKING:
+    from .config import ModelConfig
+
+Word = Annotated[str, Meta(pattern=r"^[a-z][a-z_-]{0,31}$")]
+Penalty = Annotated[float, Meta(ge=-2, le=2)]
+
+LACKING = {
+    "chat": (),
+    "responses": ("seed", "presence_penalty", "frequency_penalty"),
+    "messages": ("seed", "presence_penalty", "frequency_penalty", "verbosity"),
+}
+KEYS = {"reasoning_effort": "reasoning", "seed": "seed", "top_p": "top_p"}  # Of a model in a plan.
+# The fields of `extra_body` that set the same, beside that of the setting's own name.
+FIELDS = {"reasoning_effort": FILLED["reasoning"], "verbosity": ("text.verbosity",)}
+
+
+class _Fields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """None stands for a field that is left out."""
+
+
+class _Settings(_Fields):
+    parallel_tool_calls: bool | None = None
+    reasoning_effort: Word | None = None
+    verbosity: Word | None = None
+    top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    seed: int | None = None
+    presence_penalty: Penalty | None = None
+    frequency_penalty: Penalty | None = None
+
+
+class _Place(_Fields):
+    city: str | None = None
+    country: str | None = None
+    region: str | None = None
+    timezone: str | None = None
+
+
+class _Location(_Fields):
+    type: Literal["approximate"]
+    approximate: _Place
+
+
+class _Filters(_Fields):
+    allowed_domains: list[str] | None = None
+
+
+class _Search(_Fields):
+    search_context_size: Literal["low", "medium", "high"] | None = None
+    user_location: _Location | None = None
+    filters: _Filters | None = None
+
+
+def checked_settings(given: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Raises `InvalidPayload` that names the wrong one."""
+    return _checked("settings", given, _Settings) if given else {}
+
+
+def checked_search(given: Mapping[str, Any] | None) -> dict[str, Any] | None:
+    """The options that have a value. Raises `InvalidPayload`."""
+    if given is None:
+        return None
+    return {name: value for name, value in _checked("web_search", given, _Search).items() if value}
+
+
+def _checked(what: str, given: Mapping[str, Any], kind: type[_Fields]) -> dict[str, Any]:
+    try:
+        return dict(msgspec.to_builtins(msgspec.convert(given, kind)))
+    except msgspec.ValidationError as error:
+        raise InvalidPayload(f"{what}: {str(error)[:200]}") from None
+
+
+def in_force(given: Mapping[str, Any], config: ModelConfig) -> dict[str, Any]:
+    """The settings to send: the plan's, and the call's where the plan has none. Raises `Rejected` for one that the API lacks."""
+    own = {name: value for name, key in KEYS.items() if (value := getattr(config, key)) is not None}
+    if not given:
+        return own
+    fixed = {*own, *paths_in(config.extra_body)}
+    asked = {name: one for name, one in given.items() if fixed.isdisjoint((name, *FIELDS.get(name, ())))}
+    for name in asked.keys() & LACKING[config.api]:
+        raise Rejected(
+            f"{name}: {config.model} cannot obey it, because `api: {config.api}` has no such setting",
+            hint="leave it out in the code, or let a model with `api: chat` answer",
+        )
+    is_thinking = asked.get("reasoning_effort", "none") != "none"
+    if is_thinking and config.api == "messages" and traits_of(config.model).reasoning_as == "tokens":
+        raise Rejected(
+            f"reasoning_effort: {config.model} takes a number of tokens, and no effort",
+            hint="write `reasoning: 4096` or `reasoning: none` for this model in the plan, which goes before the code's",
+        )
+    return own | asked
+
+
+def check_search_allowed(is_allowed: bool, model: str) -> None:
+    if not is_allowed:
+        raise Rejected(
+            f"this request needs the vendor's web search, and the plan's model {model} has no `web_search: true`",
+            hint="add `web_search: true` to it; searches cost money that budgets do not bound",
+        )
+
+
+def location_in(search: Mapping[str, Any]) -> dict[str, Any] | None:
+    """`user_location` as Responses and Messages have it."""
+    place = search.get("user_location", {}).get("approximate")
+    return {"type": "approximate", **place} if place else None
+
+
+def unsearchable(option: str, api: str) -> Rejected:
+    return Rejected(
+        f"web_search.{option}: the search of `api: {api}` has no such option",
+        hint="leave it out in the code, or let a model with `api: responses` answer",
+    )
