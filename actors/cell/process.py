@@ -275,7 +275,14 @@ class CellProcess(Process):
                 config["config"] = {**config.get("config", {}), **marks}
             else:
                 config |= marks
-            made[name] = AgentType(name, entry, self._code_root, config=config, data_dir=data_dir)
+            made[name] = AgentType(
+                name,
+                entry,
+                self._code_root,
+                config=config,
+                data_dir=data_dir,
+                refuses_ungoverned=bool(self.pool.refuses_ungoverned),
+            )
         return made
 
     def _data_dir(self) -> Path:

@@ -118,9 +118,10 @@ class Confinement:
         resolver = _Resolver(process.peers, process.rng)
         resolver.addresses = {name: address_of(kind, run, name, 0) for name, kind in version.types.items()}
         resolver.served = served((name, one.config) for name, one in self.plan.agents.items())
-        cell.services = _Services(
+        services = _Services(
             process.feed, resolver, process.ledger, None, in_force.credentials, in_force, cell.services.holds
         )
+        cell.services, services.players = services, self.players
         cell.checkpoints, cell.player_of = _Checkpoints(process.peers), self
 
     def peek(self, envelope: Envelope, now: float) -> AIPError | None:
@@ -204,6 +205,12 @@ class _Resolver(RegistryResolver):
 
 
 class _Services(TurnServices):
+    players: dict[str, RehearsalPlayer]
+
+    def skip_rehearsed(self, agent: str, cause: AIPError) -> None:
+        if (player := self.players.get(agent)) is not None:
+            player.cut_off = cause
+
     def check_live(self, act: str) -> None:
         raise NotReplayed(f"a rehearsal does not perform {act}")
 

@@ -85,6 +85,8 @@ class PoolSpec(msgspec.Struct, frozen=True):
     rehearses: tuple[str, str] | msgspec.UnsetType = msgspec.UNSET
     # Its code is from before steps kept their types (`plain_results.py`). Edited code gets another pool.
     plain_results: bool | msgspec.UnsetType = msgspec.UNSET
+    # Its plan has `ungoverned: refuse`. Unset, it is no part of the pool's id.
+    refuses_ungoverned: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if not self.code_root:  # A stored pool may have former names of our own classes.

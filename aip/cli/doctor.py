@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import importlib.metadata
 import importlib.util
+import json
 import os
 import resource
 import shutil
@@ -36,6 +37,9 @@ from aip.at_rest.settings import key_name
 from aip.client.approvals import budget_warning, how_to_raise
 from aip.compute.sandbox import DEFAULT, Demand, HostFeature, HostFeatures, Podman, podman_here, probe
 from aip.errors import AIPError
+from aip.governance.audit import log_path
+from aip.governance.audit.entry_fields import text_of
+from aip.governance.audit.lookup import lines_of_kinds
 from aip.governance.kill import settings as kill_settings
 from aip.governance.kill.nodes import NodeReports
 from aip.governance.kill.site import headquarters_status
@@ -45,6 +49,8 @@ from aip.memory import settings as memory_settings
 from aip.memory.embedding import load
 from aip.results.approvals import BudgetStatus
 from aip.runtime.journal.disk import open_journals
+from aip.runtime.transcripts.index import agent_name
+from aip.runtime.turns.ungoverned import PASSED, cure
 from aip.settings import Home
 from aip.settings.file import SettingsInvalid, check, section
 from aip.system import SHARED_MEMORY, all_processes, is_linux, open_files_max, process_errors
@@ -62,6 +68,8 @@ DISK_BYTES_MIN = 1 * 2**30
 FULL_WARN_DAYS = 30  # Time enough to get a larger disk.
 SHM_BYTES_MIN = 128 * 2**20  # For the object store, which is on disk otherwise. Containers often have 64 MiB.
 OPEN_FILES_MIN = 4_096  # Each worker needs three in the raylet and two in the control store.
+UNGOVERNED_DAYS = 7  # A weekly job shows, and a cured agent's warning ends.
+UNGOVERNED_SHOWN = 5
 # Kinds of file systems that other machines can write to, as the kernel's table of mounts names them.
 NETWORK_FILE_SYSTEMS = frozenset(
     {
@@ -130,6 +138,10 @@ class Facts:
     is_linux: bool = True
     budgets: tuple[BudgetStatus, ...] = ()
     ledger_problem: str = ""
+    ungoverned: tuple[
+        tuple[str, str, str], ...
+    ] = ()  # Agent, what and why of recent requests, the latest first.
+    audit_problem: str = ""
 
 
 def doctor(home: Home) -> list[Finding]:
@@ -155,6 +167,7 @@ def examine(facts: Facts) -> list[Finding]:
         _disk(facts),
         _growth(facts),
         _budgets(facts),
+        _ungoverned(facts),
         _at_rest(facts),
         _clock(facts),
         _sandbox(facts),
@@ -332,6 +345,23 @@ def _budgets(facts: Facts) -> Finding:
     return Finding("budgets", Status.WARN, budget_warning(worst) + more, how_to_raise(worst["run"], worst))
 
 
+def _ungoverned(facts: Facts) -> Finding:
+    if facts.audit_problem:
+        return Finding("ungoverned", Status.WARN, "the audit log cannot be read", facts.audit_problem)
+    if not facts.ungoverned:
+        text = f"no agent has reported a request past the guard for {UNGOVERNED_DAYS} days"
+        return Finding("ungoverned", Status.OK, text)
+    shown, more = facts.ungoverned[:UNGOVERNED_SHOWN], len(facts.ungoverned) - UNGOVERNED_SHOWN
+    told = "; ".join(f"{agent} used {what} ({why})" for agent, what, why in shown)
+    if more > 0:
+        told += f"; see `aip audit query --kind {PASSED}` for {more} more"
+    cures = dict.fromkeys(cure(what, why) for _, what, why in shown)
+    hint = f"{'; '.join(cures)}. `ungoverned: refuse` in a plan stops such requests"
+    return Finding(
+        "ungoverned", Status.WARN, f"past the guard in the last {UNGOVERNED_DAYS} days: {told}", hint
+    )
+
+
 def _at_rest(facts: Facts) -> Finding:
     """Files that a thief of the disk can read."""
     others = "kill orders, code, policies, projects and the audit log"
@@ -498,7 +528,22 @@ def gather(home: Home) -> Facts:
         parts=growth.measure(home, time.time()),
         is_linux=is_linux(),
         **_ledger_of(home),
+        **ungoverned_of(home, time.time()),
     )
+
+
+def ungoverned_of(home: Home, now_s: float) -> dict[str, Any]:
+    """The facts about requests that have passed the guard."""
+    path, found = log_path(home.audit), dict[tuple[str, str, str], float]()
+    try:
+        for line in lines_of_kinds(path, [PASSED]) if path.exists() else ():
+            entry = json.loads(line) if PASSED.encode() in line and line.endswith(b"\n") else {}
+            if entry.get("kind") == PASSED and entry["at"] >= now_s - UNGOVERNED_DAYS * 86_400:
+                agent = agent_name(entry["subject"])
+                found[agent, text_of(entry, "what"), text_of(entry, "why")] = entry["at"]
+    except (AIPError, OSError, ValueError) as error:
+        return {"audit_problem": str(error)}
+    return {"ungoverned": tuple(sorted(found, key=found.__getitem__, reverse=True))}
 
 
 def _ledger_of(home: Home) -> dict[str, Any]:

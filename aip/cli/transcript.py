@@ -93,12 +93,17 @@ def _usd(row: Row) -> str:
     return text.amount("usd_micro", row["usage"]["usd_micro"])
 
 
+def _state(row: Row) -> str:
+    has_passed = any(not one["is_refused"] for one in row.get("ungoverned", ()))
+    return str(row["state"]) + ",tool_failed" * bool(row.get("failed_tools")) + ",ungoverned" * has_passed
+
+
 COLUMNS = (
     Column("ID", lambda row: row["id"]),
     Column("STARTED", lambda row: text.moment(row["started_at_s"])),
     Column("AGENT", lambda row: f"{row['agent']}.{row['capability']}"),
     Column("FOR", lambda row: row["task"] or row["person"]),
-    Column("STATE", lambda row: row["state"] + (",tool_failed" if row.get("failed_tools") else "")),
+    Column("STATE", _state),
     Column("STEPS", lambda row: row["steps_total"], right=True),
     Column("TOKENS", lambda row: f"{row['usage']['tokens']:,}", right=True),
     Column("USD", _usd, right=True),
@@ -193,6 +198,10 @@ class _Page:
         where = "/".join(filter(None, (found["run"], found["task"])))
         yield _joined(where, found["person"], f"kept until {text.moment(found['kept_until_s'])}")
         yield from self._said("given", found["arguments"])
+        for one in found.get("ungoverned", ()):
+            yield ""
+            yield _joined("ungoverned", one["what"], "refused" if one["is_refused"] else "passed the guard")
+            yield from self._said("because", one["why"])
         for step in found["steps"]:
             yield ""
             yield from self._step(step)

@@ -284,6 +284,8 @@ def _spec(
         elif task.plan not in plans:
             text, name = read_plan(path), str(path.relative_to(folder.resolve()))
             inner = parse(text, name, DEFAULT_LIMITS)
+            if plan.refuses_ungoverned:
+                inner = replace(inner, refuses_ungoverned=True)
             if inner.serves:
                 message = f"{task.plan} has no tasks: a run of it serves calls and does not end"
                 hint = "submit it by itself, and call its agents"
@@ -546,7 +548,7 @@ def single(
         manifest = code.contained_manifests(home, [entry], image)[entry]
     else:
         manifest = code.manifests(home, [entry])[entry]
-    spec = _pool_of(agent, code, project)
+    spec = _pool_of(agent, code, project, refuses_ungoverned=bool(like and like.refuses_ungoverned))
     for message, hint in unclear_conditions(manifest):
         raise UsageError(f"{entry}: {message}", hint=hint)
     kind = _kind(agent, manifest["type"], spec.pool, code)
@@ -574,7 +576,7 @@ def _pools(
         together = (
             f"{project}/{bundle.digest[:12]}" if plan.together and code is bundle and not agent.data else ""
         )
-        spec = _pool_of(agent, code, project, together)
+        spec = _pool_of(agent, code, project, together, plan.refuses_ungoverned and code is bundle)
         pool = spec.pool
         kind = types[name] = _kind(agent, manifests[name]["type"], pool, code)
         use = uses.get(pool) or PoolUse(spec, {})
@@ -621,7 +623,9 @@ def _class_and_config(
     return sandboxed_entry(agent.use, code.root, manifest, agent.config, limits, agent.image)
 
 
-def _pool_of(agent: AgentSpec, code: Code, project: str, together: str = "") -> PoolSpec:
+def _pool_of(
+    agent: AgentSpec, code: Code, project: str, together: str = "", refuses_ungoverned: bool = False
+) -> PoolSpec:
     if agent.use in WELL_KNOWN.values() or (agent.use in SERVED_BY.values() and not is_contained(agent)):
         return well_known_pool(project)
     spec = PoolSpec(
@@ -640,6 +644,7 @@ def _pool_of(agent: AgentSpec, code: Code, project: str, together: str = "") -> 
         data=agent.data or msgspec.UNSET,
         node=agent.node,
         together=together,
+        refuses_ungoverned=refuses_ungoverned or msgspec.UNSET,
     )
     return _named(code, spec, project)
 

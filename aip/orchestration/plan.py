@@ -294,6 +294,7 @@ class Plan:
     description: str = ""
     schedules: tuple[tuple[Schedule, Mapping[str, Any]], ...] = ()  # With inputs. Their `plan` is a file.
     triggers: tuple[dict[str, Any], ...] = ()
+    refuses_ungoverned: bool = False
 
     @property
     def serves(self) -> tuple[str, ...]:

@@ -27,6 +27,7 @@ class TranscriptSummary(TypedDict):
     steps_total: int
     failed_tools: int
     usage: dict[str, int]
+    ungoverned: list[dict[str, Any]]  # Requests past the guard: `what`, `why`, `is_refused` and `at_s`.
 
 
 class TranscriptRow(TranscriptSummary):

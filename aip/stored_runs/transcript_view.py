@@ -104,6 +104,7 @@ def summary(log: Log, transcript: Transcript | None = None) -> TranscriptSummary
         "steps_total": len(transcript.steps),
         "failed_tools": sum(map(_is_failed_tool, transcript.steps.values())),
         "usage": _sum(filter(None, map(_usage, transcript.steps.values()))),
+        "ungoverned": [msgspec.structs.asdict(one) for one in transcript.ungoverned.values()],
     }
 
 

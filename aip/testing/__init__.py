@@ -47,7 +47,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import msgspec
 
@@ -55,7 +55,7 @@ from aip.actors.guard.principal import PrincipalCheck
 
 from ..agent import agent_of, type_name
 from ..documents import Unreadable
-from ..errors import AIPError, NotFound
+from ..errors import AIPError, NotFound, UsageError
 from ..file import File, links_in, text_of
 from ..governance.effects.connector import CONCURRENCY_MAX, RATE_PER_S_MAX, ConnectorConfig
 from ..governance.effects.gateway import Audit, Gateway, Proposal, Ruling
@@ -751,6 +751,7 @@ async def platform(
     policy: str | os.PathLike[str] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     skip_time: bool = False,
+    ungoverned: Literal["allow", "refuse"] = "allow",
 ) -> AsyncIterator[TestPlatform]:
     """A platform with these agents: classes, functions or `configured` ones. At the end each agent's `on_stop` runs.
 
@@ -765,7 +766,10 @@ async def platform(
         policy: The path of rules or of a bundle to enforce.
         data_dir: The `ctx.data_dir` of all agents; by default a temporary folder.
         skip_time: Whether `call` moves the clock to the end of each `ctx.sleep`, instead of raising `Sleeping`.
+        ungoverned: As in a plan: whether agents may send requests to vendors past the guard.
     """
+    if ungoverned not in ("allow", "refuse"):
+        raise UsageError(f"ungoverned={ungoverned!r}: write allow or refuse")
 
     @cache
     def folder() -> Path:
@@ -782,6 +786,7 @@ async def platform(
     kinds = [copy.copy(kind) for kind in with_folder_agents(kinds)]
     for kind in kinds:
         kind.data_dir = kind.data_dir or data
+        kind.refuses_ungoverned |= ungoverned == "refuse"
     running = TestPlatform(
         kinds, cells, limits, checks, budget, effects or {}, answers or {}, approver, policy, skip_time
     )

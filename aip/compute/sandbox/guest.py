@@ -451,6 +451,7 @@ class GuestTurn:
         self.idempotency_key = about.idempotency_key
         self.keys = keys or TurnKeys(about.idempotency_key)
         self.is_durable, self.is_older = about.is_durable, about.is_older
+        self.refuses_ungoverned = about.refuses_ungoverned
         self.labels: Mapping[str, str] = about.labels
         self.restored = codec.decode(about.restored) if about.restored is not None else None
         self.context = Context(self)
@@ -525,6 +526,9 @@ class GuestTurn:
     def progress(self, fraction: float | None, text: str) -> Awaitable[None]:
         self._guest.from_any_thread(wire.Progress(self.number, fraction, text[:LOG_CHARS_MAX]))
         return _Settled()
+
+    def note_ungoverned(self, what: str, why: str) -> None:
+        self._guest.from_any_thread(wire.Ungoverned(self.number, what, why))
 
     async def ask_caller(self, asked: Question) -> Any:
         return await self._host_call("ask_caller", asked)

@@ -286,6 +286,9 @@ class Sandbox:
                 running.host_calls.code.settled(frame.working)
             case wire.Noted():
                 running.host_calls.noted(frame.note)
+            case wire.Ungoverned():
+                hosted: Any = turn_of(running.ctx)
+                hosted.note_ungoverned(wire.line(frame.what), wire.line(frame.why))
             case wire.Progress(fraction=fraction, text=text):
                 running.ctx.progress(fraction, wire.line(text))
             case wire.Part():
@@ -357,6 +360,7 @@ def _about(ctx: Context, restored: Any) -> wire.About:
         getattr(turn_of(ctx), "state_records", None),
         turn_of(ctx).now_s(),
         getattr(turn_of(ctx), "is_older", False),
+        getattr(turn_of(ctx), "refuses_ungoverned", False),
     )
 
 

@@ -1,7 +1,8 @@
 """The protocol between a sandboxed process and its parent: frames of MessagePack over one socket pair. Pure.
 
     parent → child    Load · Begin · Cancel · Unwind · More · Act · Answer · Settle
-    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted
+    child → parent    Loaded · HostCall · Drop · Next · Acted · Progress · Log · Print · Part · Done · Settled · Noted ·
+                      Ungoverned
 
 A frame is four bytes of length (big-endian) and one of these, as a tagged array. It holds agents' values as bytes, which its
 reader does not decode. The parent accepts only whole frames of the second row, within their bounds; anything else is a
@@ -68,6 +69,7 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     state: StateRecords | None = None
     now_s: float = 0.0  # The platform's time.
     is_older: bool = False  # As `Recorder.is_older`.
+    refuses_ungoverned: bool = False
 
 
 class Begin(Frame, frozen=True):
@@ -98,6 +100,14 @@ class Noted(Frame, frozen=True):
 
     turn: Number
     note: bytes
+
+
+class Ungoverned(Frame, frozen=True):
+    """The turn's code makes a request past the guard, or is refused one."""
+
+    turn: Number
+    what: Name
+    why: Name
 
 
 class More(Frame, frozen=True):
@@ -203,7 +213,21 @@ class Done(Frame, frozen=True):
 
 
 ToChild = Load | Begin | Cancel | Unwind | More | Act | Answer | Settle
-ToParent = Loaded | HostCall | Drop | Next | Acted | Progress | Log | Print | Part | Done | Settled | Noted
+ToParent = (
+    Loaded
+    | HostCall
+    | Drop
+    | Next
+    | Acted
+    | Progress
+    | Log
+    | Print
+    | Part
+    | Done
+    | Settled
+    | Noted
+    | Ungoverned
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 _to_child: msgspec.msgpack.Decoder[ToChild] = msgspec.msgpack.Decoder(ToChild)

@@ -138,6 +138,7 @@ export function steps(app, open) {
   return html`<h3>Steps <span>${joined([total > shown.length && `${shown.length} of ${number(total)}`, ...cost(open.usage)])}</span>
       <button class="quiet" aria-label="Save the transcript" @click=${save}>Save</button></h3>
     <ol class="steps" aria-label="Steps">${shown.map(step)}</ol>
+    ${(open.ungoverned ?? []).map(one => html`<p>Ungoverned${one.is_refused ? ', refused' : ''}: ${text(one.what)}, because ${text(one.why)}</p>`)}
     ${open.attempts.filter(one => one.parted).map(one => html`<p>Attempt ${one.number}: ${text(one.parted)}</p>`)}`
 }
 

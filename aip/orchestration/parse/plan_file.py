@@ -124,6 +124,8 @@ def _plan(reader: Reader, root: Node, digest: str) -> Plan:
     plan = Plan(
         name, labels, inputs, limits, agents, tasks, outputs, digest, closing, base, together, description
     )
+    if found.choice("ungoverned", v.UNGOVERNED) == "refuse":
+        plan = replace(plan, refuses_ungoverned=True)
     if "tasks" not in found and "agents" in found:
         _check_service(reader, found, plan)
     if "schedules" in found:

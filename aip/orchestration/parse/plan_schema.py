@@ -102,6 +102,7 @@ def _plan() -> Schema:
         "tasks": _named(v.NAME_FORM, {"$ref": "#/$defs/task"}) | {"minProperties": 1},
         "finally": _named(v.NAME_FORM, {"$ref": "#/$defs/closing_task"}) | {"minProperties": 1},
         "untrusted": {"enum": ["approval", "deny"]},
+        "ungoverned": {"enum": list(v.UNGOVERNED)},
         "transcripts": {"anyOf": [{"enum": ["off", False]}, _text(DURATION_FORM)]},
         "outputs": _named(v.NAME_FORM, {}),
         "schedules": _named(v.PART_FORM, _section("schedule", schedule, ("plan", "cron"))),

@@ -35,6 +35,7 @@ KNOWN: dict[str, dict[str, str]] = {
         "finally": "Tasks that run last, after success, failure and cancellation; not after a kill.",
         "transcripts": "How long transcripts are kept: 1m to 3660d, or off for no longer than their work; 30d if left out.",
         "untrusted": "approval or deny: the treatment of calls that write or send after a conversation has read outside text.",
+        "ungoverned": "allow or refuse requests to vendors that no model of the plan answers; allow if left out.",
         "outputs": "The results of the run: values with ${{ … }} over inputs, run and tasks.",
         "schedules": "Of a service: plans that run at set times, and are updated and ended with it.",
         "triggers": "Of a service: messages to its agents at set times, or for signed webhooks.",
@@ -369,6 +370,7 @@ USD_MAX = AMOUNT_MAX // 1_000_000
 PRICE_USD_MAX = 10_000  # Per million tokens; a higher price is a mistake.
 SLOT_PRICE_USD_MAX = 10_000  # Of a slot and hour, likewise.
 TRANSCRIPTS = "aip.transcripts"  # The label with `transcripts`: "off", or whole seconds.
+UNGOVERNED = ("allow", "refuse")
 UNTRUSTED = ("approval", "deny")
 TRANSCRIPTS_S_MIN, TRANSCRIPTS_S_MAX = 60.0, 3_660 * 86_400.0
 LABELS_MAX = 32  # Every message of the task has them.

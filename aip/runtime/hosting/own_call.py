@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from ...errors import AIPError, Cancelled, DeadlineExceeded
 from ..agent_error import agent_error, log_exception
@@ -22,6 +23,10 @@ from ..turns.handling import perform
 from ..turns.review import Review
 from ..turns.turn import CURRENT, CellTurn
 from .host import Host
+
+if TYPE_CHECKING:
+    from ..durable.playback import Player
+    from ..durable.recorder import Recorder
 
 HELD_LOOK_S = 0.1  # A call that a kill order holds back is looked at as often as the mail in a mailbox.
 
@@ -49,6 +54,10 @@ class OwnTurn(CellTurn):
     @property
     def reported(self) -> Envelope:
         return self._caller.reported
+
+    @property
+    def recording(self) -> Recorder | Player | None:
+        return self.recorder or self._caller.recording
 
     async def answered(self, host: Host) -> bytes:
         """The payload of the answer. Meanwhile it is one of the host's turns, which deadlines and kill orders stop."""

@@ -95,7 +95,8 @@ _snapshot = msgspec.msgpack.Decoder(tuple[dict[str, Log], Days])
 
 # Version 2 has the sums of spending, version 3 entries for timers and cancellations.
 # Version 4 has entries for state and for the values of functions.
-# Version 5 has steps for the nodes, callbacks and handoffs of frameworks, with their changes to the context.
+# Version 5 has steps for the nodes, callbacks and handoffs of frameworks, with their changes to the context,
+# and entries for ungoverned requests.
 FORM = Form((Lift(state=lambda logs: _encode((msgspec.Raw(logs), {}))), Lift(), Lift(), Lift()))
 
 

@@ -7,6 +7,7 @@
     StepSeen         the code gets an earlier outcome at this place of the order
     TimerFired       a sleep or a time-out of the code is over, or the work is cancelled
     StateNoted       the code has read or changed attributes of its agent (`durable/state_notes.py`)
+    Ungoverned       the code has made a request past the guard, or was refused one; replays ignore it
     Outcome          the attempt has ended; missing after a crash
 
 Entries are only appended. The code gets outcomes in the order of their *places*: the index of an entry, or a fraction for one
@@ -260,6 +261,13 @@ class StateNoted(msgspec.Struct, frozen=True, array_like=True, tag="n"):
     note: bytes
 
 
+class Ungoverned(msgspec.Struct, frozen=True, array_like=True, tag="u"):
+    at_s: float
+    what: str
+    why: str
+    is_refused: bool
+
+
 class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     """`parted` says where this attempt left the records of those before it."""
 
@@ -271,7 +279,17 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, tag="o"):
     again: tuple[float, ...] = ()  # The places of the outcomes that the next attempt does not get.
 
 
-Entry = Attempt | StepBegun | StepEnded | StepCancelled | StepSeen | TimerFired | StateNoted | Outcome
+Entry = (
+    Attempt
+    | StepBegun
+    | StepEnded
+    | StepCancelled
+    | StepSeen
+    | TimerFired
+    | StateNoted
+    | Ungoverned
+    | Outcome
+)
 _entry: msgspec.msgpack.Decoder[Entry] = msgspec.msgpack.Decoder(Entry)
 
 
@@ -379,6 +397,7 @@ class Transcript:
         self.steps: dict[int, Step] = {}  # By number, in the order of their first entries.
         self.timers: dict[float, TimerFired] = {}  # By place.
         self.notes: list[bytes] = []
+        self.ungoverned: dict[tuple[str, bool], Ungoverned] = {}  # The first of each, of all attempts.
         self.starts: list[int] = []  # The index of each attempt's first entry.
         self._count = 0
         self._errors: list[Step] = []  # Steps of an older attempt that have failed since one last began.
@@ -402,6 +421,8 @@ class Transcript:
                 self.starts.append(int(place))
             case StateNoted():
                 self.notes.append(entry.note)
+            case Ungoverned():
+                self.ungoverned.setdefault((entry.what, entry.is_refused), entry)
             case StepBegun():
                 self._begin(entry, place)
             case StepEnded():

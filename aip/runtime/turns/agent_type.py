@@ -29,6 +29,7 @@ class AgentType:
     cls: type[Agent] | None = None
     config: Mapping[str, Any] = field(default_factory=dict)
     data_dir: Callable[[], Path] | None = None  # Makes the folder of `ctx.data_dir`.
+    refuses_ungoverned: bool = False  # Its plan has `ungoverned: refuse`.
 
     def make(self) -> Agent:
         """A new instance with its configuration. Raises `UserError` where the code or its configuration is wrong."""

@@ -71,6 +71,9 @@ class TurnServices:
     def check_live(self, act: str) -> None:
         """Raises in the cell of a rehearsal, for the acts that pass no check of its guard."""
 
+    def skip_rehearsed(self, agent: str, cause: AIPError) -> None:
+        """In the cell of a rehearsal, leave this agent's turn uncompared, also if its code catches the error."""
+
     def data_labels(self, envelope: Envelope, more: Sequence[str]) -> Sequence[str]:
         for label in more:
             if not LABEL.match(label):

@@ -48,6 +48,7 @@ CURRENT: ContextVar[CellTurn | None] = ContextVar("aip_turn", default=None)  # W
 TURNS.append(CURRENT)
 
 DIVERGED = "aip.diverged"  # The label of a call that is not on record, while a recorded act is missing (W2).
+_NONE: frozenset[str] = frozenset()
 
 
 class Fallback(Protocol):
@@ -106,6 +107,7 @@ class CellTurn:
 
     __slots__ = (
         "_keys",
+        "_ungoverned",
         "activation",
         "agent",
         "begun",
@@ -138,6 +140,7 @@ class CellTurn:
         self.parts: dict[str, None] = {}  # Accounts that were split off the turn's own.
         self.questions: dict[str, Question] | None = None  # That it has asked its caller, by their ids.
         self._keys: TurnKeys | None = None
+        self._ungoverned: frozenset[str] = _NONE  # As far as it is reported.
         self.recorder: Recorder | Player | None = None  # Of a durable capability, while it runs.
 
     @property
@@ -191,6 +194,46 @@ class CellTurn:
                 hint="name one beside its `use` in the plan: `data: books`",
             )
         return self.activation.kind.data_dir()
+
+    @property
+    def refuses_ungoverned(self) -> bool:
+        return self.activation.kind.refuses_ungoverned
+
+    @property
+    def recording(self) -> Recorder | Player | None:
+        """The recorder of this turn, or of the one that it is a part of."""
+        return self.recorder
+
+    def note_ungoverned(self, what: str, why: str) -> None:
+        """Report a request past the guard (`ungoverned.py`), from any thread."""
+        from ..durable.recorder import Recorder
+        from ..transcripts.transcript import REHEARSAL, Ungoverned
+        from . import ungoverned
+
+        if what in self._ungoverned or len(self._ungoverned) >= ungoverned.REPORTS_MAX or self.task is None:
+            return
+        if asyncio._get_running_loop() is not (loop := self.task.get_loop()):
+            loop.call_soon_threadsafe(self.note_ungoverned, what, why)
+            return
+        self._ungoverned |= {what}
+        envelope, recorder, is_rehearsal = self.envelope, self.recording, REHEARSAL in self.labels
+        is_refused = is_rehearsal or self.refuses_ungoverned
+        detail = {
+            "what": what,
+            "why": why,
+            "capability": envelope.capability,
+            "id": envelope.id,
+            "run": self.run,
+            **({"code": ungoverned.UngovernedRefused.code} if is_refused else {}),
+            **({"tenant": envelope.tenant} if envelope.tenant else {}),
+            **person_detail(envelope),
+        }
+        self.cell.audit.note(ungoverned.REFUSED if is_refused else ungoverned.PASSED, self.agent, detail)
+        if isinstance(recorder, Recorder):
+            with contextlib.suppress(AIPError):  # The attempt has ended, or its next step meets this error.
+                recorder._write(Ungoverned(self.cell.clock(), what, why, is_refused))
+        elif is_rehearsal:
+            self.cell.services.skip_rehearsed(self.agent, ungoverned.refusal(what, why, is_rehearsal))
 
     def stop(self, error: AIPError) -> None:
         """End this turn from outside with `error` as its outcome."""
@@ -416,6 +459,13 @@ class PartTurn(CellTurn):
     @property
     def reported(self) -> Envelope:
         return self.whole.reported
+
+    @property
+    def recording(self) -> Recorder | Player | None:
+        return self.whole.recording
+
+    def note_ungoverned(self, what: str, why: str) -> None:
+        self.whole.note_ungoverned(what, why)
 
     async def ask_caller(self, asked: Question, before: int | None = None) -> Any:
         return await self.whole.ask_caller(asked, before)

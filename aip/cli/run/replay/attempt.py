@@ -315,6 +315,9 @@ def agent_types(stored: StoredRun, scratch: Path) -> list[AgentType]:
             str(code[kind][1]),
             config=configs.get(kind, {}),
             data_dir=_copied_data(stored, kind, scratch),
+            refuses_ungoverned=any(
+                use.spec.refuses_ungoverned for use in stored.spec.pools if kind in use.spec.types
+            ),
         )
         for name, kind in called.items()
     ]
