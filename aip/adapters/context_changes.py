@@ -17,6 +17,7 @@ state of a client or a connection is not the application's.
 
 from __future__ import annotations
 
+import itertools
 import os
 import pickle
 import sys
@@ -147,7 +148,7 @@ class ContextChanges:
 def closure_of(function: Any) -> list[Any]:
     """The variables that a function of the author shares with the code around it."""
     function = getattr(function, "__func__", function)
-    if not isinstance(function, FunctionType) or not _is_authors(function.__module__):
+    if not isinstance(function, FunctionType) or not is_authors(function.__module__):
         return []
     return list(function.__closure__ or ())
 
@@ -158,16 +159,15 @@ def is_plain(kind: type) -> bool:
         return True
     is_special = hasattr(kind, "model_construct") or typed_values.field_names(kind) is not None
     return (
-        not is_special
-        and all(_is_authors(one.__module__) for one in kind.__mro__[:-1])
-        and kind is not object
+        not is_special and all(is_authors(one.__module__) for one in kind.__mro__[:-1]) and kind is not object
     )
 
 
 _SLOTTED = (("langgraph.types", "Send"), ("langgraph.store.base", "Item"))
 
 
-def _is_authors(module: str) -> bool:
+def is_authors(module: str) -> bool:
+    """Whether a module is neither of AIP, nor of Python, nor of an installed package."""
     top = (module or "").partition(".")[0]
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     return top != "aip" and top not in sys.stdlib_module_names and "-packages/" not in file
@@ -189,11 +189,11 @@ def _form(kind: type) -> str:
     ):
         if issubclass(kind, base):
             return form
-    if top in _ARRAYS:
+    if top in _ARRAYS or kind is itertools.count or top == "sqlite3":
         return "array"
     if issubclass(kind, type | ModuleType | FunctionType | Agent | Context):
         return "opaque"
-    if kind is SimpleNamespace or _is_authors(kind.__module__):
+    if kind is SimpleNamespace or is_authors(kind.__module__):
         return "object"
     if top in _FRAMEWORKS or top in sys.stdlib_module_names or top == "aip":
         return "opaque"
@@ -235,7 +235,7 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
         case "set":
             node.mark = value.copy()
         case "array":
-            node.mark = _pickled(value)
+            node.mark = _mark(value)
         case "object":
             items = _attributes(value).items()
         case "data" | "library":
@@ -246,7 +246,19 @@ def _snapshot(value: Any, memo: dict[int, Any]) -> Any:
     return node
 
 
-def _pickled(value: Any) -> int | None:
+def _mark(value: Any) -> Any:
+    """A value that changes with the content of an array, a counter, or a database that is only in memory."""
+    if type(value) is itertools.count:
+        return repr(value)
+    if type(value).__module__ == "sqlite3":
+        import sqlite3
+
+        connection = getattr(value, "connection", value)
+        try:
+            cursor = sqlite3.Cursor(connection)  # Without the author's `row_factory`.
+            return None if cursor.execute("PRAGMA database_list").fetchone()[2] else connection.total_changes
+        except (sqlite3.Error, TypeError):  # It is closed, of another thread, or a row.
+            return None
     try:
         return hash(pickle.dumps(value))
     except (pickle.PickleError, TypeError, AttributeError):

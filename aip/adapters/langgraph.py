@@ -91,7 +91,7 @@ class LangGraphAgent(AdaptedAgent):
         self, prompt: str, turn: TurnLimits, report: Report, *, streamed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
         """Run a graph of messages up to its answer. A repeated attempt tells again what its thread has, and goes on."""
-        from .langgraph_interrupts import answered, approve_breakpoints, resumable
+        from .langgraph_interrupts import answered, approve_breakpoints, is_review, resumable
         from .langgraph_model import final_answer, usage_in
         from .langgraph_state import ChatState
         from .langgraph_stream import AnswerStream
@@ -106,7 +106,9 @@ class LangGraphAgent(AdaptedAgent):
         graph = built
         is_volatile = not _has_checkpointer(built) or _forgets(built)
         # Not by `asks`: a call that waits for an approval goes on as a message.
-        has_no_thread = turn.is_chat or _needs_all_checkpoints(built) or turn.context is not ctx
+        has_no_thread = (
+            turn.is_chat or _forgets(built) or _needs_all_checkpoints(built) or turn.context is not ctx
+        )
         turn.keeps_threads = not (turn.is_recorded and is_volatile and has_no_thread)
         if not turn.keeps_threads and (asks or not _has_checkpointer(built)):
             graph, asks = _in_memory(built, turn), True
@@ -133,7 +135,7 @@ class LangGraphAgent(AdaptedAgent):
             else:
                 given = await state.begin(graph, config, prompt)
             modes = ["updates", "values", "messages", "custom"] if streamed else ["updates"]
-            while given is not None or (now.tasks and (asks or not now.interrupts)):
+            while given is not None or (now.tasks and (asks or all(map(is_review, now.interrupts)))):
                 if given is None:
                     await approve_breakpoints(graph, now, turn)
                     given = await answered(now, turn)
@@ -277,7 +279,7 @@ def _in_memory(graph: Any, turn: TurnLimits) -> Any:
     from langgraph.checkpoint.memory import InMemorySaver
 
     from .langgraph_checkpointer import Threads, ThreadSaver
-    from .langgraph_hooks import FRESH
+    from .langgraph_rewind import FRESH
 
     async def unsaved(_: Any) -> None:
         pass

@@ -11,13 +11,14 @@ holds at any depth, for graphs in nodes and in tools, and for any kind of channe
 
 An interrupt that asks for the review of a tool call goes to the approver (`langgraph_interrupts.py`). Any other one reaches the
 code that has started the graph, or the caller of an `agent_of`. A checkpointer of the author's is written to as ever, and a
-replay starts from the checkpoint that the first attempt found.
+replay starts from the checkpoint that the first attempt found (`langgraph_rewind.py`).
 
 Source: Temporal's plugin for LangGraph runs each node as an activity.
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import itertools
 import re
@@ -29,11 +30,11 @@ from typing import Any
 from ..llm.model_tools import digest
 from ..runtime.durable.asked import NODE, READ_IN_STEPS
 from ..runtime.durable.recorder import StepsDiverged
-from .context_changes import closure_of
+from .context_changes import closure_of, is_authors
+from .langgraph_rewind import FRESH, rewound
 from .turn_limits import Run, TurnLimits, governed_turn, timeless_digest
 
 GRAPH = "__aip_graph"  # In `configurable`. LangGraph copies no key with two underscores into checkpoints.
-FRESH = "aip_is_fresh"  # An attribute of a checkpointer that ends with its attempt.
 _INTERRUPT_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -74,9 +75,11 @@ def _beginning(original: Any, is_sync: bool) -> Any:
         if (turn := governed_turn()) is not None:
             begun = _begun(turn, input, options, is_blocked=is_sync and turn.loop.is_blocked())
             config = options["config"]
+            if not is_sync:
+                _leave_the_loop(begun.nodes)
             options["config"] = {**config, "configurable": {**config.get("configurable", {}), GRAPH: begun}}
             if begun.is_recorded and options["checkpointer"] and not hasattr(options["checkpointer"], FRESH):
-                options["checkpointer"] = _rewound(turn, options["checkpointer"])
+                options["checkpointer"] = rewound(turn, options["checkpointer"])
         original(self, input, **options)
 
     return init
@@ -98,7 +101,7 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
         place = digest(turn.keys.numbered(f"graph.{branch}"), {})
     outer = graph_run(options["config"])
     return GraphRun(
-        turn.run(getattr(runtime, "context", None), in_memory),
+        turn.run(getattr(runtime, "context", None), in_memory, _own_handlers(options["config"])),
         key,
         place,
         is_recorded,
@@ -108,6 +111,25 @@ def _begun(turn: TurnLimits, given: Any, options: dict[str, Any], *, is_blocked:
         turn.is_adapted or bool(turn.keys.scope().name),
         outer.bubbling if outer else set(),
     )
+
+
+def _own_handlers(config: Any) -> list[Any]:
+    """The callback handlers whose state is the application's. A replayed node does not call them."""
+    handlers = getattr(given := config.get("callbacks"), "handlers", given) or ()
+    return [one for one in handlers if is_authors(type(one).__module__)]
+
+
+def _leave_the_loop(nodes: Any) -> None:
+    """Run the synchronous hooks of a middleware in threads, as LangGraph runs other nodes: they may ask a model."""
+    for bound in (one.bound for one in nodes.values()):
+        if getattr(bound, "func", None) and getattr(bound, "afunc", ...) is None:
+            bound.afunc = functools.partial(_in_thread, bound.func)
+
+
+async def _in_thread(function: Any, /, *given: Any, **options: Any) -> Any:
+    if governed_turn() is None:
+        return function(*given, **options)
+    return await asyncio.to_thread(function, *given, **options)
 
 
 def _is_interrupt_id(key: Any) -> bool:
@@ -160,7 +182,7 @@ async def _node(graph: GraphRun, task: Any, run: Callable[[], Awaitable[Any]]) -
             ended = await turn.once(
                 name, f"node {task.name}", execution.run, execution.as_read, shared, scope, NODE
             )
-            interrupt = execution.finish(ended)
+            interrupt = await execution.finish(ended)
             if interrupt is None:
                 return execution.result
             if len(asked := interrupt.args[0]) != 1 or asked[0].id in graph.bubbling:
@@ -182,70 +204,3 @@ async def _check_input(graph: GraphRun) -> None:
     if await turn.once(f"input.{graph.place[:12]}", "the input of a graph", key, str) != graph.key:
         text = "a graph gets another input than in the earlier attempt at this work, and its nodes would run again"
         turn.stop(StepsDiverged(text, hint=READ_IN_STEPS))
-
-
-# The author's checkpointer ----------------------------------------------------------------------------------------------
-
-
-def _rewound(turn: TurnLimits, saver: Any) -> Any:
-    """A checkpointer that gives a replay the thread as the first attempt found it."""
-    is_first = [True]
-
-    async def found(config: Any, get: Callable[[Any], Awaitable[Any]]) -> Any:
-        where = config["configurable"]
-        thread = id(saver), where.get("thread_id"), where.get("checkpoint_ns", "")
-        is_known, latest = thread in turn.threads, await get(config)
-        turn.threads.add(thread)
-
-        async def mark() -> list[Any]:
-            return (
-                []
-                if latest is None
-                else [latest.checkpoint["id"], [list(one[:2]) for one in latest.pending_writes or ()]]
-            )
-
-        then = await turn.once("thread", "the thread of a graph", mark, list)
-        if is_known or then == await mark():
-            return latest
-        saved = then and await get({"configurable": {**where, "checkpoint_id": then[0]}})
-        if then and not saved:
-            text = f"the thread {where.get('thread_id')!r} has lost the checkpoint from which this work began"
-            turn.stop(
-                StepsDiverged(text, hint="compile the graph with a checkpointer that outlives its process")
-            )
-        return (
-            saved._replace(pending_writes=[one for one in saved.pending_writes if list(one[:2]) in then[1]])
-            if saved
-            else None
-        )
-
-    async def aget_tuple(config: Any) -> Any:
-        if not is_first or config["configurable"].get("checkpoint_id"):
-            return await saver.aget_tuple(config)
-        is_first.clear()
-        return await found(config, saver.aget_tuple)
-
-    def get_tuple(config: Any) -> Any:
-        if not is_first or config["configurable"].get("checkpoint_id"):
-            return saver.get_tuple(config)
-        is_first.clear()
-        asked: list[Any] = []
-
-        def work(later: Callable[[], Awaitable[Any]]) -> Any:
-            return found(config, lambda one: asked.append(one) or later())  # type: ignore[func-returns-value]
-
-        return turn.loop.around(lambda: saver.get_tuple(asked.pop()), work)
-
-    return _Proxy(saver, aget_tuple=aget_tuple, get_tuple=get_tuple)
-
-
-class _Proxy:
-    def __init__(self, saver: Any, **own: Any) -> None:
-        vars(self).update(own, _saver=saver)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._saver, name)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        return type(self._saver)

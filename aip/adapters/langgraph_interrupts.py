@@ -57,9 +57,14 @@ async def answered(now: StateSnapshot, turn: TurnLimits) -> Command[Any] | None:
     return Command(resume=dict(zip(waiting, answers, strict=True))) if waiting else None
 
 
+def is_review(interrupt: Any) -> bool:
+    """Whether an interrupt asks for the review of tool calls."""
+    return bool(_reviewed(interrupt.value))
+
+
 def is_answered_here(interrupt: Any, turn: TurnLimits) -> bool:
     """Whether AIP answers an interrupt in its node, so that the code around the graph never sees it."""
-    return turn.asks_caller or (bool(_reviewed(interrupt.value)) and not turn.keeps_threads)
+    return turn.asks_caller or (is_review(interrupt) and not turn.keeps_threads)
 
 
 async def answer_here(interrupt: Any, turn: TurnLimits, name: str) -> Any:

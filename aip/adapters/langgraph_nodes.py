@@ -8,8 +8,17 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, convert_to_messages
+from langchain_core.messages import (
+    AIMessage,
+    AIMessageChunk,
+    BaseMessage,
+    ToolMessage,
+    convert_to_messages,
+    message_chunk_to_message,
+)
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, LLMResult
 from langchain_core.runnables.config import set_config_context
+from langchain_core.tracers.event_stream import _AstreamEventsCallbackHandler
 from langgraph._internal._constants import CONF, CONFIG_KEY_RUNTIME, CONFIG_KEY_SCRATCHPAD, RETURN
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
@@ -77,10 +86,11 @@ class Execution:
         where[CONFIG_KEY_RUNTIME] = runtime.override(stream_writer=stream_writer)
         return written
 
-    def finish(self, record: dict[str, Any]) -> GraphInterrupt | None:
+    async def finish(self, record: dict[str, Any]) -> GraphInterrupt | None:
         """Leave the task as its execution has. Returns its interrupt, and raises what else it has raised."""
         try:
             if not self._has_run:
+                await self._stream_events(record)
                 self._replay(record)
             elif self._raised is not None:
                 raise self._raised
@@ -127,6 +137,36 @@ class Execution:
                 }
                 handler.on_chain_start({}, task.input, run_id=run_id, **about)
                 handler.on_chain_end({"messages": list(_streamed(task.writes))}, run_id=run_id)
+
+    async def _stream_events(self, record: dict[str, Any]) -> None:
+        """Give the reader of `astream_events` the node's start and end, its model's answers and its tools' results."""
+        task, node = self._task, uuid.uuid4()
+        manager = task.config.get("callbacks")
+        for handler in getattr(manager, "handlers", ()):
+            if isinstance(handler, _AstreamEventsCallbackHandler) and "interrupt" not in record:
+                writes = [(channel, _restored(*kept)) for channel, *kept in record["writes"]]
+                about = {"tags": task.config.get("tags"), "metadata": task.config["metadata"]}
+                await handler.on_chain_start(
+                    {}, task.input, run_id=node, parent_run_id=manager.parent_run_id, name=task.name, **about
+                )
+                given = task.input.items() if isinstance(task.input, dict) else ()
+                known = {one.id for one in _streamed(given)} - {None}
+                for message in _streamed(writes):
+                    if message.id not in known:
+                        await _tell(handler, message, run_id=uuid.uuid4(), parent_run_id=node, **about)
+                update = {name: one for name, one in writes if not name.startswith(("branch:", "__"))}
+                await handler.on_chain_end(update, run_id=node)
+
+
+async def _tell(handler: Any, message: BaseMessage, **about: Any) -> None:
+    if isinstance(message, AIMessageChunk):
+        await handler.on_chat_model_start({}, [[]], name="PlanModel", **about)
+        await handler.on_llm_new_token(message.text, chunk=ChatGenerationChunk(message=message), **about)
+        whole = ChatGeneration(message=message_chunk_to_message(message))
+        await handler.on_llm_end(LLMResult(generations=[[whole]]), **about)
+    elif isinstance(message, ToolMessage):
+        await handler.on_tool_start({}, "", name=message.name, inputs={}, **about)
+        await handler.on_tool_end(message, **about)
 
 
 def _streamed(writes: Any) -> Iterator[BaseMessage]:

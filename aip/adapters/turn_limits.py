@@ -210,7 +210,7 @@ class TurnLimits:
             False  # A checkpointer resumes the graph of `agent_of`, whose nodes are no steps.
         )
         self.asks_caller = False  # The interrupts of a graph are questions to the caller.
-        self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, that this attempt has read.
+        self.threads: set[tuple[Any, ...]] = set()  # Of checkpointers, to which this attempt has written.
         self.keys = turn.keys
         assert self.keys.task is not None
         self.loop = TurnLoop(self.keys.task.get_loop())

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -106,7 +108,31 @@ async def test_a_change_that_cannot_be_restored_stops_the_work(make: Any, tmp_pa
     assert left(model) == ["70"]
 
 
-@pytest.mark.parametrize("make", [of_agents, of_pydantic, of_langchain])
+@pytest.mark.parametrize("file", [":memory:", "shop.db"])
+async def test_rows_of_a_database_in_memory_are_not_lost_unnoticed(file: str, tmp_path: Path) -> None:
+    opened = []
+
+    class Books:
+        def __init__(self, _: Any) -> None:
+            self.rows = sqlite3.connect(tmp_path / file if "." in file else file, check_same_thread=False)
+            self.rows.execute("CREATE TABLE IF NOT EXISTS spent (name)")
+            opened.append(self.rows)
+
+        def spend(self, order: str) -> str:
+            with self.rows:
+                self.rows.execute("INSERT INTO spent VALUES (?)", [order])
+            return str(self.rows.execute("SELECT count(*) FROM spent").fetchone()[0])
+
+    model, running = clerk(of_agents(context=Books), tmp_path)
+    async with running as p:
+        with pytest.raises(StepsDiverged, match="rows") if file == ":memory:" else nullcontext():
+            await p.call("clerk/a", "ask", prompt="do: spend=cheap spend=dear")
+    for one in opened:
+        one.close()
+    assert left(model) == (["1"] if file == ":memory:" else ["1", "2"])
+
+
+@each_framework
 async def test_a_conversation_keeps_the_changes_of_its_context(make: Any) -> None:
     async with chat(make(context=wallet)) as talk:
         await talk.say("do: spend=A")

@@ -15,7 +15,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 import aip
 from aip.adapters import langgraph
 from aip.adapters.turn_loop import LoopBlocked
-from aip.testing import ScriptedModel, platform, tool_call
+from aip.testing import ScriptedModel, configured, platform, tool_call
 
 paid: list[str] = []
 
@@ -43,6 +43,15 @@ async def test_each_call_of_a_batch_is_decided_by_the_approver(saver: Any) -> No
     assert (paid, talk.questions) == (["A", "C"], [])
     assert [one.arguments["order"] for one in talk.platform.approvals] == ["A", "bad", "C"]
     assert sum("refused" in one for one in results(talk.requests[-1])) == 1
+
+
+@pytest.mark.parametrize("saver", [None, InMemorySaver, type("Lasting", (InMemorySaver,), {})])
+async def test_a_direct_ask_waits_for_the_approver_too(saver: Any) -> None:
+    kind = configured(langgraph.agent_of(reviewed(checkpointer=saver and saver())), "clerk")
+    model = ScriptedModel("writer", *[obedient] * 3)
+    async with platform(kind, model, approver=lambda _: True) as p:
+        assert await p.call("clerk/a", "ask", prompt="do: pay=A pay=B") == "It is done."
+    assert (paid, len(p.approvals)) == (["A", "B"], 2)
 
 
 async def test_a_sub_agents_review_reaches_the_approver() -> None:

@@ -16,7 +16,8 @@ import pytest
 from chat_kit import obedient
 from crash_kit import CELL, Crash, across
 from langchain.agents import create_agent
-from langchain.agents.middleware import SummarizationMiddleware, before_model, wrap_tool_call
+from langchain.agents.middleware import SummarizationMiddleware, after_agent, before_model, wrap_tool_call
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_openai import ChatOpenAI
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_stream_writer
@@ -32,6 +33,7 @@ from aip.testing import ScriptedModel, platform, tool_call
 PROMPT = "do: note=A pay=B note=C"
 ORDERS = ["note A", "pay B", "note C"]
 ledger: list[str] = []
+savers: list[Any] = []  # A checkpointer that outlives an attempt, as a database does.
 
 
 @dataclass
@@ -195,6 +197,45 @@ async def streamed_graph() -> Any:
     return found
 
 
+async def events_and_a_handler() -> Any:
+    class Counting(BaseCallbackHandler):
+        ended = 0
+
+        def on_tool_end(self, output: Any, **_: Any) -> None:
+            self.ended += 1
+
+    counting, text, tools = Counting(), "", []
+    graph = create_agent("openai:gpt-4o", [note, pay])
+    async for event in graph.astream_events(said(PROMPT), {"callbacks": [counting]}):
+        text += event["data"]["chunk"].text if event["event"] == "on_chat_model_stream" else ""
+        tools += [event["name"]] * (event["event"] == "on_tool_end")
+    return [counting.ended, text, tools]
+
+
+async def synchronous_hook_with_a_model() -> Any:
+    @after_agent
+    def checked(state: Any, runtime: Any) -> Any:
+        return {"messages": [ChatOpenAI(model="gpt-4o-mini").invoke("Is it safe?")]}
+
+    return len(
+        (await create_agent("openai:gpt-4o", [note, pay], middleware=[checked]).ainvoke(said(PROMPT)))[
+            "messages"
+        ]
+    )
+
+
+async def lasting_thread() -> Any:
+    graph, config = (
+        create_agent("openai:gpt-4o", [note, pay], checkpointer=savers[0]),
+        {"configurable": {"thread_id": "1"}},
+    )
+    if not (await graph.aget_state(config)).values:
+        await graph.aupdate_state(config, {"messages": [("ai", "Welcome.")]})
+    is_waiting = bool((await graph.aget_state(config)).values["messages"][1:])
+    await graph.ainvoke(None if is_waiting else said(PROMPT), config)
+    return len((await graph.aget_state(config)).values["messages"])
+
+
 async def deep_sub_agent() -> Any:
     helper: Any = {"name": "clerk", "description": "Books.", "system_prompt": "Book.", "tools": [note, pay]}
     graph = deepagents.create_deep_agent("anthropic:claude-sonnet-4-5", subagents=[helper])
@@ -224,6 +265,9 @@ PROGRAMS: dict[Any, tuple[Any, list[str]]] = {
     store: (["A", "C"], []),
     own_interrupts: (["Which order?", 10], []),
     streamed_graph: ({"custom": "AC", "messages": "notedpaidnotedIt is done."}, []),
+    events_and_a_handler: ([3, "It is done.", ["note", "pay", "note"]], []),
+    synchronous_hook_with_a_model: (9, []),
+    lasting_thread: (9, []),
     deep_sub_agent: ("It is done.", []),
     side_by_side: (3, []),
 }
@@ -261,6 +305,7 @@ def vendors(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def shop(folder: Path, rule: str = "") -> Any:
+    savers[:] = [InMemorySaver()]
     (folder / "rules.yaml").write_text(f"rules: [{rule}]")
     return platform(Shop, ScriptedModel("writer", *[writer] * 100), policy=folder, approver=lambda _: True)
 

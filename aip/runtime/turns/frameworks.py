@@ -24,6 +24,7 @@ HOOKS = {
     "langchain_core.tools.base": "langchain_hooks:install_tools",
     "langgraph.pregel._loop": "langgraph_hooks:install_loops",
     "langgraph.pregel._runner": "langgraph_hooks:install_nodes",
+    "langgraph.pregel.main": "langgraph_rewind:install",
 }
 
 # Where a process keeps the turn at work: a cell and a sandbox each have a variable.
