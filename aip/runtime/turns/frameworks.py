@@ -18,6 +18,9 @@ from ...errors import UsageError
 
 # By module, the function in `aip.adapters` that gets it. Its own module must import no framework.
 HOOKS = {
+    "openai._client": "missing_keys:install_openai",
+    "pydantic_ai.providers": "missing_keys:install_providers",
+    "langchain_google_genai.chat_models": "missing_keys:install_google",
     "agents": "openai_agents_hooks:install",
     "pydantic_ai.agent": "pydantic_ai_hooks:install",
     "langchain_core.language_models.chat_models": "langchain_hooks:install_models",
