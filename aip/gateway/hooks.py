@@ -15,7 +15,7 @@ from aip.actors.records.triggers import find
 from .. import secret
 from ..errors import AIPError, NotFound, PlatformUnavailable
 from ..projects import DEFAULT
-from ..protocols.signed_webhooks import SignatureRefused, verified_event
+from ..protocols.signed_webhooks import SignatureRefused, is_news, shows_answer, verified_event
 from ..runtime import codec
 from .auth import Refusal
 from .body import read_bytes
@@ -43,13 +43,14 @@ async def receive(request: Request) -> Response:
     except SignatureRefused as error:
         service.refusals.add(Refusal(error.code, client_address(request.scope), "", project))
         raise
-    kind = trigger.webhook, event["type"]
-    if kind == ("slack", "url_verification"):
+    if (trigger.webhook, event["type"]) == ("slack", "url_verification"):
         return json_response({"challenge": event["data"].get("challenge")})
-    if kind == ("github", "ping") or not any(fnmatchcase(kind[1], one) for one in trigger.events or "*"):
-        return json_response({"message": None})
-    codec.encode(event)  # Refuses what is too deep.
-    return json_response({"message": await service.cell.broker.trigger(*named, event)})
+    message = None
+    is_wanted = any(fnmatchcase(event["type"], one) for one in trigger.events or "*")
+    if is_wanted and is_news(trigger.webhook, request.headers, event):
+        codec.encode(event)  # Refuses what is too deep.
+        message = await service.cell.broker.trigger(*named, event)
+    return Response() if shows_answer(trigger.webhook, event) else json_response({"message": message})
 
 
 HOOK_ROUTES = [

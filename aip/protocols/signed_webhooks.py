@@ -6,7 +6,9 @@
     slack       v0:timestamp:body      `event_id`; of a message its channel and time, since a mention comes as two events
     github      body                   the body's digest: `X-GitHub-Delivery` is not signed, so a replay could change it
 
-The sources are the packages `standardwebhooks`, `stripe`, `slack-sdk` and `@octokit/webhooks-methods`.
+Slack and GitHub also tell an app what it has done itself. An agent that answered such an *echo* would answer for ever.
+
+The sources are the packages `standardwebhooks`, `stripe`, `slack-sdk`, `slack-bolt` and `@octokit/webhooks-methods`.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from ..errors import Denied, InvalidPayload
 from ..governance.effects.webhook import signatures
 
 TOLERANCE_S = 300  # That of the vendors' packages.
+# An app wants to know that it has joined or left a channel, though Slack names it as the event's user.
+SLACK_MEMBERSHIP = ("member_joined_channel", "member_left_channel")
 
 
 class SignatureRefused(Denied):
@@ -51,6 +55,60 @@ def verified_event(
     if kind == "slack":
         named.pop("token", None)  # Its former shared secret.
     return {"id": str(id or hashlib.sha256(body).hexdigest()), "type": str(type or ""), "data": data}
+
+
+def is_news(kind: str, headers: Mapping[str, str], event: Mapping[str, Any]) -> bool:
+    """Whether a verified event may start work: it is neither the sender's test of the URL, nor an echo."""
+    data = _mapping(event["data"])
+    if kind == "slack":
+        return "ssl_check" not in data and not _is_slack_echo(data)
+    return kind != "github" or (event["type"] != "ping" and not _is_github_echo(headers, data))
+
+
+def shows_answer(kind: str, event: Mapping[str, Any]) -> bool:
+    """Whether the sender shows the answer's body to a person. Slack does, for commands and forms: only an empty one is silent."""
+    return kind == "slack" and "event" not in _mapping(event["data"])
+
+
+def _is_slack_echo(data: Mapping[str, Any]) -> bool:
+    event = _mapping(data.get("event"))
+    if event.get("type") in SLACK_MEMBERSHIP:
+        return False
+    # The event of an edit or a deletion has the post, and so its author, inside.
+    after, before = _mapping(event.get("message")), _mapping(event.get("previous_message"))
+    post = after or before or event
+    if event.get("subtype") == "message_replied" or (
+        after and before and _written(after) == _written(before)
+    ):
+        return True  # Slack has counted a reply, or added the preview of a link.
+    bots = [one.get("user_id") for one in _mappings(data.get("authorizations")) if one.get("is_bot")]
+    if post.get("user") and post["user"] in bots:
+        return True
+    app = post.get("app_id") or _mapping(post.get("bot_profile")).get("app_id")
+    return bool(app and post.get("bot_id")) and app == data.get("api_app_id")
+
+
+def _written(post: Mapping[str, Any]) -> list[Any]:
+    """The parts of a Slack post that are its author's."""
+    attachments = [one for one in _mappings(post.get("attachments")) if "from_url" not in one]
+    return [post.get("text"), post.get("blocks"), post.get("files"), attachments]
+
+
+def _is_github_echo(headers: Mapping[str, str], data: Mapping[str, Any]) -> bool:
+    """Only the webhook of a GitHub App says whose it is, and only comments and issues name the app that wrote them."""
+    if headers.get("x-github-hook-installation-target-type") != "integration":
+        return False
+    app = _mapping(_mapping(data.get("comment") or data.get("issue")).get("performed_via_github_app"))
+    is_own = str(app.get("id")) == headers.get("x-github-hook-installation-target-id")
+    return is_own and _mapping(data.get("sender")).get("login") == f"{app.get('slug')}[bot]"
+
+
+def _mapping(value: Any) -> Mapping[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _mappings(value: Any) -> list[Mapping[str, Any]]:
+    return [_mapping(one) for one in value] if isinstance(value, list) else []
 
 
 def _verify(kind: str, secret: str, headers: Mapping[str, str], body: bytes, now: float) -> str:

@@ -10,7 +10,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from aip.errors import InvalidPayload
-from aip.protocols.signed_webhooks import SignatureRefused, verified_event
+from aip.protocols.signed_webhooks import SignatureRefused, is_news, verified_event
 
 SIGNED = json.loads((Path(__file__).parents[1] / "vectors/webhooks/signed.json").read_bytes())
 REQUESTS = SIGNED["requests"]
@@ -63,3 +63,54 @@ def test_any_signed_body_is_an_event_or_invalid(beginning, rest):
     headers = {"x-hub-signature-256": "sha256=" + hmac.digest(b"s", beginning + rest, "sha256").hex()}
     with suppress(InvalidPayload):
         assert verified_event("github", "s", headers, beginning + rest, 0)["id"]
+
+
+PERSON, OWN = {"user": "UADA", "text": "Hi"}, {"user": "UBOT", "bot_id": "B1", "text": "Hello"}
+
+
+def changed(before, **changes):
+    return {"subtype": "message_changed", "previous_message": before, "message": before | changes}
+
+
+@pytest.mark.parametrize(
+    ("inner", "starts_work"),
+    [
+        (PERSON, True),
+        (changed(PERSON, text="Hi!"), True),
+        ({"subtype": "message_deleted", "previous_message": PERSON}, True),
+        ({"user": "UOTHER", "bot_id": "B2", "app_id": "A2"}, True),
+        (changed({"bot_id": "B2"}, attachments=[{"text": "Resolved"}]), True),
+        ({"type": "member_joined_channel", "user": "UBOT"}, True),
+        ({"type": "reaction_added", "user": "UADA", "item_user": "UBOT"}, True),
+        ({"type": "team_join", "user": {"id": "UNEW"}}, True),
+        (OWN, False),
+        ({"subtype": "bot_message", "bot_id": "B1", "app_id": "A1"}, False),
+        ({"user": "UADA", "bot_id": "B3", "bot_profile": {"app_id": "A1"}}, False),
+        (changed(OWN, text="Hello, Ada"), False),
+        ({"subtype": "message_deleted", "previous_message": OWN}, False),
+        ({"type": "reaction_added", "user": "UBOT"}, False),
+        (changed(PERSON, reply_count=1), False),
+        (changed(PERSON, attachments=[{"from_url": "https://example.com"}]), False),
+        ({"subtype": "message_replied", "message": PERSON}, False),
+    ],
+)
+def test_a_slack_app_does_not_hear_itself(inner, starts_work):
+    installed = [{"user_id": "UBOT", "is_bot": True}, {"user_id": "UADA", "is_bot": False}]
+    data = {"api_app_id": "A1", "authorizations": installed, "event": {"type": "message", **inner}}
+    assert is_news("slack", {}, {"type": "message", "data": data}) == starts_work
+
+
+@pytest.mark.parametrize(
+    ("target", "sender", "starts_work"),
+    [
+        ("integration 7", "desk[bot]", False),
+        ("integration 7", "ada", True),
+        ("integration 8", "desk[bot]", True),
+        ("repository 7", "desk[bot]", True),
+    ],
+)
+def test_a_github_app_does_not_hear_its_own_comments(target, sender, starts_work):
+    names = "x-github-hook-installation-target-type", "x-github-hook-installation-target-id"
+    data = {"comment": {"performed_via_github_app": {"id": 7, "slug": "desk"}}, "sender": {"login": sender}}
+    headers = dict(zip(names, target.split(), strict=True))
+    assert is_news("github", headers, {"type": "issue_comment", "data": data}) == starts_work

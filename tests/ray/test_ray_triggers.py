@@ -1,10 +1,12 @@
 """Triggers of a service on the real platform: signed webhooks at the gateway, and cron."""
 
+import hmac
 import json
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
+from urllib.parse import urlencode
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -48,6 +50,7 @@ agents:
 triggers:
   news: {webhook: standard, secret: "secret:HOOKED", agent: desk, prompt: Read this., events: [news.*]}
   orders: {webhook: standard, secret: "secret:HOOKED", agent: desk, capability: book, with: {ledger: LEDGER}}
+  slack: {webhook: slack, secret: "secret:HOOKED", agent: desk, prompt: Reply.}
   morning: {cron: "0 9 1 1 *", timezone: Asia/Tokyo, agent: desk, prompt: Good morning.}
 """
 
@@ -118,6 +121,24 @@ def test_a_wrong_old_large_or_unwanted_event_starts_nothing(running, gateway):
     ]
     assert [one.status_code for one in answers] == [403, 403, 413, 404, 404, 200]
     assert len(running.messages()) == before
+
+
+def test_slack_gets_an_empty_answer_to_a_form_and_its_echo_starts_nothing(running, gateway):
+    def post(body):
+        at = str(int(time.time()))
+        signature = "v0=" + hmac.digest(SECRET.encode(), f"v0:{at}:{body}".encode(), "sha256").hex()
+        headers, before = (
+            {"x-slack-request-timestamp": at, "x-slack-signature": signature},
+            running.messages(),
+        )
+        answer = gateway.post("/hooks/hooked/slack", content=body, headers=headers).raise_for_status()
+        return answer.text and answer.json(), len(running.messages()) - len(before)
+
+    own = {"api_app_id": "A1", "event": {"type": "message", "bot_id": "B1", "app_id": "A1"}}
+    assert post(json.dumps(own)) == ({"message": None}, 0)
+    assert post("ssl_check=1") == ("", 0)
+    assert post(urlencode({"payload": json.dumps({"type": "view_submission"})})) == ("", 1)
+    assert post("command=%2Fask&text=Hi") == ("", 1)
 
 
 def test_a_write_for_an_event_waits_for_a_person_and_happens_once_across_a_crash(running, gateway, folder):
