@@ -42,6 +42,9 @@ class LaneQueue:
         self.quickest = math.inf  # The least part of its time limit that an answer has taken.
         self.overloaded_at = -math.inf
         self.refusing_since = math.inf
+        self.last_refusal: tuple[float, object] | None = (
+            None  # Its time and its call, until a later request is answered.
+        )
         self.tolerance = 0.0  # Refusals that do not pause the gate.
         self.begun: OrderedDict[str, Place] = OrderedDict()  # Work, and the place of its first call.
         self._hurry = hurry

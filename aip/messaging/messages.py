@@ -65,7 +65,7 @@ from ..errors import (
 )
 from ..ids import QUEUE, new_id
 from ..runtime import notifications
-from ..runtime.backoff import Backoff, asked_in
+from ..runtime.backoff import Backoff, asked_in, ends_chat_turn
 from ..runtime.guard.approval import Asked, Grant
 from ..runtime.guard.conversations import conversation_owner
 from ..runtime.guard.correction import corrections
@@ -498,7 +498,7 @@ class Messages:
         else:
             is_bug = is_repeated_bug(progress.error, record, bool(conversation_owner(message.recipient)))
             backoff, is_last = BACKOFF, (failures >= FAILURES_MAX or is_bug) and not message.keep_s
-        if not error.retryable or is_last:
+        if not error.retryable or is_last or (id in self.chats and ends_chat_turn(error.details)):
             is_refusal = isinstance(error, Refused) and not error.retryable
             return self.move(
                 id, State.REFUSED if is_refusal else State.FAILED, now, error=record, failures=failures

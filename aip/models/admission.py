@@ -6,8 +6,13 @@ a late one, from a server that queues     narrows it
 a time-out, 503 or 529                    halves it                     uses one of its `retries`
 429                                       pauses, and finds the rate    waits in its place, or goes to its fallback
 429 among many answers, or the fourth     goes on                       waits by itself
+429 for this call alone                   goes on                       waits by itself
+429 beyond the patience of a chat         goes on                       fails, and its turn with it
 429 that asks for more than `WAIT_S_MAX`  goes on                       fails: a quota is spent
 only 429s for `WAIT_S_MAX`                ends its waiting calls        fails
+
+A vendor may refuse one request for its size, in the words of a rate limit. So a long or repeated pause stops the gate only if
+another call was refused too, or waits for the rate. One call stops it for at most one long pause.
 """
 
 from __future__ import annotations
@@ -17,9 +22,9 @@ import hashlib
 import math
 from collections.abc import Mapping
 
-from ..llm.vendor_call import BATCH, VendorCall
+from ..llm.vendor_call import BATCH, CHAT, VendorCall
 from ..llm.vendor_gate import Lane
-from ..runtime.backoff import Backoff
+from ..runtime.backoff import CHAT_WAIT_S_MAX, Backoff
 from .config import ModelConfig
 from .errors import CutOff, ModelFailed, RateLimited
 from .extra_settings import reference_in
@@ -33,6 +38,7 @@ WAIT_S_MAX = 900.0
 UNUSED_S_MAX = 2.0
 ASKED_S_MIN = 0.1
 FALLBACK_AFTER_S = 1.0
+CHAT_LOOK_S = 5.0  # Between the looks of a waiting chat at the pause of its gate.
 PAUSES_MAX = 3  # Of the gate for one call: a request that never fits must not stop the others.
 REFUSALS_MAX = 30  # Of one call, which takes about twenty minutes.
 # Refusals that do not pause the gate: for each request, in a row, and the longest pause that they may ask for.
@@ -62,6 +68,9 @@ class Admission:
         self._sent_at = self._alone_s = 0.0
         self._strain: float | None = None
         self._refusals = 0
+        self._mark = object()  # Stands for this call in the queue, which must not keep its turn alive.
+        self._has_paused_long = False
+        self._patient_until = math.inf  # Of a chat, from its first pause on.
 
     async def __aenter__(self) -> None:
         await self._enter()
@@ -80,7 +89,7 @@ class Admission:
                 await asyncio.sleep(self._alone_s)
             self._alone_s = 0.0
         if not self._falls_back or self._config.retries:
-            return await call.enter()
+            return await (self._enter_for_chat() if call.rank == CHAT else call.enter())
         while queue.pause_s < FALLBACK_AFTER_S:
             try:
                 async with asyncio.timeout(FALLBACK_AFTER_S * (1 if queue.is_paced else queue.crowding)):
@@ -89,6 +98,23 @@ class Admission:
                 if queue.is_paced:
                     break
         raise RateLimited(f"{self._config.model} is at its rate limit", after_s=queue.pause_s or None)
+
+    async def _enter_for_chat(self) -> None:
+        queue = self._queue
+        while not (queue.pause_s and self._is_too_long_for_chat(queue.pause_s)):
+            try:
+                async with asyncio.timeout(CHAT_LOOK_S * queue.crowding):
+                    return await self._call.enter()
+            except TimeoutError:
+                continue
+        raise RateLimited(
+            f"{self._config.model} is at its rate limit", after_s=queue.pause_s, ends_chat_turn=True
+        )
+
+    def _is_too_long_for_chat(self, pause_s: float) -> bool:
+        now = self._now()
+        self._patient_until = min(self._patient_until, now + CHAT_WAIT_S_MAX)
+        return self._call.rank == CHAT and now + pause_s > self._patient_until
 
     async def __aexit__(self, *raised: object) -> None:
         self._unused.cancel()
@@ -114,6 +140,8 @@ class Admission:
         queue, took_s = self._queue, self._now() - self._sent_at
         strain = max(self._strain or 0.0, took_s / self._config.timeout_s)
         queue.quickest, queue.refusing_since = min(queue.quickest, strain), math.inf
+        if queue.last_refusal is not None and queue.last_refusal[0] <= self._sent_at:
+            queue.last_refusal = None
         queue.news.told_per_s = told = self._headers.allowed_per_s(usage, took_s)
         if strain < EARLY or told is not None or self._config.provider not in OWN_SERVERS:
             queue.news.widen += 3
@@ -138,14 +166,20 @@ class Admission:
         call.was_refused = True
         queue.refusing_since = min(queue.refusing_since, now)
         pause_s = error.after_s or BACKOFF.plain_s(self._refusals)
+        if self._is_too_long_for_chat(pause_s):
+            error.details["ends_chat_turn"] = True
+            return False
         if pause_s > WAIT_S_MAX:
             return False
         if now - queue.refusing_since > WAIT_S_MAX:
             queue.refusing_since = math.inf
             queue.give_up(lambda: RateLimited(error.message, after_s=error.after_s))
             return False
+        is_long = pause_s > TOLERATED_S_MAX
         if self._refusals > PAUSES_MAX:
             self._alone_s = max(pause_s, BACKOFF.plain_s(self._refusals - PAUSES_MAX))
+        elif (is_long and self._has_paused_long) or ((is_long or self._refusals > 1) and self._is_alone()):
+            self._alone_s = pause_s
         elif (
             self._refusals < PAUSES_MAX
             and call.rank == BATCH
@@ -155,9 +189,18 @@ class Admission:
             queue.tolerance -= 1
             self._alone_s = pause_s
         else:
+            self._has_paused_long |= is_long
             queue.pause(pause_s)
+        queue.last_refusal = now, self._mark
         # Nothing shows that waiting helps: no pause is asked for, and no other call has met this endpoint.
         is_blind = (error.after_s or 0.0) < ASKED_S_MIN and queue.calls == 1 and queue.quickest == math.inf
         uses_retries = self._falls_back or (is_blind and "retries" in self._config.model_fields_set)
         refusals_max = self._config.retries if uses_retries else REFUSALS_MAX
         return self._refusals <= refusals_max and pause_s < call.remaining_s()
+
+    def _is_alone(self) -> bool:
+        """Whether nothing shows that the vendor's refusal concerns other calls too."""
+        queue = self._queue
+        if queue.last_refusal is not None and queue.last_refusal[1] is not self._mark:
+            return False
+        return not (queue.is_paced and queue.calls > 1)

@@ -233,6 +233,8 @@ def read_answer(body: bytes) -> Answer:
     if choice.get("error"):  # OpenRouter: the vendor behind it broke off.
         raise endpoint_error(choice["error"])
     message = choice.get("message")
+    if message is None and finish_of(choice.get("finish_reason")) in ("content_filter", "length"):
+        message = {}  # Azure's filter takes the whole message away, and Gemini leaves out one without a word.
     if not isinstance(message, Mapping):
         raise Garbage("the endpoint's answer has no choices[0].message")
     content = message.get("content")

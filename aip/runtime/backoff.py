@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 ASKED_JITTER = 0.1
 ASKED_S_MAX = 86_400.0  # The longest limits of servers are those of requests per day.
+CHAT_WAIT_S_MAX = 90.0  # A person waits for a rate limit of a minute, and for no longer one.
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,11 @@ def asked_in(details: Mapping[str, object]) -> float:
     if isinstance(asked, int | float) and not isinstance(asked, bool) and asked > 0:
         return float(asked)
     return 0.0
+
+
+def ends_chat_turn(details: Mapping[str, object]) -> bool:
+    """Whether an error with these details asks a person in a chat for too long a wait, or has had that wait already."""
+    return bool(details.get("ends_chat_turn")) or asked_in(details) > CHAT_WAIT_S_MAX
 
 
 def retry_after_s(header: str | None, now_s: float) -> float | None:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import itertools
+import random
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aip.errors import InvalidPayload
+from aip.errors import AgentFailed, InvalidPayload
 from aip.llm.chat_history import Exchange, alternating
-from aip.messaging import Messages, chat_context, chat_output, chats
+from aip.messaging import Message, Messages, State, chat_context, chat_output, chats
 from aip.messaging.chat_output import Answering
 from aip.messaging.chats import Chat, ChatLimit, Chats, Output, Turn
 from aip.messaging.turn_log import Cursor, Event, TurnLog
+from aip.runtime.journal.records import Record
 
 TIMES = itertools.count(1.0, 0.001)
 TEXTS = st.text("ab🙂", min_size=1, max_size=3)
@@ -114,6 +116,31 @@ def talk(
         table.apply(payload)
     table.changed(turn, state, None)
     return turn
+
+
+@pytest.mark.parametrize(
+    ("details", "state"),
+    [
+        ({"retry_after_s": 60}, State.ACCEPTED),
+        ({"retry_after_s": 600}, State.FAILED),
+        ({"ends_chat_turn": True}, State.FAILED),
+    ],
+)
+def test_only_a_turn_ends_at_a_pause_that_no_person_waits_for(
+    details: dict[str, object], state: State
+) -> None:
+    """L10."""
+    messages = Messages()
+
+    def write(*written: tuple[int, bytes]) -> None:
+        for kind, payload in written:
+            messages.apply(Record(0, 0, kind, payload))
+
+    for id, wanted in (("m-event", State.ACCEPTED), (talk(messages.chats, "c", state="accepted"), state)):
+        write(*messages.accept(Message(id, id, "desk/key", "ask", b"\x80", 0.0)))
+        write(messages.begin(id, 0.0))
+        write(messages.failed(id, AgentFailed("busy", **details), 0.0, random.Random(0)))
+        assert messages.get(id)[1].state is wanted
 
 
 def test_a_long_history_loses_its_older_half_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

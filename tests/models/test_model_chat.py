@@ -277,3 +277,16 @@ LOOK = {"type": "function", "function": {"name": "look"}}
 def test_a_wrong_request_names_its_field(wrong: dict[str, Any], says: str) -> None:
     with pytest.raises(InvalidPayload, match=says):
         checked_request(**{"messages": [{"role": "user", "content": "x"}], **wrong})
+
+
+@pytest.mark.parametrize("message", [{}, {"message": None}])
+@pytest.mark.parametrize(
+    ("word", "finish"),
+    [("content_filter", "content_filter"), ("SAFETY", "content_filter"), ("length", "length")],
+)
+def test_a_choice_without_a_message_still_says_why_it_has_none(word: str, finish: str, message: Any) -> None:
+    assert (
+        read_answer(json.dumps({"choices": [{"finish_reason": word, **message}]}).encode()).finish == finish
+    )
+    with pytest.raises(Garbage):
+        read_answer(json.dumps({"choices": [{"finish_reason": "stop", **message}]}).encode())

@@ -74,11 +74,12 @@ async def test_a_written_time_limit_does_not_stand_still() -> None:
     """D1′."""
     with scripted(Status(429, {"retry-after": "40"})) as server:
         async with platform(Asker, model(server)) as p:
-            with pytest.raises(RateLimited):
-                await p.call("asker/a", "lead", timeout_s=30)
+            for _ in range(2):  # The second refusal stops the gate.
+                with pytest.raises(RateLimited):
+                    await p.call("asker/a", "ask", timeout_s=30)
             with pytest.raises(DeadlineExceeded):
                 await p.call("asker/a", "lead", timeout_s=0.5)
-    assert len(server.requests) == 1
+    assert len(server.requests) == 2
 
 
 @pytest.mark.parametrize("level", [Level.PAUSE, Level.DRAIN, Level.TERMINATE])

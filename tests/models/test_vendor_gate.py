@@ -1,4 +1,4 @@
-"""Gates, queues and exchanges of several cells against simulated vendors, on a virtual clock (L6 to L8)."""
+"""Gates, queues and exchanges of several cells against simulated vendors, on a virtual clock (L6 to L8, L9, L10)."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from aip.models.errors import CutOff, RateLimited
 from aip.models.exchange import Exchange, SharedModel
 from aip.models.meter import Usage
 from aip.models.rate_headers import RateHeaders
+from aip.runtime.backoff import ends_chat_turn
 from aip.runtime.envelope import Envelope
 from aip.settings import DEFAULT_LIMITS
 from aip.simulation.clock import VirtualLoop
@@ -67,6 +68,10 @@ class Vendor:
         match self.kind:
             case "none" | "serial":
                 return 0
+            case "picky":
+                return self.burst_s if size > 10 else 0
+            case "closed":
+                return self.burst_s
             case "random":
                 return self.rng.random() < 0.03
             case "concurrent":
@@ -242,6 +247,35 @@ async def test_a_request_that_never_fits_fails_alone() -> None:
     with pytest.raises(RateLimited):
         await fleet.work(0, tokens=10**6)
     assert max(await batch) < 70
+
+
+@pytest.mark.parametrize("by", [PERSON, "a/b"])
+@pytest.mark.parametrize("pause_s", [1, 10, 60, 600])
+@virtual
+async def test_large_prompts_that_the_vendor_refuses_delay_no_chat(pause_s: int, by: str) -> None:
+    fleet, large = Fleet(Vendor("picky", burst_s=pause_s), cells=1), []
+    for _ in range(3):
+        large.append(asyncio.ensure_future(fleet.work(0, by=by, tokens=5_000)))
+        await asyncio.sleep(1)
+        assert max([await fleet.work(0, by=PERSON) for _ in range(60)]) < 5
+        large[-1].cancel()
+        await fleet.work(0, by=PERSON)
+    await asyncio.gather(*large, return_exceptions=True)
+
+
+@pytest.mark.parametrize("others", [0, 5])
+@pytest.mark.parametrize(("pause_s", "ends_s"), [(10, 91), (60, 91), (600, 1), (86_400, 1)])
+@virtual
+async def test_a_chat_gets_its_error_soon(pause_s: int, ends_s: int, others: int) -> None:
+    fleet = Fleet(Vendor("closed", burst_s=pause_s), cells=1)
+    batch = asyncio.gather(*map(fleet.work, range(others)), return_exceptions=True)
+    await asyncio.sleep(1)
+    began = now()
+    with pytest.raises(RateLimited) as raised:
+        await fleet.work(0, by=PERSON)
+    assert now() - began < ends_s
+    assert ends_chat_turn(raised.value.details)
+    await batch
 
 
 @virtual
